@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from comity.measure.balancers import SCENES, moved, serve
+from comity.measure.balancers import SCENARIOS, remapped_share, serve
 from comity.placement.balancers import BALANCERS
 
 
@@ -25,11 +25,11 @@ def test_nothing_is_lost_when_a_node_dies(balancer: str) -> None:
 
 
 def test_only_a_ring_leaves_most_keys_where_they_are() -> None:
-    parts = {balancer: moved(balancer) for balancer in BALANCERS}
+    parts = {balancer: remapped_share(balancer) for balancer in BALANCERS}
     assert min(parts, key=lambda balancer: parts[balancer]) == "consistent-hashing"
     assert parts["consistent-hashing"] < 0.35
 
 
 def test_the_same_words_give_the_same_run() -> None:
     assert serve("two-choices", "slowing down") == serve("two-choices", "slowing down")
-    assert set(SCENES) == {"equal", "one slow", "slowing down", "one dies"}
+    assert set(SCENARIOS) == {"equal", "one slow", "slowing down", "one dies"}

@@ -7,9 +7,9 @@ from functools import cache
 import msgspec
 import pytest
 
-from comity.measure.failover import MACHINE, PROCESS, WAYS, hit, summarise_gaps
-from comity.measure.keyspaces import KINDS, Plan, ruler, run
-from comity.measure.results import Measured, agrees, summarise
+from comity.measure.failover import FAILURE_MODES, MACHINE, PROCESS, run_failover_trial, summarise_failovers
+from comity.measure.keyspaces import KINDS, Plan, count_round_trips, run
+from comity.measure.results import Measurement, discrepancies, summarise
 from comity.simulator.runtime.topologies import named
 
 SEEDS = (0, 1)
@@ -31,17 +31,17 @@ def plan_of(kind: str) -> Plan:
 
 
 @cache
-def measured(kind: str) -> Measured:
+def measured(kind: str) -> Measurement:
     plan = plan_of(kind)
-    return summarise(plan, ruler(plan.kind, plan.replicas), [run(plan, seed) for seed in SEEDS])
+    return summarise(plan, count_round_trips(plan.kind, plan.replicas), [run(plan, seed) for seed in SEEDS])
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_what_is_promised_is_what_is_measured(kind: str) -> None:
     plan = plan_of(kind)
-    promise = plan.kind.promise(plan.replicas)
+    promise = plan.kind.guarantees(plan.replicas)
     assert promise is not None
-    assert agrees(measured(kind), promise) == []
+    assert discrepancies(measured(kind), promise) == []
 
 
 @pytest.mark.parametrize("kind", ["raft", "paxos", "primary-backup", "chain", "quorum"])
@@ -71,13 +71,13 @@ def test_an_asynchronous_primary_that_is_cut_off_loses_what_it_acknowledged() ->
 
 def test_disagreement_is_told() -> None:
     """A keyspace measured against the promise of another."""
-    gossip, raft = KINDS["gossip"].promise(3), KINDS["raft"].promise(3)
+    gossip, raft = KINDS["gossip"].guarantees(3), KINDS["raft"].guarantees(3)
     assert gossip is not None
     assert raft is not None
-    told = agrees(msgspec.structs.replace(measured("gossip"), level="linearizable"), raft)
+    told = discrepancies(msgspec.structs.replace(measured("gossip"), level="linearizable"), raft)
     assert any("the minority should reject writes" in line for line in told)
     assert any("no read should be stale" in line for line in told)
-    told = agrees(msgspec.structs.replace(measured("raft"), level="causal"), gossip)
+    told = discrepancies(msgspec.structs.replace(measured("raft"), level="causal"), gossip)
     assert any("the minority should serve reads" in line for line in told)
     assert any("a write should take 0 round trips at best; it took 1" in line for line in told)
 
@@ -90,16 +90,19 @@ def test_the_same_seed_is_the_same_run() -> None:
 @pytest.mark.parametrize("victim", [1, 2, 3])
 def test_paxos_has_no_gap_when_any_one_node_is_killed(victim: int) -> None:
     """Not even a tenth of a request's deadline."""
-    for way in WAYS:
-        seen = hit(KINDS["paxos"], named("lan"), victim, way, 0, deadline_ms=DEADLINE_MS, watch_ms=2_000)
+    for way in FAILURE_MODES:
+        seen = run_failover_trial(
+            KINDS["paxos"], named("lan"), victim, way, 0, deadline_ms=DEADLINE_MS, watch_ms=2_000
+        )
         assert seen.errors == 0
         assert seen.gap_ms <= DEADLINE_MS / 10
 
 
 def test_raft_has_its_failover_gap_when_its_leader_goes_silent() -> None:
     hits = [
-        hit(KINDS["raft"], named("lan"), 1, way, 0, deadline_ms=DEADLINE_MS, watch_ms=2_000) for way in WAYS
+        run_failover_trial(KINDS["raft"], named("lan"), 1, way, 0, deadline_ms=DEADLINE_MS, watch_ms=2_000)
+        for way in FAILURE_MODES
     ]
-    gaps = {gap.way: gap.worst_ms for gap in summarise_gaps(hits)}
+    gaps = {gap.way: gap.worst_ms for gap in summarise_failovers(hits)}
     assert 400 < gaps[MACHINE] < 1_500
     assert gaps[PROCESS] < gaps[MACHINE]

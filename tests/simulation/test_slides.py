@@ -13,8 +13,8 @@ from comity.simulator.diagrams.recording import record
 from comity.simulator.diagrams.space_time import Drawing, draw
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.settings import Case, Fault, decode_case, encode_case
-from comity.simulator.shrinking.reductions import recorded
-from comity.simulator.shrinking.shrinker import shrink, watched
+from comity.simulator.shrinking.reductions import with_recorded_timing
+from comity.simulator.shrinking.shrinker import run_recording_timing, shrink
 
 
 def fits_a_slide(case: Case) -> str:
@@ -55,21 +55,21 @@ def test_luck_in_writing_gives_the_same_history_to_the_nanosecond() -> None:
     case = case_of(2, protocol="quorum", nodes=3, duration_ms=600, per_second=100)
     rough = replace(case.settings, loss=0.1, duplicate=0.1, reorder=0.1)
     crash = Fault(at_ms=200, kind="crash", nodes=(2,), duration_ms=100)
-    ran = watched(replace(case, settings=rough, faults=(crash,)))
+    ran = run_recording_timing(replace(case, settings=rough, faults=(crash,)))
     assert ran.world.trace_hash() == run_case(ran.case).trace_hash, "noting changes nothing"
-    written = decode_case(encode_case(recorded(ran)))
+    written = decode_case(encode_case(with_recorded_timing(ran)))
     assert {"loss", "duplicate", "reorder", "turn", "sync", "dial"} <= {each.kind for each in written.delays}
     seen = ran.cluster.history().operations
-    assert watched(written).cluster.history().operations == seen
-    assert watched(replace(written, delays=())).cluster.history().operations != seen
+    assert run_recording_timing(written).cluster.history().operations == seen
+    assert run_recording_timing(replace(written, delays=())).cluster.history().operations != seen
 
 
 def test_only_the_own_keyspace_is_drawn_and_its_leader_is_who_its_status_says() -> None:
     leaderless, led = record(kept(ABD)), record(kept(VIEWSTAMPED))
-    assert not leaderless.reigns, "the control group has a leader, which is none of ABD's"
+    assert not leaderless.leader_spans, "the control group has a leader, which is none of ABD's"
     names = {name for frame in leaderless.frames for name, _ in frame.messages}
     assert names == {"Query", "Found", "Store", "Stored"}
-    assert [(each.node, each.words) for each in led.reigns] == [
+    assert [(each.node, each.words) for each in led.leader_spans] == [
         (1, "leads term 1 as primary"),
         (3, "leads term 3 as primary"),
     ]
@@ -80,8 +80,8 @@ def test_of_a_large_failure_the_guilty_operations_are_drawn() -> None:
     seed = hunt(ABD, seeds=20, healthy=0, source=small.source).seed
     recording = record(Plan(mutant=ABD, source=small.source).case(seed))
     drawing = Drawing(recording, None, "")
-    assert len(drawing.asked) < 24 < 200 < len(recording.asked)
-    assert any(each.guilty and each.words.startswith("get") for each in drawing.asked)
+    assert len(drawing.operations) < 24 < 200 < len(recording.operations)
+    assert any(each.violates and each.words.startswith("get") for each in drawing.operations)
 
 
 @pytest.mark.soak

@@ -11,7 +11,7 @@ from comity.node.runtime.turn import EngineCall
 from comity.placement import NOWHERE, Machine
 from comity.protocols import load
 from comity.replica import Member
-from comity.simulator.runtime.external_backend import SimulatedEngine, carry_out
+from comity.simulator.runtime.external_backend import SimulatedEngine, execute_call
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import EngineError
 from comity.store.limits import StoreLimits
@@ -162,7 +162,7 @@ class Cluster:
 
     def errand(self, node: int, errand: EngineCall) -> None:
         """A call of the other engine, answered at once."""
-        then, result = carry_out(self.foreign, errand)
+        then, result = execute_call(self.foreign, errand)
         then(result)
 
     def turned(self, node: int, turn: Turn) -> None:

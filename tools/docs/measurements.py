@@ -8,11 +8,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from comity.measure.balancers import compare
-from comity.measure.campaign import gaps_all, measure_all
+from comity.measure.campaign import measure_all, measure_failovers
 from comity.measure.charts import balancing, failover, pacelc
-from comity.measure.failover import Gap
+from comity.measure.failover import FailoverSummary
 from comity.measure.keyspaces import KINDS, Plan
-from comity.measure.results import Measured, agrees
+from comity.measure.results import Measurement, discrepancies
 from comity.simulator.campaign import cores
 from comity.simulator.runtime.topologies import named
 
@@ -29,9 +29,9 @@ def pacelc_chart() -> str:
     topology = named("three-regions")
     plans = [Plan(kind=kind, topology=topology) for kind in KINDS.values()]
     measured = [each for each in measure_all(plans, SEEDS, jobs=cores()) if each is not None]
-    promises = {plan.kind.name: plan.kind.promise(plan.replicas) for plan in plans}
+    promises = {plan.kind.name: plan.kind.guarantees(plan.replicas) for plan in plans}
     told = {name: promise for name, promise in promises.items() if promise is not None}
-    wrong = [line for each in measured for line in agrees(each, told[each.kind])]
+    wrong = [line for each in measured for line in discrepancies(each, told[each.kind])]
     if wrong:
         raise SystemExit("\n".join(wrong))
     (IMAGES / "pacelc.svg").write_text(pacelc(measured, told, topology.source))
@@ -45,7 +45,7 @@ def pacelc_chart() -> str:
     return "\n".join(rows)
 
 
-def _row(each: Measured) -> str:
+def _row(each: Measurement) -> str:
     settled = each.minority.settled
     age = max(each.minority.whole.reads.age_ms, each.majority.whole.reads.age_ms)
     cells = (
@@ -62,9 +62,9 @@ def _row(each: Measured) -> str:
 def gap_chart() -> str:
     """Draw it, and the table beside it."""
     topology = named("lan")
-    gaps: list[Gap] = []
+    gaps: list[FailoverSummary] = []
     kinds = list(KINDS.values())
-    for each in gaps_all(kinds, topology, GAP_SEEDS, deadline_ms=DEADLINE_MS, jobs=cores()):
+    for each in measure_failovers(kinds, topology, GAP_SEEDS, deadline_ms=DEADLINE_MS, jobs=cores()):
         if isinstance(each, list):
             gaps = each
     (IMAGES / "failover-gap.svg").write_text(failover(gaps, deadline_ms=DEADLINE_MS, topology=topology.name))

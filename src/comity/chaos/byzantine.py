@@ -11,7 +11,7 @@ from comity.client.verifier import Verifier, quorum_of
 from comity.node import Host, Turn
 from comity.ops.charter import create_charter, double_votes, replica_statuses
 from comity.replica import SeededRng
-from comity.simulator.byzantine.attacker import TREASONS, ProtocolAttacker
+from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS, ProtocolAttacker
 
 BYZANTINE_ENTRY_POINT = "comity.cli.byzantine_node"
 VAULT = "vault"
@@ -58,7 +58,7 @@ class ByzantineRun:
 @cache
 def _traitor(host: Host) -> ProtocolAttacker:
     return ProtocolAttacker(
-        host, SeededRng(os.getpid(), "traitor"), TREASONS, {host.config.node: host.config.signing_key}
+        host, SeededRng(os.getpid(), "traitor"), PROTOCOL_ATTACKS, {host.config.node: host.config.signing_key}
     )
 
 
@@ -68,7 +68,7 @@ def install_attacker() -> None:
 
     def turn(host: Host) -> Turn:
         mood, traitor = SeededRng(host.context.now_ns // MOOD_NS, "mood"), _traitor(host)
-        traitor.lies = {"answer", *(lie for lie in TREASONS if mood.chance(0.4))} - {"desert"}
-        return traitor.twist(honest(host))
+        traitor.lies = {"answer", *(lie for lie in PROTOCOL_ATTACKS if mood.chance(0.4))} - {"desert"}
+        return traitor.tamper(honest(host))
 
     Host.turn = turn  # type: ignore[method-assign, assignment]

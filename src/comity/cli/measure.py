@@ -30,9 +30,9 @@ from comity.cli.progress import progress_of
 from comity.cli.simulate_options import topology_of
 
 if TYPE_CHECKING:
-    from comity.measure.failover import Gap
-    from comity.measure.keyspaces import Kind, Plan
-    from comity.measure.results import Measured
+    from comity.measure.failover import FailoverSummary
+    from comity.measure.keyspaces import KeyspaceMode, Plan
+    from comity.measure.results import Measurement
     from comity.simulator.runtime.topologies import Topology
 
 WIDTH = 160
@@ -175,21 +175,23 @@ class _Command:
             self.refuse(str(error))
         return found
 
-    def running(self, keyspace: str, url: str) -> Kind:
+    def running(self, keyspace: str, url: str) -> KeyspaceMode:
         from comity.cli.errors import execute_or_exit
-        from comity.measure.keyspaces import Kind
+        from comity.measure.keyspaces import KeyspaceMode
 
         found = json.loads(str(execute_or_exit("measure", url, "KEYSPACE", "INFO", keyspace)))
-        return Kind(
+        return KeyspaceMode(
             name=keyspace,
             replication=found["replication"],
             options=found.get("options", {}),
             level=found["level"],
         )
 
-    def described(self, replication: str, options: list[str] | None, level: str, replicas: int) -> Kind:
+    def described(
+        self, replication: str, options: list[str] | None, level: str, replicas: int
+    ) -> KeyspaceMode:
         from comity.keyspaces import options as choices
-        from comity.measure.keyspaces import Kind
+        from comity.measure.keyspaces import KeyspaceMode
         from comity.ops.redis_connection import words_of
         from comity.protocols import load
 
@@ -199,46 +201,49 @@ class _Command:
             given = choices.chosen_level(protocol, checked, replicas, level or None)
         except ValueError as error:
             self.refuse(str(error))
-        return Kind(name=replication, replication=replication, options=checked, level=given)
+        return KeyspaceMode(name=replication, replication=replication, options=checked, level=given)
 
-    def kinds(self) -> list[Kind]:
+    def kinds(self) -> list[KeyspaceMode]:
         from comity.measure.keyspaces import KINDS
 
         return list(KINDS.values())
 
     # -- latency, availability, staleness
 
-    def measure(self, kinds: Sequence[Kind], topology: Topology, seeds: Sequence[int]) -> NoReturn:
-        from comity.measure.campaign import Broken, measure_all, tasks_of
+    def measure(self, kinds: Sequence[KeyspaceMode], topology: Topology, seeds: Sequence[int]) -> NoReturn:
+        from comity.measure.campaign import MeasurementFailed, count_simulations, measure_all
         from comity.measure.charts import pacelc
         from comity.measure.keyspaces import Plan
-        from comity.measure.results import agrees
+        from comity.measure.results import discrepancies
         from comity.workers import Unfinished
 
         if any(kind.replication == "byzantine" for kind in kinds):
             self.refuse("byzantine keyspaces cannot be measured; use comity simulate --replication byzantine")
         plans = [Plan(kind=kind, topology=topology) for kind in kinds]
-        measured: list[Measured] = []
+        measured: list[Measurement] = []
         lost = ""
         try:
-            with self.running_all(tasks_of(plans, seeds)) as advance:
+            with self.running_all(count_simulations(plans, seeds)) as advance:
                 for each in measure_all(plans, seeds, jobs=self.jobs, backend=self.backend, tell=self.warn):
                     if each is None:
                         advance()
                     else:
                         measured.append(each)
-        except Broken as found:
+        except MeasurementFailed as found:
             typer.echo(f"comity measure: {found}", err=True)
             raise typer.Exit(exit_codes.BROKEN) from None
         except Unfinished as unfinished:
             lost = str(unfinished)
         promises = {}
         for plan in plans:
-            promise = plan.kind.promise(plan.replicas)
+            promise = plan.kind.guarantees(plan.replicas)
             if promise is not None:
                 promises[plan.kind.name] = promise
         disagreements = [
-            line for each in measured if each.kind in promises for line in agrees(each, promises[each.kind])
+            line
+            for each in measured
+            if each.kind in promises
+            for line in discrepancies(each, promises[each.kind])
         ]
         self.console.print(self.head(plans[0], seeds))
         self.console.print(
@@ -276,14 +281,14 @@ class _Command:
 
     # -- failover
 
-    def gaps(self, kinds: Sequence[Kind], topology: Topology, seeds: Sequence[int]) -> NoReturn:
-        from comity.measure.campaign import gaps_all, hits_of
+    def gaps(self, kinds: Sequence[KeyspaceMode], topology: Topology, seeds: Sequence[int]) -> NoReturn:
+        from comity.measure.campaign import count_failover_trials, measure_failovers
         from comity.measure.charts import failover
         from comity.workers import Unfinished
 
         deadline_ms = 5_000
-        gaps: list[Gap] = []
-        running = gaps_all(
+        gaps: list[FailoverSummary] = []
+        running = measure_failovers(
             kinds,
             topology,
             seeds,
@@ -293,7 +298,7 @@ class _Command:
             tell=self.warn,
         )
         try:
-            with self.running_all(hits_of(kinds, topology, seeds)) as advance:
+            with self.running_all(count_failover_trials(kinds, topology, seeds)) as advance:
                 for each in running:
                     if isinstance(each, list):
                         gaps = each
@@ -323,13 +328,13 @@ class _Command:
 
     # -- places
 
-    def locality(self, kind: Kind, topology: Topology, seeds: Sequence[int]) -> NoReturn:
+    def locality(self, kind: KeyspaceMode, topology: Topology, seeds: Sequence[int]) -> NoReturn:
         from comity.cli.measure_placement import locality_table
-        from comity.measure.locality import places
+        from comity.measure.locality import measure_locality
         from comity.simulator.errors import ViolationFound
 
         try:
-            found = places(kind, topology, seeds)
+            found = measure_locality(kind, topology, seeds)
         except ViolationFound as broken:
             self.broken(broken)
         self.console.print(f"topology {topology.name}; latencies are medians; seeds: {len(seeds)}")
@@ -337,7 +342,7 @@ class _Command:
         self.write("", found, [])
         raise typer.Exit(0)
 
-    def balance(self, kind: Kind, topology: Topology) -> NoReturn:
+    def balance(self, kind: KeyspaceMode, topology: Topology) -> NoReturn:
         from comity.cli.measure_placement import balance_table
         from comity.measure.balance import balance
         from comity.simulator.errors import ViolationFound
@@ -355,11 +360,11 @@ class _Command:
 
     def balancing(self) -> NoReturn:
         from comity.cli.measure_placement import balancing_table
-        from comity.measure.balancers import SCENES, compare
+        from comity.measure.balancers import SCENARIOS, compare
         from comity.measure.charts import balancing
         from comity.placement.balancers import BALANCERS
 
-        with self.running_all(len(BALANCERS) * len(SCENES)) as advance:
+        with self.running_all(len(BALANCERS) * len(SCENARIOS)) as advance:
             found, moved = compare(advance, self.jobs, self.backend)
         self.console.print(balancing_table(found, moved))
         self.write(balancing(found, moved), found, [])

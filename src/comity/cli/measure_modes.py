@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 from rich.table import Table
 
 if TYPE_CHECKING:
-    from comity.measure.results import Figures, Measured, Pair
+    from comity.measure.results import Measurement, ReadWriteStats, RequestStats
     from comity.replica.guarantees import Guarantees
 
 
-def kind_table(each: Measured, promise: Guarantees | None) -> Table:
+def kind_table(each: Measurement, promise: Guarantees | None) -> Table:
     """What was measured in every place, and what is promised for it."""
     from comity.measure.results import MAJORITY, MINORITY
 
@@ -71,7 +71,7 @@ def kind_table(each: Measured, promise: Guarantees | None) -> Table:
     return table
 
 
-def _cells(pair: Pair) -> tuple[str, str, str, str]:
+def _cells(pair: ReadWriteStats) -> tuple[str, str, str, str]:
     served = [f"{100 * figures.available:.0f} %" for figures in (pair.reads, pair.writes)]
     stale = f"{pair.reads.stale:.1%}, {pair.reads.age_ms:,.0f} ms, {pair.reads.behind} behind"
     return (
@@ -82,13 +82,13 @@ def _cells(pair: Pair) -> tuple[str, str, str, str]:
     )
 
 
-def _latency(figures: Figures) -> str:
+def _latency(figures: RequestStats) -> str:
     if figures.median_ms < 0:
         return "–"
     return f"{figures.median_ms:,.1f} / {figures.p99_ms:,.1f} ms ({figures.round_trips:g} RTT)"
 
 
-def _spelled(each: Measured, service: Any) -> str:
+def _spelled(each: Measurement, service: Any) -> str:
     """Round trips, promised and counted."""
     counted = [
         f"{min(figures):g} to {max(figures):g}" if min(figures) != max(figures) else f"{min(figures):g}"
@@ -104,7 +104,7 @@ def _spelled(each: Measured, service: Any) -> str:
     )
 
 
-def _claim(each: Measured, promise: Guarantees | None, *, majority: bool) -> str:
+def _claim(each: Measurement, promise: Guarantees | None, *, majority: bool) -> str:
     if promise is None:
         return ""
     claim = promise.on_majority if majority else promise.on_minority
@@ -112,7 +112,7 @@ def _claim(each: Measured, promise: Guarantees | None, *, majority: bool) -> str
     return f"reads: {reads}, writes: {writes}"
 
 
-def kinds_table(measured: Sequence[Measured], promises: dict[str, Guarantees]) -> Table:
+def kinds_table(measured: Sequence[Measurement], promises: dict[str, Guarantees]) -> Table:
     table = Table(title="all replication modes", title_justify="left", title_style="bold")
     for heading in (
         "keyspace",

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 from rich.table import Table
 
 if TYPE_CHECKING:
-    from comity.measure.balance import Balanced
-    from comity.measure.balancers import Served
-    from comity.measure.locality import Place
+    from comity.measure.balance import BalanceResult
+    from comity.measure.balancers import BalancerResult
+    from comity.measure.locality import NodeLatency
 
 
-def locality_table(kind: str, places: Sequence[Place]) -> Table:
+def locality_table(kind: str, places: Sequence[NodeLatency]) -> Table:
     """What clients of every node see."""
     table = Table(title=f"{kind}: one replica in each zone", title_justify="left", title_style="bold")
     levels = places[0].reads
@@ -30,7 +30,7 @@ def _milliseconds(value: float) -> str:
     return f"{value:.1f} ms" if value >= 0 else "–"
 
 
-def balance_table(kind: str, found: Balanced) -> Table:
+def balance_table(kind: str, found: BalanceResult) -> Table:
     """What every node does, before and after."""
     table = Table(title=f"{kind}: load per node", title_justify="left", title_style="bold")
     for heading in ("node", "speed", "fair share", "load before", "load after", "CPU before", "CPU after"):
@@ -42,7 +42,7 @@ def balance_table(kind: str, found: Balanced) -> Table:
     return table
 
 
-def balancing_table(found: Sequence[Served], moved: dict[str, float]) -> Table:
+def balancing_table(found: Sequence[BalancerResult], moved: dict[str, float]) -> Table:
     """What clients see with each balancer."""
     scenes = list(dict.fromkeys(each.scene for each in found))
     title = "p99 latency, and the slow node's share of requests"

@@ -53,7 +53,7 @@ class ScenarioOptions:
 
         from comity.simulator import schedule_text
         from comity.simulator.mutants import mutant_named
-        from comity.simulator.scenario import Choice, commands_of, kinds_of, possible
+        from comity.simulator.scenario import Choice, applicable_kinds, commands_of, kinds_of
 
         if not self.words:
             return replace(plan, nodes=plan.nodes or USUAL_NODES)
@@ -75,7 +75,7 @@ class ScenarioOptions:
         if topology and len(topology.nodes) != nodes:
             topology = topology.with_nodes(nodes)
         only, without = kinds_of(self.faults) if self.faults else None, kinds_of(self.without)
-        if only and not (only - without).intersection(possible(plan.trial, nodes)):
+        if only and not (only - without).intersection(applicable_kinds(plan.trial, nodes)):
             why = (
                 " (membership faults apply to raft only)" if (only - without) & kinds_of("membership") else ""
             )

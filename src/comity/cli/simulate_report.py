@@ -158,12 +158,12 @@ class Simulations:
         import msgspec
 
         from comity.protocols.byzantine.charter import liars_among
-        from comity.simulator.byzantine.attacker import TREASONS
+        from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS
         from comity.simulator.byzantine.faulty_node import LIES
         from comity.simulator.sim_profiles import trial_of
 
         chartered = trial_of(plan.protocol).chartered
-        known, borne = (TREASONS, liars_among(plan.nodes)) if chartered else (LIES, 0)
+        known, borne = (PROTOCOL_ATTACKS, liars_among(plan.nodes)) if chartered else (LIES, 0)
         if chartered and not borne:
             self.refuse(f"{plan.protocol} requires at least 4 nodes; pass --nodes 4")
         if liars >= plan.nodes or (lies and not liars):
@@ -311,9 +311,9 @@ class Simulations:
         self.console.print(self.shrunk_to.get(seed, violation).detail)
 
     def tell_story(self, case: Case) -> None:
-        from comity.simulator.schedule_text import told
+        from comity.simulator.schedule_text import describe_case
 
-        for line in told(case):
+        for line in describe_case(case):
             self.console.print(f"    {line}")
 
     # -- failures

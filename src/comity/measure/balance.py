@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.measure.clients import OK, WRITE, Line, Sample
-from comity.measure.keyspaces import MILLISECOND_NS, Kind, Measuring, settings_for
+from comity.measure.clients import OK, WRITE, ProbeConnection, Sample
+from comity.measure.keyspaces import MILLISECOND_NS, KeyspaceMode, MeasuredCluster, settings_for
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.topologies import Topology
 from comity.simulator.sim_profiles import NAME
@@ -24,13 +24,13 @@ REPLICAS = 3
 KEYS = 512
 PERIOD_MS = 50
 """Interval between writes on each node."""
-LOOK_MS = 10_000
+SAMPLE_MS = 10_000
 QUIET_MS = 20_000
 """Rebalancing counts as finished after this long without a decision."""
-MOST_MS = 300_000
+MAX_BALANCING_MS = 300_000
 
 
-class Worker(msgspec.Struct, frozen=True, kw_only=True):
+class NodeLoad(msgspec.Struct, frozen=True, kw_only=True):
     """One node's load. `before` and `after` are its shares of the cluster's total work."""
 
     node: int
@@ -42,20 +42,20 @@ class Worker(msgspec.Struct, frozen=True, kw_only=True):
     """`busy_before` and `busy_after` are the node's CPU utilization, from 0 to 1."""
 
 
-class Balanced(msgspec.Struct, frozen=True, kw_only=True):
+class BalanceResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one rebalancing measurement."""
 
-    workers: list[Worker]
+    workers: list[NodeLoad]
     decisions: list[str]
     """The balancer's reason for each move."""
     took_ms: int
     """Time from enabling the balancer to its last decision."""
 
 
-class _Balancing(Measuring):
+class _LoadedCluster(MeasuredCluster):
     """A simulated cluster with one slow node, under a constant write load."""
 
-    def __init__(self, kind: Kind, topology: Topology, seed: int) -> None:
+    def __init__(self, kind: KeyspaceMode, topology: Topology, seed: int) -> None:
         nodes = len(topology.nodes)
         settings = settings_for(
             topology,
@@ -66,12 +66,12 @@ class _Balancing(Measuring):
         )
         super().__init__(kind, topology, seed, settings)
         self.written = 0
-        self.lines: dict[int, list[Line]] = {node: [] for node in self.processes}
+        self.connections: dict[int, list[ProbeConnection]] = {node: [] for node in self.processes}
 
-    def tell(self, *words: str | int) -> None:
+    def execute(self, *words: str | int) -> None:
         """Run a command on node 1 and wait for it. Raises `ViolationFound` if it fails or times out."""
         sample = Sample(kind=WRITE, node=1, key="", sent_ns=self.world.now_ns)
-        Line(self, 1, "").ask(sample, encode(*words), _ignore)
+        ProbeConnection(self, 1, "").send(sample, encode(*words), _ignore)
         for _ in range(600):
             if sample.ended_ns >= 0:
                 break
@@ -83,52 +83,52 @@ class _Balancing(Measuring):
     def write(self, node: int) -> None:
         """Write the next key through `node`, and schedule the following write."""
         self.world.after(PERIOD_MS * MILLISECOND_NS, self.write, node)
-        line = next((line for line in self.lines[node] if line.free), None)
+        line = next((line for line in self.connections[node] if line.free), None)
         if line is None:
-            line = Line(self, node, "")
-            self.lines[node].append(line)
+            line = ProbeConnection(self, node, "")
+            self.connections[node].append(line)
         self.written += 1
         key = f"{NAME}:{self.written % KEYS}"
         sample = Sample(kind=WRITE, node=node, key=key, sent_ns=self.world.now_ns)
-        line.ask(sample, encode("SET", key, self.written), _ignore)
+        line.send(sample, encode("SET", key, self.written), _ignore)
 
-    def work(self) -> dict[int, tuple[float, float]]:
+    def measure_load(self) -> dict[int, tuple[float, float]]:
         """Run for `SAMPLE_MS`, and return each node's (share of the total work, CPU utilization)."""
         processors = {node: process.processor for node, process in self.processes.items()}
         found = {node: each for node, each in processors.items() if each is not None}
         before = {node: each.spent_ns for node, each in found.items()}
-        self.pass_time(LOOK_MS)
+        self.pass_time(SAMPLE_MS)
         busy = {
-            node: (each.spent_ns - before[node]) / LOOK_MS / MILLISECOND_NS for node, each in found.items()
+            node: (each.spent_ns - before[node]) / SAMPLE_MS / MILLISECOND_NS for node, each in found.items()
         }
         done = {node: busy[node] * each.speed for node, each in found.items()}
         return {node: (done[node] / sum(done.values()), busy[node]) for node in found}
 
 
-def balance(kind: Kind, topology: Topology, seed: int) -> Balanced:
+def balance(kind: KeyspaceMode, topology: Topology, seed: int) -> BalanceResult:
     """Measure the load before and after rebalancing for one seed. Raises `ViolationFound`."""
-    cluster = _Balancing(kind, topology, seed)
+    cluster = _LoadedCluster(kind, topology, seed)
     cluster.settle()
-    cluster.tell("CONFIG", "SET", "comity-balance", "no")
+    cluster.execute("CONFIG", "SET", "comity-balance", "no")
     cluster.begin()
-    cluster.tell("KEYSPACE", "ALTER", NAME, "SHARDS", SHARDS)
+    cluster.execute("KEYSPACE", "ALTER", NAME, "SHARDS", SHARDS)
     for node in cluster.processes:
         cluster.world.after(PERIOD_MS * MILLISECOND_NS * node // len(cluster.processes), cluster.write, node)
-    cluster.pass_time(LOOK_MS)
-    before = cluster.work()
-    cluster.tell("CONFIG", "SET", "comity-balance", "yes")
+    cluster.pass_time(SAMPLE_MS)
+    before = cluster.measure_load()
+    cluster.execute("CONFIG", "SET", "comity-balance", "yes")
     began_ns = last_ns = cluster.world.now_ns
     decided = 0
     while cluster.world.now_ns < min(
-        last_ns + QUIET_MS * MILLISECOND_NS, began_ns + MOST_MS * MILLISECOND_NS
+        last_ns + QUIET_MS * MILLISECOND_NS, began_ns + MAX_BALANCING_MS * MILLISECOND_NS
     ):
         cluster.pass_time(1_000)
         if len(cluster.catalogue().decisions) != decided:
             decided, last_ns = len(cluster.catalogue().decisions), cluster.world.now_ns
-    after = cluster.work()
-    return Balanced(
+    after = cluster.measure_load()
+    return BalanceResult(
         workers=[
-            Worker(
+            NodeLoad(
                 node=node,
                 speed=cluster.case.settings.speeds[node - 1],
                 before=before[node][0],

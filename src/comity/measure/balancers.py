@@ -19,31 +19,31 @@ from comity.workers import spread
 MS = 1_000_000
 CLIENTS = 16
 NODES = 3
-USUAL = 0.4
+LOAD_FACTOR = 0.4
 """Offered load as a fraction of the nodes' full capacity."""
 SERVICE_NS = 1 * MS
 """Mean service time of a request at speed 1."""
 SLOW = 1 / 3
-LASTS_NS = 30_000 * MS
-WARM_NS = 2_000 * MS
-LATELY = 0.1
+DURATION_NS = 30_000 * MS
+WARMUP_NS = 2_000 * MS
+EWMA_WEIGHT = 0.1
 """Weight of the newest sample in the moving average of latencies."""
-AWAY_NS = 1_000 * MS
+BACKOFF_NS = 1_000 * MS
 """How long a client avoids a node that it could not reach."""
 KEYS = 1_000
 
 Speeds = Callable[[int], tuple[float, ...]]
 """A function from time to each node's speed, with 0 for a dead node."""
 
-SCENES: dict[str, Speeds] = {
+SCENARIOS: dict[str, Speeds] = {
     "equal": lambda _: (1, 1, 1),
     "one slow": lambda _: (1, 1, SLOW),
-    "slowing down": lambda now_ns: (1, 1, max(SLOW, 1 - (1 - SLOW) * 2 * now_ns / LASTS_NS)),
-    "one dies": lambda now_ns: (1, 1, 1 if now_ns < LASTS_NS // 2 else 0),
+    "slowing down": lambda now_ns: (1, 1, max(SLOW, 1 - (1 - SLOW) * 2 * now_ns / DURATION_NS)),
+    "one dies": lambda now_ns: (1, 1, 1 if now_ns < DURATION_NS // 2 else 0),
 }
 
 
-class Served(msgspec.Struct, frozen=True, kw_only=True):
+class BalancerResult(msgspec.Struct, frozen=True, kw_only=True):
     """Throughput and latency of one balancer in one scenario."""
 
     balancer: str
@@ -68,7 +68,7 @@ class _Node:
     def speed(self) -> float:
         return self.speeds(self.world.now_ns)[self.number]
 
-    def give(self, cost: float, answer: Callable[[float], None]) -> None:
+    def enqueue(self, cost: float, answer: Callable[[float], None]) -> None:
         """Queue a request, and call `answer` with the node's average latency when it has been served."""
         began_ns = max(self.world.now_ns, self._free_ns)
         self._free_ns = began_ns + int(cost * SERVICE_NS / self.speed)
@@ -76,17 +76,17 @@ class _Node:
 
     def _done(self, since_ns: int, answer: Callable[[float], None]) -> None:
         now_ns = self.world.now_ns
-        self.takes = lately(self.takes, now_ns - since_ns)
-        self.answered += now_ns > WARM_NS
+        self.takes = ewma(self.takes, now_ns - since_ns)
+        self.answered += now_ns > WARMUP_NS
         answer(self.takes)
 
 
-def lately(usual: float, last: float) -> float:
+def ewma(average: float, last: float) -> float:
     """Update an exponentially weighted moving average with the sample `last`."""
-    return usual + LATELY * (last - usual) if usual else last
+    return average + EWMA_WEIGHT * (last - average) if average else last
 
 
-class _Seen:
+class _NodeView:
     """One client's view of a node, as passed to its balancer."""
 
     def __init__(self, node: _Node) -> None:
@@ -100,54 +100,54 @@ class _Seen:
 class _Client:
     def __init__(self, world: EventLoop, nodes: list[_Node], balancer: Balancer, took: list[int]) -> None:
         self.world, self.balancer, self.took = world, balancer, took
-        self.seen = [_Seen(node) for node in nodes]
+        self.seen = [_NodeView(node) for node in nodes]
 
-    def ask(self, key: bytes, cost: float, since_ns: int) -> None:
+    def send(self, key: bytes, cost: float, since_ns: int) -> None:
         """Send a request to the node that the balancer chooses, retrying on another if it is dead."""
         now_ns = self.world.now_ns
         there = [each for each in self.seen if each.away_until_ns <= now_ns]
         chosen = self.balancer.choose(there, key)
         if not chosen.node.speed:
-            chosen.away_until_ns = now_ns + AWAY_NS
-            self.ask(key, cost, since_ns)
+            chosen.away_until_ns = now_ns + BACKOFF_NS
+            self.send(key, cost, since_ns)
             return
         chosen.under_way += 1
 
         def answered(takes: float) -> None:
             chosen.under_way -= 1
-            chosen.takes, chosen.took = takes, lately(chosen.took, self.world.now_ns - now_ns)
-            if since_ns > WARM_NS:
+            chosen.takes, chosen.took = takes, ewma(chosen.took, self.world.now_ns - now_ns)
+            if since_ns > WARMUP_NS:
                 self.took.append(self.world.now_ns - since_ns)
 
-        chosen.node.give(cost, answered)
+        chosen.node.enqueue(cost, answered)
 
 
-def serve(balancer: str, scene: str, seed: int = 0) -> Served:
+def serve(balancer: str, scene: str, seed: int = 0) -> BalancerResult:
     """Simulate one balancer in one scenario, deterministically."""
     world = EventLoop()
-    nodes = [_Node(world, number, SCENES[scene]) for number in range(NODES)]
+    nodes = [_Node(world, number, SCENARIOS[scene]) for number in range(NODES)]
     took: list[int] = []
     clients = [
         _Client(world, nodes, BALANCERS[balancer](SeededRng(seed, f"client {number}").unit), took)
         for number in range(CLIENTS)
     ]
     draws = SeededRng(seed, "requests")
-    pause_ns = SERVICE_NS / (USUAL * NODES)
+    pause_ns = SERVICE_NS / (LOAD_FACTOR * NODES)
 
     def come() -> None:
         client = clients[draws.below(CLIENTS)]
         cost = -math.log(1 - draws.unit())
-        client.ask(b"%d" % int(KEYS * draws.unit()), cost, world.now_ns)
+        client.send(b"%d" % int(KEYS * draws.unit()), cost, world.now_ns)
         world.after(int(-math.log(1 - draws.unit()) * pause_ns), come)
 
     come()
-    world.run_until(LASTS_NS)
+    world.run_until(DURATION_NS)
     took.sort()
     answered = sum(node.answered for node in nodes)
-    return Served(
+    return BalancerResult(
         balancer=balancer,
         scene=scene,
-        per_second=len(took) / (LASTS_NS - WARM_NS) * 1e9,
+        per_second=len(took) / (DURATION_NS - WARMUP_NS) * 1e9,
         median_ms=took[len(took) // 2] / MS,
         p99_ms=took[99 * len(took) // 100] / MS,
         shares=tuple(node.answered / answered for node in nodes),
@@ -155,27 +155,29 @@ def serve(balancer: str, scene: str, seed: int = 0) -> Served:
 
 
 def compare(
-    tell: Callable[[], None], jobs: int, backend: str = "loky"
-) -> tuple[list[Served], dict[str, float]]:
+    on_progress: Callable[[], None], jobs: int, backend: str = "loky"
+) -> tuple[list[BalancerResult], dict[str, float]]:
     """Run every balancer in every scenario, calling `on_progress` after each run.
 
     Return the results, and each balancer's share of keys that are remapped when a node joins.
     """
-    runs = [(balancer, scene) for balancer in BALANCERS for scene in SCENES]
+    runs = [(balancer, scene) for balancer in BALANCERS for scene in SCENARIOS]
     found = {}
-    for served in spread(_serve, runs, jobs=jobs, backend=backend):
-        found[served.balancer, served.scene] = served
-        tell()
-    return [found[run] for run in runs], {balancer: moved(balancer) for balancer in BALANCERS}
+    for result in spread(_serve, runs, jobs=jobs, backend=backend):
+        found[result.balancer, result.scene] = result
+        on_progress()
+    return [found[run] for run in runs], {balancer: remapped_share(balancer) for balancer in BALANCERS}
 
 
-def _serve(run: tuple[str, str]) -> Served:
+def _serve(run: tuple[str, str]) -> BalancerResult:
     return serve(*run)
 
 
-def moved(balancer: str, seed: int = 0) -> float:
+def remapped_share(balancer: str, seed: int = 0) -> float:
     """Return the fraction of keys that a balancer sends to a different node after a fourth node joins."""
-    few, more = ([_Seen(_Node(EventLoop(), number, SCENES["equal"])) for number in range(n)] for n in (3, 4))
+    few, more = (
+        [_NodeView(_Node(EventLoop(), number, SCENARIOS["equal"])) for number in range(n)] for n in (3, 4)
+    )
     keys = [b"%d" % number for number in range(KEYS)]
     before, after = (
         _placed(BALANCERS[balancer](SeededRng(seed, "moved").unit), nodes, keys) for nodes in (few, more)
@@ -183,5 +185,5 @@ def moved(balancer: str, seed: int = 0) -> float:
     return sum(before[key] != after[key] for key in keys) / KEYS
 
 
-def _placed(balancer: Balancer, nodes: list[_Seen], keys: list[bytes]) -> Mapping[bytes, str]:
+def _placed(balancer: Balancer, nodes: list[_NodeView], keys: list[bytes]) -> Mapping[bytes, str]:
     return {key: balancer.choose(nodes, key).name for key in keys}

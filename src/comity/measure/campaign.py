@@ -4,19 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from comity.measure.failover import WAYS, Gap, Hit, hit, summarise_gaps
-from comity.measure.keyspaces import Kind, Plan, Ruler, Run, ruler, run
-from comity.measure.results import Measured, summarise
+from comity.measure.failover import (
+    FAILURE_MODES,
+    FailoverSummary,
+    FailoverTrial,
+    run_failover_trial,
+    summarise_failovers,
+)
+from comity.measure.keyspaces import KeyspaceMode, Plan, RoundTripCounts, Run, count_round_trips, run
+from comity.measure.results import Measurement, summarise
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.topologies import Topology
 from comity.workers import Notify, Unfinished, silent, spread
 
 
-class Broken(Exception):
+class MeasurementFailed(Exception):
     """A simulation violated an invariant or failed to start, so it could not be measured."""
 
 
-Outcome = tuple[int, Ruler | Run | str]
+Outcome = tuple[int, RoundTripCounts | Run | str]
 """(plan index, result). A violation is returned as text, which can be passed between processes."""
 
 
@@ -24,34 +30,34 @@ def _measured(task: tuple[int, Plan, int | None]) -> Outcome:
     """Run one plan with a seed, or count its round trips if the seed is None."""
     position, plan, seed = task
     try:
-        return position, ruler(plan.kind, plan.replicas) if seed is None else run(plan, seed)
+        return position, count_round_trips(plan.kind, plan.replicas) if seed is None else run(plan, seed)
     except ViolationFound as found:
         where = "while counting round trips" if seed is None else f"seed {seed}, {plan.topology.name}"
         return position, f"{plan.kind.name}, {where}: {found.kind}: {found.detail}"
 
 
-def tasks_of(plans: Sequence[Plan], seeds: Sequence[int]) -> int:
+def count_simulations(plans: Sequence[Plan], seeds: Sequence[int]) -> int:
     """Return the number of simulations that `measure_all` runs."""
     return len(plans) * (len(seeds) + 1)
 
 
 def measure_all(
     plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Notify = silent
-) -> Iterator[Measured | None]:
+) -> Iterator[Measurement | None]:
     """Yield None for each finished simulation, then each plan's results in order.
 
     Raises `MeasurementFailed`. If workers were lost, skips the affected plans and raises `Unfinished` at the
     end.
     """
-    rulers: dict[int, Ruler] = {}
+    rulers: dict[int, RoundTripCounts] = {}
     runs: dict[int, list[Run]] = {position: [] for position in range(len(plans))}
     tasks = [(position, plan, seed) for seed in (None, *seeds) for position, plan in enumerate(plans)]
     unfinished: Unfinished | None = None
     try:
         for position, found in spread(_measured, tasks, jobs=jobs, backend=backend, notify=tell):
             if isinstance(found, str):
-                raise Broken(found)
-            if isinstance(found, Ruler):
+                raise MeasurementFailed(found)
+            if isinstance(found, RoundTripCounts):
                 rulers[position] = found
             else:
                 runs[position].append(found)
@@ -65,18 +71,18 @@ def measure_all(
         raise unfinished
 
 
-def _hit(task: tuple[Kind, Topology, int, str, int, int]) -> Hit:
+def _failover_trial(task: tuple[KeyspaceMode, Topology, int, str, int, int]) -> FailoverTrial:
     kind, topology, victim, way, seed, deadline_ms = task
-    return hit(kind, topology, victim, way, seed, deadline_ms=deadline_ms)
+    return run_failover_trial(kind, topology, victim, way, seed, deadline_ms=deadline_ms)
 
 
-def hits_of(kinds: Sequence[Kind], topology: Topology, seeds: Sequence[int]) -> int:
+def count_failover_trials(kinds: Sequence[KeyspaceMode], topology: Topology, seeds: Sequence[int]) -> int:
     """Return the number of simulations that `measure_failovers` runs."""
-    return len(kinds) * len(topology.nodes) * len(seeds) * len(WAYS)
+    return len(kinds) * len(topology.nodes) * len(seeds) * len(FAILURE_MODES)
 
 
-def gaps_all(
-    kinds: Sequence[Kind],
+def measure_failovers(
+    kinds: Sequence[KeyspaceMode],
     topology: Topology,
     seeds: Sequence[int],
     *,
@@ -84,20 +90,22 @@ def gaps_all(
     jobs: int,
     backend: str = "loky",
     tell: Notify = silent,
-) -> Iterator[Hit | list[Gap]]:
+) -> Iterator[FailoverTrial | list[FailoverSummary]]:
     """Yield each failover trial as it ends, then the summaries in the order of `kinds`. Raises
     `Unfinished`.
     """
     tasks = [
         (kind, topology, victim, way, seed, deadline_ms)
         for kind in kinds
-        for way in WAYS
+        for way in FAILURE_MODES
         for seed in seeds
         for victim in range(1, len(topology.nodes) + 1)
     ]
-    hits: list[Hit] = []
-    for each in spread(_hit, tasks, jobs=jobs, backend=backend, notify=tell):
+    hits: list[FailoverTrial] = []
+    for each in spread(_failover_trial, tasks, jobs=jobs, backend=backend, notify=tell):
         hits.append(each)
         yield each
     order = [kind.name for kind in kinds]
-    yield sorted(summarise_gaps(hits), key=lambda gap: (order.index(gap.kind), WAYS.index(gap.way)))
+    yield sorted(
+        summarise_failovers(hits), key=lambda gap: (order.index(gap.kind), FAILURE_MODES.index(gap.way))
+    )

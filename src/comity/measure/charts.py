@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from comity.measure.balancers import Served
-from comity.measure.failover import MACHINE, PROCESS, Gap
+from comity.measure.balancers import BalancerResult
+from comity.measure.failover import MACHINE, PROCESS, FailoverSummary
 from comity.measure.keyspaces import STEADY
-from comity.measure.results import Measured, Side
+from comity.measure.results import Measurement, Side
 from comity.replica.guarantees import Guarantees
 from comity.svg import Markup, circle, document, path, rect, text
 
@@ -47,7 +47,7 @@ class Axis(msgspec.Struct, frozen=True, kw_only=True):
         yield text(self.x + self.width / 2, bottom + 34, self.unit, "small", "middle")
 
 
-def pacelc(measured: Sequence[Measured], promises: Mapping[str, Guarantees], source: str = "") -> str:
+def pacelc(measured: Sequence[Measurement], promises: Mapping[str, Guarantees], source: str = "") -> str:
     """Draw each replication mode's fault-free latency, and its availability and staleness under a
     partition.
     """
@@ -70,9 +70,9 @@ def pacelc(measured: Sequence[Measured], promises: Mapping[str, Guarantees], sou
         text(LEFT, TOP - 38, "No faults: latency", "head"),
         text(590, TOP - 38, "Partition: availability", "head"),
         text(842, TOP - 38, "Partition: read staleness", "head"),
-        *_key(LEFT, TOP - 18, (("reads", READ_COLOUR), ("writes", WRITE_COLOUR))),
+        *_legend(LEFT, TOP - 18, (("reads", READ_COLOUR), ("writes", WRITE_COLOUR))),
         text(590, TOP - 14, "bars: minority; ticks: majority", "small"),
-        *_key(
+        *_legend(
             842, TOP - 18, (("minority", STALE_COLOURS["minority"]), ("majority", STALE_COLOURS["majority"]))
         ),
     ]
@@ -92,7 +92,7 @@ def pacelc(measured: Sequence[Measured], promises: Mapping[str, Guarantees], sou
 
 
 def _row(
-    each: Measured, promise: Guarantees | None, y: float, latency: Axis, served: Axis, stale: Axis
+    each: Measurement, promise: Guarantees | None, y: float, latency: Axis, served: Axis, stale: Axis
 ) -> Iterable[Markup]:
     yield text(NAME_X, y + 22, each.kind, "head")
     words = each.level
@@ -110,13 +110,13 @@ def _row(
             line = f"M{ends[0]:.1f} {y + offset}H{ends[1]:.1f}"
             yield path(line, stroke=colour, stroke_width=3, stroke_opacity=0.35, stroke_linecap="round")
         for median, region in medians:
-            told = f"{region}: {what} {median:.1f} ms"
-            yield circle(latency.at(median), y + offset, 4.5, told, fill=colour, fill_opacity=0.85)
+            tooltip = f"{region}: {what} {median:.1f} ms"
+            yield circle(latency.at(median), y + offset, 4.5, tooltip, fill=colour, fill_opacity=0.85)
         cut = 100 * getattr(each.minority.settled, what).available
         other = 100 * getattr(each.majority.settled, what).available
         width = max(1.5, served.at(cut) - served.x)
-        told = f"{what}, minority side: {cut:.0f} %"
-        yield rect(served.x, y + offset - 6, width, 12, told, rx=2, fill=colour, fill_opacity=0.85)
+        tooltip = f"{what}, minority side: {cut:.0f} %"
+        yield rect(served.x, y + offset - 6, width, 12, tooltip, rx=2, fill=colour, fill_opacity=0.85)
         tick = f"M{served.at(other):.1f} {y + offset - 8}v16"
         yield path(tick, f"{what}, majority side: {other:.0f} %", stroke="#212529", stroke_width=2.5)
         yield text(served.x + served.width + 8, y + offset + 4, f"{cut:.0f} %", "small")
@@ -136,7 +136,7 @@ def _staleness(y: float, colour: str, side: Side, stale: Axis) -> Iterable[Marku
         yield text(end + 6, y + 4, f"{reads.age_ms / 1000:.1f} s, {reads.stale:.0%} of reads", "small")
 
 
-def failover(gaps: Sequence[Gap], *, deadline_ms: int, topology: str) -> str:
+def failover(gaps: Sequence[FailoverSummary], *, deadline_ms: int, topology: str) -> str:
     """Draw each replication mode's longest write outage after a node is killed."""
     kinds = list(dict.fromkeys(gap.kind for gap in gaps))
     top, row, left = 120, 52, 204
@@ -152,7 +152,7 @@ def failover(gaps: Sequence[Gap], *, deadline_ms: int, topology: str) -> str:
             f"Topology {topology}; bars: maximum of {hits} kills, each node in turn; dots: per killed node",
             "small",
         ),
-        *_key(
+        *_legend(
             NAME_X,
             76,
             (
@@ -191,7 +191,7 @@ def _logarithmic(x: float, width: float, least: float, most: float, unit: str) -
     return Axis(x=x, width=width, least=least, most=most, ticks=tuple(ticks), unit=unit)
 
 
-def balancing(found: Sequence[Served], moved: Mapping[str, float]) -> str:
+def balancing(found: Sequence[BalancerResult], moved: Mapping[str, float]) -> str:
     """Draw each balancer's p99 latency per scenario, and its share of keys remapped when a node joins."""
     balancers = list(moved)
     bottom = TOP + ROW * len(balancers)
@@ -207,7 +207,7 @@ def balancing(found: Sequence[Served], moved: Mapping[str, float]) -> str:
             "Every run sends the same requests, at 40% of the capacity of three equal nodes",
             "small",
         ),
-        *_key(LEFT, TOP - 18, list(scenes.items())),
+        *_legend(LEFT, TOP - 18, list(scenes.items())),
         text(MOVED_X, TOP - 14, "keys remapped", "small"),
         text(MOVED_X, TOP - 2, "when a node joins", "small"),
     ]
@@ -235,7 +235,7 @@ def balancing(found: Sequence[Served], moved: Mapping[str, float]) -> str:
     return document(MOVED_X + 130, bottom + 50, title, parts)
 
 
-def _key(x: float, y: float, entries: Iterable[tuple[str, str]]) -> Iterable[Markup]:
+def _legend(x: float, y: float, entries: Iterable[tuple[str, str]]) -> Iterable[Markup]:
     for words, colour in entries:
         yield rect(x, y - 5, 14, 10, rx=2, fill=colour)
         yield text(x + 20, y + 4, words)

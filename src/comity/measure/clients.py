@@ -48,7 +48,7 @@ class Sample(msgspec.Struct, kw_only=True):
         return self.ended_ns - self.sent_ns
 
 
-class Line:
+class ProbeConnection:
     """A client connection to a co-located node, with one request in flight at a time."""
 
     def __init__(self, cluster: Cluster, node: int, level: str) -> None:
@@ -67,7 +67,7 @@ class Line:
         """Whether no request is in flight."""
         return self.sample is None
 
-    def ask(self, sample: Sample, command: bytes, done: Callable[[Sample], None]) -> None:
+    def send(self, sample: Sample, command: bytes, done: Callable[[Sample], None]) -> None:
         """Send a request, connecting first if needed, and call `done` with its sample when it completes."""
         process = self.cluster.processes[self.node]
         if not process.listening or process.host is None:
@@ -101,9 +101,9 @@ class Line:
             if self._skip:
                 self._skip -= 1
             else:
-                self._answered(reply)
+                self._on_reply(reply)
 
-    def _answered(self, reply: Any) -> None:
+    def _on_reply(self, reply: Any) -> None:
         sample, self.sample = self.sample, None
         if sample is None:
             return
@@ -153,22 +153,22 @@ class Probes:
         self.prefix = prefix
         self.level = level
         self.samples: list[Sample] = []
-        self.marks: dict[str, Sample] = {}
+        self.one_time_writes: dict[str, Sample] = {}
         """Writes to keys that are written only once, by key. They are read back at the end to
         detect losses.
         """
         self.keys: dict[int, list[Key]] = {}
         self.named: dict[str, Key] = {}
-        self._lines: dict[int, list[Line]] = {node: [] for node in cluster.processes}
+        self._lines: dict[int, list[ProbeConnection]] = {node: [] for node in cluster.processes}
         self._turn: dict[tuple[str, int], int] = {}
-        self._made = 0
-        self.reading = self.writing = self.marking = True
+        self._keys_created = 0
+        self.reading = self.writing = self.writes_one_time_keys = True
         for node in cluster.processes:
             self.keys[node] = [self._new_key(node) for _ in range(keys)]
 
     def _new_key(self, node: int) -> Key:
-        self._made += 1
-        key = Key(f"{self.prefix}n{node}.{self._made}")
+        self._keys_created += 1
+        key = Key(f"{self.prefix}n{node}.{self._keys_created}")
         self.named[key.name] = key
         return key
 
@@ -209,8 +209,8 @@ class Probes:
         keys = self.keys[node]
         turn = self._next(WRITE, node, 2 * len(keys))
         free = [key for key in keys[turn // 2 % len(keys) :] + keys if not key.writing]
-        if not free or (self.marking and turn % 2):
-            return self._mark(node)
+        if not free or (self.writes_one_time_keys and turn % 2):
+            return self._write_one_time_key(node)
         key = free[0]
         key.version += 1
         key.writing = True
@@ -218,10 +218,10 @@ class Probes:
         self._send(sample, encode("SET", key.name, key.version), self._written)
         return sample
 
-    def _mark(self, node: int) -> Sample:
-        name = f"{self.prefix}m{len(self.marks)}"
+    def _write_one_time_key(self, node: int) -> Sample:
+        name = f"{self.prefix}m{len(self.one_time_writes)}"
         sample = Sample(kind=WRITE, node=node, key=name, sent_ns=self.world.now_ns, version=1)
-        self.marks[name] = sample
+        self.one_time_writes[name] = sample
         self._send(sample, encode("SET", name, 1), _ignore)
         return sample
 
@@ -240,20 +240,20 @@ class Probes:
         lines = self._lines[sample.node]
         line = next((line for line in lines if line.free), None)
         if line is None:
-            line = Line(self.cluster, sample.node, self.level)
+            line = ProbeConnection(self.cluster, sample.node, self.level)
             lines.append(line)
-        line.ask(sample, command, done)
+        line.send(sample, command, done)
 
     @property
     def waiting(self) -> int:
         """Number of requests in flight."""
         return sum(not line.free for lines in self._lines.values() for line in lines)
 
-    def ask_once(self, node: int, key: str) -> Sample:
+    def read_once(self, node: int, key: str) -> Sample:
         """Send one read of `key` that is not included in `samples`."""
         sample = Sample(kind=READ, node=node, key=key, sent_ns=self.world.now_ns)
-        line = Line(self.cluster, node, self.level)
-        line.ask(sample, encode("GET", key), _ignore)
+        line = ProbeConnection(self.cluster, node, self.level)
+        line.send(sample, encode("GET", key), _ignore)
         return sample
 
 

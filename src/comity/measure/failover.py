@@ -11,8 +11,8 @@ from itertools import pairwise
 
 import msgspec
 
-from comity.measure.clients import OK, WRITE, Line, Sample
-from comity.measure.keyspaces import MILLISECOND_NS, Kind, Measuring, settings_for
+from comity.measure.clients import OK, WRITE, ProbeConnection, Sample
+from comity.measure.keyspaces import MILLISECOND_NS, KeyspaceMode, MeasuredCluster, settings_for
 from comity.replica import SeededRng
 from comity.simulator.runtime.topologies import Topology
 from comity.simulator.sim_profiles import NAME
@@ -22,13 +22,13 @@ PROCESS = "process"
 """Failure mode in which the process is killed, and its kernel resets the connections."""
 MACHINE = "machine"
 """Failure mode in which the machine vanishes without resetting any connection."""
-WAYS = (PROCESS, MACHINE)
+FAILURE_MODES = (PROCESS, MACHINE)
 
 PAUSE_NS = 10 * MILLISECOND_NS
 """A client's pause between a reply and its next write."""
 
 
-class Hit(msgspec.Struct, frozen=True, kw_only=True):
+class FailoverTrial(msgspec.Struct, frozen=True, kw_only=True):
     """The result of killing one node in one simulation."""
 
     kind: str
@@ -43,7 +43,7 @@ class Hit(msgspec.Struct, frozen=True, kw_only=True):
     """Number of writes that failed or had an unknown outcome."""
 
 
-class Gap(msgspec.Struct, frozen=True, kw_only=True):
+class FailoverSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Failover times over all trials of one replication mode and failure mode."""
 
     kind: str
@@ -57,10 +57,10 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Writer:
-    def __init__(self, cluster: Measuring, node: int) -> None:
+    def __init__(self, cluster: MeasuredCluster, node: int) -> None:
         self.cluster = cluster
         self.node = node
-        self.line = Line(cluster, node, "")
+        self.line = ProbeConnection(cluster, node, "")
         self.count = 0
         self.errors = 0
         self.acknowledged_ns: list[int] = []
@@ -69,7 +69,7 @@ class _Writer:
         self.count += 1
         key = f"{NAME}:all" if self.count % 2 else f"{NAME}:own{self.node}"
         sample = Sample(kind=WRITE, node=self.node, key=key, sent_ns=self.cluster.world.now_ns)
-        self.line.ask(sample, encode("SET", key, self.count), self._written)
+        self.line.send(sample, encode("SET", key, self.count), self._written)
 
     def _written(self, sample: Sample) -> None:
         if sample.outcome == OK:
@@ -79,8 +79,8 @@ class _Writer:
         self.cluster.world.after(PAUSE_NS, self.write)
 
 
-def hit(
-    kind: Kind,
+def run_failover_trial(
+    kind: KeyspaceMode,
     topology: Topology,
     victim: int,
     way: str,
@@ -88,9 +88,9 @@ def hit(
     *,
     deadline_ms: int = 5_000,
     watch_ms: int = 4_000,
-) -> Hit:
+) -> FailoverTrial:
     """Kill node `victim` in the failure mode `way`, and measure the write outage on the other nodes."""
-    cluster = Measuring(kind, topology, seed, settings_for(topology, deadline_ms))
+    cluster = MeasuredCluster(kind, topology, seed, settings_for(topology, deadline_ms))
     cluster.begin()
     writers = [_Writer(cluster, node) for node in cluster.processes if node != victim]
     for writer in writers:
@@ -102,7 +102,7 @@ def hit(
     if way == PROCESS:
         cluster.processes[victim].crash()
     else:
-        cluster.network.part([victim])
+        cluster.network.partition([victim])
     cluster.pass_time(watch_ms)
     usual: list[int] = []
     longest = 0
@@ -113,7 +113,7 @@ def hit(
         last = max((time for time in times if time <= killed_ns), default=began_ns)
         edges = [last, *since, cluster.world.now_ns]
         longest = max(longest, *(later - time for time, later in pairwise(edges)))
-    return Hit(
+    return FailoverTrial(
         kind=kind.name,
         way=way,
         seed=seed,
@@ -124,21 +124,21 @@ def hit(
     )
 
 
-def summarise_gaps(hits: Iterable[Hit]) -> list[Gap]:
+def summarise_failovers(hits: Iterable[FailoverTrial]) -> list[FailoverSummary]:
     """Group trials by replication mode and failure mode, and summarize each group."""
-    found: dict[tuple[str, str], list[Hit]] = {}
+    found: dict[tuple[str, str], list[FailoverTrial]] = {}
     for each in sorted(hits, key=lambda each: (each.seed, each.victim)):
         found.setdefault((each.kind, each.way), []).append(each)
-    return [_gap(kind, way, each) for (kind, way), each in found.items()]
+    return [_summarise(kind, way, each) for (kind, way), each in found.items()]
 
 
-def _gap(kind: str, way: str, hits: Sequence[Hit]) -> Gap:
+def _summarise(kind: str, way: str, hits: Sequence[FailoverTrial]) -> FailoverSummary:
     gaps = sorted(each.gap_ms for each in hits)
     usual = sorted(each.usual_ms for each in hits)
     victims: dict[int, float] = {}
     for each in sorted(hits, key=lambda each: (each.victim, each.gap_ms)):
         victims[each.victim] = each.gap_ms
-    return Gap(
+    return FailoverSummary(
         kind=kind,
         way=way,
         worst_ms=gaps[-1],

@@ -20,17 +20,17 @@ from comity.protocols import load
 from comity.replica import KeyedProtocol, Protocol
 from comity.replica.guarantees import Guarantees
 from comity.simulator.runtime.cluster import Cluster
-from comity.simulator.runtime.topologies import Topology, even
+from comity.simulator.runtime.topologies import Topology, uniform
 from comity.simulator.settings import Case, Settings
 from comity.simulator.sim_profiles import NAME, TRIALS, Trial
 from comity.simulator.simulation import create_keyspace
 
 MILLISECOND_NS = 1_000_000
-RULER_US = 20_000
+CALIBRATION_DELAY_US = 20_000
 """One-way delay when counting round trips: small enough to trigger no retry, large enough to dwarf other
 costs.
 """
-RULER_ROUNDS = 3
+CALIBRATION_ROUNDS = 3
 STEP_NS = 50 * MILLISECOND_NS
 
 STEADY = "steady"
@@ -38,7 +38,7 @@ PARTITION = "partition"
 AFTER = "after"
 
 
-class Kind(msgspec.Struct, frozen=True, kw_only=True):
+class KeyspaceMode(msgspec.Struct, frozen=True, kw_only=True):
     """A keyspace configuration to measure: protocol, options and consistency level."""
 
     name: str
@@ -52,7 +52,7 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
         """The protocol named by `replication`. Raises `KeyError` if there is none."""
         return load()[self.replication]
 
-    def promise(self, replicas: int) -> Guarantees | None:
+    def guarantees(self, replicas: int) -> Guarantees | None:
         """Return the guarantees that `comity explain` shows, or None if the protocol declares none."""
         protocol = self.protocol
         if protocol.promise is None:
@@ -61,12 +61,12 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
 
     def level_of(self, replicas: int) -> str:
         """Return the configured consistency level, or else the strongest supported one."""
-        promise = self.promise(replicas)
+        promise = self.guarantees(replicas)
         return self.level or (promise.levels[0] if promise is not None else "linearizable")
 
 
 KINDS = {
-    name: Kind(name=name, replication=trial.replication, options=trial.options, level=trial.level)
+    name: KeyspaceMode(name=name, replication=trial.replication, options=trial.options, level=trial.level)
     for name, trial in TRIALS.items()
 }
 
@@ -74,7 +74,7 @@ KINDS = {
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The parameters of a measurement. Durations are in milliseconds of virtual time."""
 
-    kind: Kind
+    kind: KeyspaceMode
     topology: Topology
     period_ms: int = 100
     """Interval between reads, and between writes, on each node."""
@@ -138,17 +138,17 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     simulated_ms: int
 
 
-class Ruler(msgspec.Struct, frozen=True, kw_only=True):
+class RoundTripCounts(msgspec.Struct, frozen=True, kw_only=True):
     """The median number of round trips of a read and of a write through each node, in order of node ID."""
 
     reads: tuple[float, ...]
     writes: tuple[float, ...]
 
 
-class Measuring(Cluster):
+class MeasuredCluster(Cluster):
     """A simulated cluster with one keyspace under measurement, and no workload of its own."""
 
-    def __init__(self, kind: Kind, topology: Topology, seed: int, settings: Settings) -> None:
+    def __init__(self, kind: KeyspaceMode, topology: Topology, seed: int, settings: Settings) -> None:
         case = Case(
             seed=seed, protocol="raft", nodes=len(topology.nodes), settings=settings, recovery_ms=20_000
         )
@@ -204,25 +204,25 @@ def settings_for(topology: Topology, deadline_ms: int, **more: Any) -> Settings:
 def run(plan: Plan, seed: int) -> Run:
     """Measure one seed. Raises `ViolationFound` if an invariant is violated."""
     settings = settings_for(plan.topology, plan.deadline_ms)
-    cluster = Measuring(plan.kind, plan.topology, seed, settings)
+    cluster = MeasuredCluster(plan.kind, plan.topology, seed, settings)
     cluster.begin()
     probes = Probes(cluster, prefix=f"{NAME}:", level="", keys=plan.keys)
-    probes.marking = False
+    probes.writes_one_time_keys = False
     probes.start(plan.period_ms * MILLISECOND_NS)
     cluster.pass_time(plan.warm_ms)
     starts = {STEADY: cluster.world.now_ns}
     cluster.pass_time(plan.steady_ms - 1_000)
-    probes.marking = True
+    probes.writes_one_time_keys = True
     cluster.pass_time(1_000)
     side = plan.cut(seed)
-    mend = cluster.network.part(side)
+    mend = cluster.network.partition(side)
     starts[PARTITION] = cluster.world.now_ns
     cluster.pass_time(plan.partition_ms)
     probes.writing = False
     mend()
     starts[AFTER] = cluster.world.now_ns
     converged_ms = _converge(cluster, probes, plan, starts[AFTER])
-    lost, unreadable = _lost(cluster, probes, plan)
+    lost, unreadable = _count_lost(cluster, probes, plan)
     acknowledged = sum(sample.kind == WRITE and sample.outcome == OK for sample in probes.samples)
     return Run(
         seed=seed,
@@ -271,10 +271,10 @@ def _staleness(probes: Probes, sample: Sample) -> tuple[int, int]:
     key = probes.named.get(sample.key)
     if sample.kind != READ or sample.outcome != OK or key is None:
         return 0, 0
-    return missed(key, sample.sent_ns, sample.version)
+    return missed_versions(key, sample.sent_ns, sample.version)
 
 
-def missed(key: Key, asked_ns: int, seen: int) -> tuple[int, int]:
+def missed_versions(key: Key, asked_ns: int, seen: int) -> tuple[int, int]:
     """Return (age of the oldest, count) of the versions above `seen` acknowledged before `asked_ns`."""
     newest = bisect_left(key.acknowledged, (asked_ns, 0))
     first = bisect_right(key.acknowledged, seen, key=lambda each: each[1])
@@ -283,7 +283,7 @@ def missed(key: Key, asked_ns: int, seen: int) -> tuple[int, int]:
     return asked_ns - key.acknowledged[first][0], newest - first
 
 
-def _converge(cluster: Measuring, probes: Probes, plan: Plan, healed_ns: int) -> float:
+def _converge(cluster: MeasuredCluster, probes: Probes, plan: Plan, healed_ns: int) -> float:
     """Wait until two successive reads of each key agree on all nodes. Return the time to converge in ms, or
     -1.
 
@@ -298,32 +298,37 @@ def _converge(cluster: Measuring, probes: Probes, plan: Plan, healed_ns: int) ->
         last: dict[tuple[int, str], list[Sample]] = {}
         for sample in reads:
             last.setdefault((sample.node, sample.key), []).append(sample)
-        final = {name: {_shown(last.get((node, name), [])) for node in cluster.processes} for name in names}
+        final = {
+            name: {_stable_version(last.get((node, name), [])) for node in cluster.processes}
+            for name in names
+        }
         if all(len(shown) == 1 and -1 not in shown for shown in final.values()):
-            late = [read.sent_ns for read in reads if read.outcome != SILENT and not _shows(read, final)]
+            late = [
+                read.sent_ns for read in reads if read.outcome != SILENT and not _matches_final(read, final)
+            ]
             return (max(late, default=healed_ns) - healed_ns) / MILLISECOND_NS
     return -1.0
 
 
-def _shown(reads: Sequence[Sample]) -> int:
+def _stable_version(reads: Sequence[Sample]) -> int:
     """Return the version that the last two answered reads both returned, or -1."""
     versions = [read.version if read.outcome == OK else -1 for read in reads if read.outcome != SILENT][-2:]
     return versions[0] if len(versions) == 2 and versions[0] == versions[1] else -1
 
 
-def _shows(read: Sample, final: dict[str, set[int]]) -> bool:
+def _matches_final(read: Sample, final: dict[str, set[int]]) -> bool:
     return read.outcome == OK and (read.key not in final or read.version in final[read.key])
 
 
-def _lost(cluster: Measuring, probes: Probes, plan: Plan) -> tuple[int, int]:
+def _count_lost(cluster: MeasuredCluster, probes: Probes, plan: Plan) -> tuple[int, int]:
     """Return the number of acknowledged writes that no node returns, and of keys that no node can read."""
     probes.reading = False
     _wait(cluster, plan, lambda: not probes.waiting)
-    wanted = [name for name, sample in probes.marks.items() if sample.outcome == OK]
+    wanted = [name for name, sample in probes.one_time_writes.items() if sample.outcome == OK]
     wanted += [key.name for key in probes.named.values() if key.acknowledged]
     shown: dict[str, int] = {}
     for node in cluster.processes:  # One node at a time, because concurrent reads of a key may contend.
-        samples = [probes.ask_once(node, name) for name in wanted]
+        samples = [probes.read_once(node, name) for name in wanted]
         _wait(cluster, plan, lambda asked=samples: all(each.ended_ns >= 0 for each in asked))  # type: ignore[misc]
         for sample in samples:
             if sample.outcome == OK:
@@ -332,23 +337,23 @@ def _lost(cluster: Measuring, probes: Probes, plan: Plan) -> tuple[int, int]:
     for name in wanted:
         if name not in shown:
             continue
-        if name in probes.marks:
+        if name in probes.one_time_writes:
             lost += shown[name] < 1
         else:
             lost += sum(version > shown[name] for _, version in probes.named[name].acknowledged)
     return lost, len(wanted) - len(shown)
 
 
-def _wait(cluster: Measuring, plan: Plan, until: Callable[[], bool]) -> None:
+def _wait(cluster: MeasuredCluster, plan: Plan, until: Callable[[], bool]) -> None:
     """Run until the condition holds, for at most slightly more than the request deadline."""
     limit = cluster.world.now_ns + (plan.deadline_ms + 500) * MILLISECOND_NS
     while cluster.world.now_ns < limit and not until():
         cluster.pass_time(50)
 
 
-def ruler(kind: Kind, replicas: int) -> Ruler:
+def count_round_trips(kind: KeyspaceMode, replicas: int) -> RoundTripCounts:
     """Count the round trips of reads and writes through each node, one request at a time."""
-    topology = even(replicas, RULER_US)
+    topology = uniform(replicas, CALIBRATION_DELAY_US)
     settings = settings_for(
         topology,
         2_500,
@@ -357,20 +362,20 @@ def ruler(kind: Kind, replicas: int) -> Ruler:
         fsync_us=(1, 2),
         drift_ppm=0,
     )
-    cluster = Measuring(kind, topology, 1, settings)
+    cluster = MeasuredCluster(kind, topology, 1, settings)
     cluster.begin()
     cluster.pass_time(1_000)
     probes = Probes(cluster, prefix=f"{NAME}:", level="", keys=1)
-    probes.marking = False
+    probes.writes_one_time_keys = False
     took: dict[tuple[str, int], list[int]] = {}
-    for number in range(RULER_ROUNDS + 1):
+    for number in range(CALIBRATION_ROUNDS + 1):
         for node in cluster.processes:
             for kind_of, ask in ((WRITE, probes.write), (READ, probes.read)):
                 sample = ask(node)
-                cluster.pass_time(RULER_US * 2 * (replicas + 2) // 1000)
+                cluster.pass_time(CALIBRATION_DELAY_US * 2 * (replicas + 2) // 1000)
                 if number and sample.outcome == OK:
                     took.setdefault((kind_of, node), []).append(sample.took_ns)
-    return Ruler(
+    return RoundTripCounts(
         reads=tuple(_round_trips(took.get((READ, node), [])) for node in cluster.processes),
         writes=tuple(_round_trips(took.get((WRITE, node), [])) for node in cluster.processes),
     )
@@ -380,4 +385,4 @@ def _round_trips(times_ns: Sequence[int]) -> float:
     if not times_ns:
         return -1.0
     middle = sorted(times_ns)[len(times_ns) // 2]
-    return round(middle / (2 * RULER_US * 1000), 2)
+    return round(middle / (2 * CALIBRATION_DELAY_US * 1000), 2)

@@ -11,15 +11,15 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.measure.clients import OK, READ, Probes
-from comity.measure.keyspaces import MILLISECOND_NS, Kind, Measuring, settings_for
+from comity.measure.keyspaces import MILLISECOND_NS, KeyspaceMode, MeasuredCluster, settings_for
 from comity.simulator.runtime.topologies import Topology
 from comity.simulator.sim_profiles import NAME
 
 PERIOD_MS = 100
-WATCHED_MS = 6_000
+DURATION_MS = 6_000
 
 
-class Place(msgspec.Struct, frozen=True, kw_only=True):
+class NodeLatency(msgspec.Struct, frozen=True, kw_only=True):
     """The median latencies of one node's clients, in milliseconds, or -1 if no request succeeded."""
 
     node: int
@@ -31,25 +31,25 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
     write: float
 
 
-def places(kind: Kind, topology: Topology, seeds: Sequence[int]) -> list[Place]:
+def measure_locality(kind: KeyspaceMode, topology: Topology, seeds: Sequence[int]) -> list[NodeLatency]:
     """Measure the latencies on every node, over all seeds. Raises `ViolationFound`."""
     took: dict[tuple[int, str], list[int]] = {}
-    holders: set[int] = set()
+    replicas: set[int] = set()
     for seed in seeds:
         cluster = _cluster(kind, topology, seed)
         groups = cluster.catalogue().groups_of(NAME)
-        holders.update(node for group in groups for node in group.view.nodes)
-        for level, probes in _asked(cluster, kind, len(topology.regions)).items():
+        replicas.update(node for group in groups for node in group.view.nodes)
+        for level, probes in _run_probes(cluster, kind, len(topology.regions)).items():
             for sample in probes.samples:
                 if sample.outcome == OK:
                     column = level if sample.kind == READ else ""
                     took.setdefault((sample.node, column), []).append(sample.took_ns)
     levels = _levels(kind, len(topology.regions))
     return [
-        Place(
+        NodeLatency(
             node=node,
             zone=zone,
-            holds=node in holders,
+            holds=node in replicas,
             reads={level: _median_ms(took.get((node, level), [])) for level in levels},
             write=_median_ms(took.get((node, ""), [])),
         )
@@ -57,28 +57,28 @@ def places(kind: Kind, topology: Topology, seeds: Sequence[int]) -> list[Place]:
     ]
 
 
-def _cluster(kind: Kind, topology: Topology, seed: int) -> Measuring:
+def _cluster(kind: KeyspaceMode, topology: Topology, seed: int) -> MeasuredCluster:
     settings = settings_for(topology, 2_500, zones=topology.nodes, replicas=len(topology.regions))
-    cluster = Measuring(kind, topology, seed, settings)
+    cluster = MeasuredCluster(kind, topology, seed, settings)
     cluster.settle()
     cluster.begin()
     return cluster
 
 
-def _levels(kind: Kind, replicas: int) -> tuple[str, ...]:
-    promise = kind.promise(replicas)
+def _levels(kind: KeyspaceMode, replicas: int) -> tuple[str, ...]:
+    promise = kind.guarantees(replicas)
     return promise.levels if promise is not None else (kind.level_of(replicas),)
 
 
-def _asked(cluster: Measuring, kind: Kind, replicas: int) -> dict[str, Probes]:
+def _run_probes(cluster: MeasuredCluster, kind: KeyspaceMode, replicas: int) -> dict[str, Probes]:
     """Run probes at every supported consistency level, and return them by level."""
     asked = {}
     for level in _levels(kind, replicas):
         probes = Probes(cluster, prefix=f"{NAME}:{level}.", level=level, keys=1)
-        probes.marking = False
+        probes.writes_one_time_keys = False
         probes.start(PERIOD_MS * MILLISECOND_NS)
         asked[level] = probes
-    cluster.pass_time(WATCHED_MS)
+    cluster.pass_time(DURATION_MS)
     return asked
 
 

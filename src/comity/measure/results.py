@@ -7,25 +7,25 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 
 from comity.measure.clients import OK, READ, SILENT, WRITE
-from comity.measure.keyspaces import PARTITION, STEADY, Observation, Plan, Ruler, Run
+from comity.measure.keyspaces import PARTITION, STEADY, Observation, Plan, RoundTripCounts, Run
 from comity.replica.guarantees import NO, SOME, YES, Guarantees
 
 MINORITY = "minority"
 MAJORITY = "majority"
 
 ROUND_TRIP_SLACK = 0.2
-SERVED = 0.99
+MIN_AVAILABILITY = 0.99
 """A side counts as available from this success rate on, and as unavailable up to one minus it."""
-NOTICE_MS = 3_000
+VIEW_CHANGE_MS = 3_000
 """Allowance for a view change: a second to suspect a node, one to elect a metadata leader, and two catalogue
 updates.
 """
-ASKED_AGAIN_MS = 1_000
+RETRY_MS = 1_000
 """Time after which a request sent to a failed leader is retried."""
 MARGIN_MS = 500
 
 
-class Figures(msgspec.Struct, frozen=True, kw_only=True):
+class RequestStats(msgspec.Struct, frozen=True, kw_only=True):
     """Availability, latency and staleness of a set of requests."""
 
     count: int
@@ -47,19 +47,19 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     """The most acknowledged versions that a read missed. `age_ms` is the greatest age of a missed version."""
 
 
-class Pair(msgspec.Struct, frozen=True, kw_only=True):
+class ReadWriteStats(msgspec.Struct, frozen=True, kw_only=True):
     """Statistics of the reads and the writes of one location and phase."""
 
-    reads: Figures
-    writes: Figures
+    reads: RequestStats
+    writes: RequestStats
 
 
 class Side(msgspec.Struct, frozen=True, kw_only=True):
     """Statistics of one side of the partition."""
 
-    whole: Pair
+    whole: ReadWriteStats
     """Statistics over the whole partition."""
-    settled: Pair
+    settled: ReadWriteStats
     """Statistics after the side has had time to detect the partition."""
     runs: tuple[float, ...]
     """Each run's write success rate in the settled period."""
@@ -73,7 +73,7 @@ class Side(msgspec.Struct, frozen=True, kw_only=True):
     """The longest latency of an error reply."""
 
 
-class Measured(msgspec.Struct, frozen=True, kw_only=True):
+class Measurement(msgspec.Struct, frozen=True, kw_only=True):
     """All statistics of one replication mode over one topology."""
 
     kind: str
@@ -84,9 +84,9 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     seeds: int
     deadline_ms: int
     longest_round_trip_ms: float
-    ruler: Ruler
-    steady: Pair
-    regions: dict[str, dict[str, Pair]]
+    ruler: RoundTripCounts
+    steady: ReadWriteStats
+    regions: dict[str, dict[str, ReadWriteStats]]
     """Statistics by region and situation: "steady" and, where measured, "minority" and "majority"."""
     minority: Side
     majority: Side
@@ -100,21 +100,21 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     trace_hashes: tuple[str, ...]
 
 
-def summarise(plan: Plan, ruler: Ruler, runs: Sequence[Run]) -> Measured:
+def summarise(plan: Plan, ruler: RoundTripCounts, runs: Sequence[Run]) -> Measurement:
     """Aggregate the runs of one plan into statistics."""
     topology = plan.topology
     ordered = sorted(runs, key=lambda run: run.seed)
     everything = [each for run in ordered for each in run.observations]
     unit_us = {node: topology.to_majority_us(node) for node in range(1, plan.replicas + 1)}
 
-    def pair(chosen: Callable[[Observation], bool]) -> Pair:
+    def pair(chosen: Callable[[Observation], bool]) -> ReadWriteStats:
         found = [each for each in everything if chosen(each)]
-        return Pair(
-            reads=_figures([each for each in found if each.kind == READ], unit_us),
-            writes=_figures([each for each in found if each.kind == WRITE], unit_us),
+        return ReadWriteStats(
+            reads=_request_stats([each for each in found if each.kind == READ], unit_us),
+            writes=_request_stats([each for each in found if each.kind == WRITE], unit_us),
         )
 
-    regions: dict[str, dict[str, Pair]] = {}
+    regions: dict[str, dict[str, ReadWriteStats]] = {}
     for region in topology.regions:
         inside = topology.nodes_in(region)
         regions[region] = {STEADY: pair(lambda each, at=inside: each.phase == STEADY and each.node in at)}  # type: ignore[misc]
@@ -154,7 +154,7 @@ def summarise(plan: Plan, ruler: Ruler, runs: Sequence[Run]) -> Measured:
         )
 
     converged = [run.converged_ms for run in ordered]
-    return Measured(
+    return Measurement(
         kind=plan.kind.name,
         replication=plan.kind.replication,
         level=plan.kind.level_of(plan.replicas),
@@ -180,19 +180,19 @@ def _share(observations: Sequence[Observation], *outcomes: str) -> float:
     return sum(each.outcome in outcomes for each in observations) / len(observations) if observations else 0.0
 
 
-def _figures(observations: Sequence[Observation], unit_us: dict[int, int]) -> Figures:
+def _request_stats(observations: Sequence[Observation], unit_us: dict[int, int]) -> RequestStats:
     good = sorted((each for each in observations if each.outcome == OK), key=lambda each: each.took_us)
     silent = _share(observations, SILENT)
     available = _share(observations, OK)
     stale = [each for each in good if each.behind]
     units = sorted(each.took_us / unit_us[each.node] for each in good if unit_us[each.node])
-    return Figures(
+    return RequestStats(
         count=len(observations),
         available=available,
         refused=max(0.0, 1.0 - available - silent) if observations else 0.0,
         silent=silent,
-        median_ms=_rank(good, 50),
-        p99_ms=_rank(good, 99),
+        median_ms=_percentile_ms(good, 50),
+        p99_ms=_percentile_ms(good, 99),
         round_trips=round(units[(len(units) - 1) // 2], 2) if units else -1.0,
         stale=len(stale) / len(good) if good else 0.0,
         age_ms=max((each.age_us for each in stale), default=0) / 1000,
@@ -200,7 +200,7 @@ def _figures(observations: Sequence[Observation], unit_us: dict[int, int]) -> Fi
     )
 
 
-def _rank(ordered: Sequence[Observation], percent: int) -> float:
+def _percentile_ms(ordered: Sequence[Observation], percent: int) -> float:
     """Return a nearest-rank percentile of latencies that are already sorted, or -1 if there are none."""
     return ordered[-(-len(ordered) * percent // 100) - 1].took_us / 1000 if ordered else -1.0
 
@@ -221,18 +221,18 @@ def _first_answer(runs: Iterable[Run], cut: Callable[[Observation], bool]) -> fl
 # -- comparison with the declared guarantees
 
 
-def agrees(measured: Measured, promise: Guarantees) -> list[str]:
+def discrepancies(measured: Measurement, promise: Guarantees) -> list[str]:
     """Return a sentence for each measurement that contradicts the guarantees; [] if all agree."""
     found = [
-        *_round_trips(measured, promise),
-        *_sides(measured, promise),
-        *_refusals(measured),
-        *_data(measured, promise),
+        *_check_round_trips(measured, promise),
+        *_check_availability(measured, promise),
+        *_check_deadlines(measured),
+        *_check_consistency(measured, promise),
     ]
     return [f"{measured.kind}, {measured.level}, {measured.topology}: {each}" for each in found]
 
 
-def _round_trips(measured: Measured, promise: Guarantees) -> Iterable[str]:
+def _check_round_trips(measured: Measurement, promise: Guarantees) -> Iterable[str]:
     service = promise.at(measured.level)
     for what, promised, counted in (
         ("read", service.read_round_trips, measured.ruler.reads),
@@ -246,36 +246,36 @@ def _round_trips(measured: Measured, promise: Guarantees) -> Iterable[str]:
         elif max(counted) > most + ROUND_TRIP_SLACK:
             yield f"a {what} should take at most {most:g} round trips; it took {max(counted):g}"
     for what, figures in (("reads", measured.steady.reads), ("writes", measured.steady.writes)):
-        if figures.available < SERVED:
+        if figures.available < MIN_AVAILABILITY:
             yield f"without faults only {figures.available:.1%} of the {what} succeeded"
 
 
-def _sides(measured: Measured, promise: Guarantees) -> Iterable[str]:
+def _check_availability(measured: Measurement, promise: Guarantees) -> Iterable[str]:
     for name, side, claim in (
         (MINORITY, measured.minority, promise.on_minority),
         (MAJORITY, measured.majority, promise.on_majority),
     ):
         for what, figures in (("reads", side.settled.reads), ("writes", side.settled.writes)):
             promised = claim(measured.level, measured.replicas, writes=what == "writes")
-            if promised == YES and figures.available < SERVED:
+            if promised == YES and figures.available < MIN_AVAILABILITY:
                 yield f"the {name} should serve {what}; {figures.available:.1%} succeeded"
-            elif promised == NO and figures.available > 1 - SERVED:
+            elif promised == NO and figures.available > 1 - MIN_AVAILABILITY:
                 yield f"the {name} should reject {what}; {figures.available:.1%} succeeded"
             elif promised == SOME and what == "writes":
-                mixed = [share for share in side.runs if 1 - SERVED < share < SERVED]
+                mixed = [share for share in side.runs if 1 - MIN_AVAILABILITY < share < MIN_AVAILABILITY]
                 if mixed:
                     yield f"a {name} should serve all {what} or none; in one run {mixed[0]:.1%} succeeded"
     served = promise.on_majority(measured.level, measured.replicas, writes=True) == YES
-    limit = promise.failover_ns / 1e6 + (NOTICE_MS if promise.control_group else 0)
+    limit = promise.failover_ns / 1e6 + (VIEW_CHANGE_MS if promise.control_group else 0)
     if promise.failover_ns or promise.control_group:
-        limit += ASKED_AGAIN_MS
+        limit += RETRY_MS
     limit += 4 * measured.longest_round_trip_ms + MARGIN_MS
     first = measured.majority.first_answer_ms
     if served and not 0 <= first <= limit:
         yield f"the majority should fail over within about {limit:.0f} ms; it took {first:.0f} ms"
 
 
-def _refusals(measured: Measured) -> Iterable[str]:
+def _check_deadlines(measured: Measurement) -> Iterable[str]:
     for name, side in ((MINORITY, measured.minority), (MAJORITY, measured.majority)):
         silent = max(side.whole.reads.silent, side.whole.writes.silent)
         if silent:
@@ -287,7 +287,7 @@ def _refusals(measured: Measured) -> Iterable[str]:
             )
 
 
-def _data(measured: Measured, promise: Guarantees) -> Iterable[str]:
+def _check_consistency(measured: Measurement, promise: Guarantees) -> Iterable[str]:
     service = promise.at(measured.level)
     places = (
         ("without faults", measured.steady),
@@ -306,7 +306,7 @@ def _data(measured: Measured, promise: Guarantees) -> Iterable[str]:
         yield f"no acknowledged write should be lost; {measured.lost} were"
     elif promise.loss_entries and measured.lost > promise.loss_entries:
         yield f"at most {promise.loss_entries} acknowledged writes may be lost; {measured.lost} were"
-    limit = promise.convergence_ns / 1e6 + (NOTICE_MS if promise.control_group else 0)
+    limit = promise.convergence_ns / 1e6 + (VIEW_CHANGE_MS if promise.control_group else 0)
     limit += 8 * measured.longest_round_trip_ms + MARGIN_MS
     if not 0 <= measured.converged_ms <= limit:
         took = f"it took {measured.converged_ms:.0f} ms" if measured.converged_ms >= 0 else "they never did"

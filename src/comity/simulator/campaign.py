@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from comity.simulator.coverage import Confidence, Coverage, Covered
+from comity.simulator.coverage import Confidence, Coverage, CoverageTotals
 from comity.simulator.errors import Violation
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
 from comity.simulator.mutants import mutant_named
@@ -97,7 +97,7 @@ class Summary(msgspec.Struct, kw_only=True):
     """Number of keys for which the linearizability checker hit its search limit."""
     operations: dict[str, int] = {}
     faults: dict[str, int] = {}
-    covered: Covered = msgspec.field(default_factory=Covered)
+    covered: CoverageTotals = msgspec.field(default_factory=CoverageTotals)
     protocol: str = ""
     """The protocol whose mutants serve as the benchmark in `confidence`."""
 
@@ -141,20 +141,20 @@ class Summary(msgspec.Struct, kw_only=True):
     @property
     def confidence(self) -> Confidence:
         """Statistical confidence of the run. Any seed without a verdict counts as a possible failure."""
-        doubtful = self.failures or self.lost or self.unknown_keys or not self.operations.get("ok")
-        return self.covered.confidence(self.protocol, bool(doubtful))
+        inconclusive = self.failures or self.lost or self.unknown_keys or not self.operations.get("ok")
+        return self.covered.confidence(self.protocol, bool(inconclusive))
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as JSON-compatible data."""
-        words: dict[str, Any] = msgspec.to_builtins(self)
-        words["failures"] = [
+        data: dict[str, Any] = msgspec.to_builtins(self)
+        data["failures"] = [
             {"seed": seed, **msgspec.to_builtins(violation)} for seed, violation in self.failures.items()
         ]
-        del words["covered"]
-        words["confidence"] = msgspec.to_builtins(self.confidence)
-        words["passed"] = self.passed
-        words["simulated_seconds_per_wall_second_and_core"] = round(self.speed, 2)
-        return words
+        del data["covered"]
+        data["confidence"] = msgspec.to_builtins(self.confidence)
+        data["passed"] = self.passed
+        data["simulated_seconds_per_wall_second_and_core"] = round(self.speed, 2)
+        return data
 
 
 def _sum(total: dict[str, int], more: dict[str, int]) -> dict[str, int]:
@@ -168,7 +168,7 @@ def cores() -> int:
 
 
 @cache
-def _collect_seldom() -> None:
+def _reduce_gc_frequency() -> None:
     """Make garbage collection rarer, once per process: simulations allocate a lot but create few cycles."""
     gc.freeze()
     gc.set_threshold(COLLECT_EVERY, 20, 50)
@@ -176,7 +176,7 @@ def _collect_seldom() -> None:
 
 def run_seed(plan: Plan, seed: int) -> tuple[Result, int]:
     """Simulate one seed with coverage tracking, and return (result, CPU nanoseconds)."""
-    _collect_seldom()
+    _reduce_gc_frequency()
     before = time.process_time_ns()
     coverage = Coverage()
     result = coverage.added_to(run_case(plan.case(seed), coverage.attach))

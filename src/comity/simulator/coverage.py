@@ -20,14 +20,14 @@ from comity.node.groups.local import Replica
 from comity.simulator.runtime.message_names import status_of
 from comity.simulator.simulation import Result, Simulation
 
-LOOK_EVERY_NS = 200_000_000
+SAMPLE_INTERVAL_NS = 200_000_000
 COMPARED = ("term", "ballot", "commit", "last")
 """Status counters in which a replica can lag behind the others."""
-MOST_SEEN = 1_000_000
-DOUBT = 0.05
+MAX_TRACKED = 1_000_000
+SIGNIFICANCE_LEVEL = 0.05
 
 
-class Several:
+class MixedMessages:
     """Placeholder type for a turn that received messages of more than one type."""
 
 
@@ -39,7 +39,7 @@ class Coverage:
         self._sent: set[tuple[type | None, type]] = set()
         self._changes: set[str] = set()
         self._roles: dict[tuple[int, int], str] = {}
-        self._look_ns = 0
+        self._next_sample_ns = 0
 
     def attach(self, simulation: Simulation) -> None:
         """Hook into a simulation that has not started yet."""
@@ -58,40 +58,42 @@ class Coverage:
     def _watch(self, node: int, group: Replica) -> None:
         core: Any = group.core
         receive, take, world, seen = core.receive, core.take, self._cluster.world, self._sent.add
-        heard: type | None = None
+        received_type: type | None = None
 
         def received(now_ns: int, sender: int, message: Any) -> None:
-            nonlocal heard
-            heard = type(message) if heard in (None, type(message)) else Several
+            nonlocal received_type
+            received_type = type(message) if received_type in (None, type(message)) else MixedMessages
             receive(now_ns, sender, message)
 
         def taken(now_ns: int) -> Any:
-            nonlocal heard
+            nonlocal received_type
             effects = take(now_ns)
             for send in effects.send:
-                seen((heard, type(send.message)))
+                seen((received_type, type(send.message)))
             for send in effects.send_durable:
-                seen((heard, type(send.message)))
-            heard = None
-            if world.now_ns >= self._look_ns:
-                self._look_ns = world.now_ns + LOOK_EVERY_NS
-                self._look(group.number)
+                seen((received_type, type(send.message)))
+            received_type = None
+            if world.now_ns >= self._next_sample_ns:
+                self._next_sample_ns = world.now_ns + SAMPLE_INTERVAL_NS
+                self._sample_state(group.number)
             return effects
 
         core.receive, core.take = received, taken
 
-    def _look(self, number: int) -> None:
+    def _sample_state(self, number: int) -> None:
         processes = self._cluster.processes
-        told = {
+        statuses = {
             node: status_of(group.core)
             for node, process in processes.items()
             if process.host and (group := process.host.directory.replicas.get(number))
         }
-        names = [name for name in COMPARED if all(isinstance(each.get(name), int) for each in told.values())]
-        most = {name: max((each[name] for each in told.values()), default=0) for name in names}
+        names = [
+            name for name in COMPARED if all(isinstance(each.get(name), int) for each in statuses.values())
+        ]
+        most = {name: max((each[name] for each in statuses.values()), default=0) for name in names}
         cut = [link.source for link in self._cluster.network.links.values() if link.cuts]
         state = []
-        for node, status in told.items():
+        for node, status in statuses.items():
             role = str(status.get("role", "replica"))
             if (before := self._roles.get((node, number), role)) != role:
                 self._changes.add(f"from {before} to {role}")
@@ -113,7 +115,7 @@ class Novelty(msgspec.Struct, frozen=True):
     """
 
 
-class Yardstick(msgspec.Struct, frozen=True):
+class MutantBenchmark(msgspec.Struct, frozen=True):
     """How many seeds it took to catch the known mutants, each in its own tailored scenario."""
 
     of: str
@@ -134,10 +136,10 @@ class Confidence(msgspec.Struct, frozen=True):
     states: Novelty
     behaviours: Novelty
     newest_behaviour: str
-    yardstick: Yardstick
+    yardstick: MutantBenchmark
 
 
-class Covered(msgspec.Struct):
+class CoverageTotals(msgspec.Struct):
     """Coverage of many simulations: each state or behaviour maps to (lowest seed, number of seeds)."""
 
     seeds: set[int] = set()
@@ -151,18 +153,18 @@ class Covered(msgspec.Struct):
         for seen, found in both:
             for each in found:
                 first, count = seen.get(each, (result.seed, 0))
-                if count or len(seen) < MOST_SEEN:
+                if count or len(seen) < MAX_TRACKED:
                     seen[each] = min(first, result.seed), count + 1
 
     def confidence(self, protocol: str, failed: bool) -> Confidence:
         """Compute the confidence statistics for the seeds added so far."""
         tried = len(self.seeds)
         return Confidence(
-            failing_share_below=1 - DOUBT ** (1 / tried) if tried and not failed else None,
+            failing_share_below=1 - SIGNIFICANCE_LEVEL ** (1 / tried) if tried and not failed else None,
             states=self._novelty(self.states),
             behaviours=self._novelty(self.behaviours),
             newest_behaviour=max(sorted(self.behaviours), key=self.behaviours.__getitem__, default=""),
-            yardstick=_yardstick(protocol, tried),
+            yardstick=_mutant_benchmark(protocol, tried),
         )
 
     def _novelty(self, seen: dict[Any, tuple[int, int]]) -> Novelty:
@@ -178,10 +180,10 @@ def seeds_of_mutants() -> dict[str, dict[str, int]]:
     return msgspec.json.decode(kept, type=dict[str, dict[str, int]])
 
 
-def _yardstick(protocol: str, tried: int) -> Yardstick:
+def _mutant_benchmark(protocol: str, tried: int) -> MutantBenchmark:
     known = seeds_of_mutants()
     took = known.get(protocol) or {name: seeds for each in known.values() for name, seeds in each.items()}
-    return Yardstick(
+    return MutantBenchmark(
         of=protocol if protocol in known else "comity",
         mutants=len(took),
         caught=sum(seeds <= tried for seeds in took.values()),

@@ -8,14 +8,14 @@ import msgspec
 
 from comity.keyspaces.catalogue import ENGINE
 from comity.replica import SeededRng
-from comity.simulator.byzantine.attacker import TREASONS
+from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS
 from comity.simulator.byzantine.charters import IDEAL
 from comity.simulator.byzantine.faulty_node import LIES
-from comity.simulator.byzantine.simulation import ByzantineSimulation, besieged
+from comity.simulator.byzantine.simulation import ByzantineSimulation, as_byzantine_case
 from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.injector import fault_of, plan
 from comity.simulator.faults.lost_disk import with_lost_disk
-from comity.simulator.faults.mixed_versions import upgraded
+from comity.simulator.faults.mixed_versions import with_rolling_upgrade
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.mutation import replaced
 from comity.simulator.plugins import include
@@ -53,7 +53,7 @@ def case_of(
         settings = msgspec.structs.replace(settings, groups=1, replicas=replicas)
     versions = SeededRng(seed, "versions")
     if (versions.chance(0.2) or mixed) and trial.replication != ENGINE:  # No earlier version has engines.
-        settings, faults = upgraded(versions, settings, faults, nodes, duration_ms)
+        settings, faults = with_rolling_upgrade(versions, settings, faults, nodes, duration_ms)
     faults = with_lost_disk(seed, faults, nodes, duration_ms)
     remembered = SeededRng(seed, "remembered").pick((0, 0, 1, 2))
     settings = msgspec.structs.replace(settings, remembered=remembered)
@@ -87,11 +87,11 @@ def with_liars(case: Case, count: int, lies: tuple[str, ...] = ()) -> Case:
     """
     stream, chartered = SeededRng(case.seed, "liars"), trial_of(case.protocol).chartered
     if count:
-        known = list(TREASONS if chartered else LIES)
+        known = list(PROTOCOL_ATTACKS if chartered else LIES)
         lies = lies or tuple(lie for lie in known if stream.chance(0.5)) or (stream.pick(known),)
         liars = tuple(stream.shuffled(list(range(1, case.nodes + 1)))[:count])
         case = msgspec.structs.replace(case, liars=liars, lies=lies)
-    return besieged(case, usurped=count > 0 and case.seed % 2 == 1) if chartered else case
+    return as_byzantine_case(case, usurped=count > 0 and case.seed % 2 == 1) if chartered else case
 
 
 def _reshapes(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...]:

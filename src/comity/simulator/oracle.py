@@ -31,14 +31,14 @@ class Oracle:
         def taken(now_ns: int) -> Effects:
             effects: Effects = take(now_ns)
             if effects.apply:
-                self._applied(node, name, effects)
+                self._check_applied(node, name, effects)
             if getattr(core, "leader", 0) == node:
-                self._leads(node, name, core)
+                self._check_leader(node, name, core)
             return effects
 
         core.take = taken
 
-    def _applied(self, node: int, name: str, effects: Effects) -> None:
+    def _check_applied(self, node: int, name: str, effects: Effects) -> None:
         committed = self.committed.setdefault(name, {})
         for entry in effects.apply:
             self.entries += 1
@@ -54,7 +54,7 @@ class Oracle:
                     node,
                 )
 
-    def _leads(self, node: int, name: str, core: Any) -> None:
+    def _check_leader(self, node: int, name: str, core: Any) -> None:
         term = getattr(core, "term", None)
         if term is None:
             return

@@ -41,7 +41,7 @@ def include(source: str) -> Included:
     bugs = outside.declared("MUTANTS", Mutant, "mutants")
     with blamed(source):
         filled = (
-            sim_profiles.filled(outside.protocol, each)
+            sim_profiles.with_defaults(outside.protocol, each)
             for each in (_default_trial(outside.protocol), *declared)
         )
         tried = {trial.name: msgspec.structs.replace(trial, source=source) for trial in filled}
@@ -68,5 +68,5 @@ def _default_trial(protocol: Protocol | KeyedProtocol) -> SimProfile:
 
     Linearizable registers need only a majority of current replicas, so their replicas need not converge.
     """
-    linearizable = sim_profiles.filled(protocol, SimProfile()).level == LINEARIZABLE
+    linearizable = sim_profiles.with_defaults(protocol, SimProfile()).level == LINEARIZABLE
     return SimProfile(converges=not (isinstance(protocol, KeyedProtocol) and linearizable))

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from comity.replica import SeededRng
-from comity.simulator.byzantine.simulation import OF_SIEGES
+from comity.simulator.byzantine.simulation import BYZANTINE_FAULTS
 from comity.simulator.faults.injector import KINDS, fault_of
 from comity.simulator.faults.lost_disk import episode
 from comity.simulator.faults.mixed_versions import STEPS
@@ -41,7 +41,7 @@ FAMILIES = {
     "upgrade": STEPS,
 }
 """Fault kinds by family name, including kinds that only mutant scenarios use."""
-THROUGHOUT: dict[str, tuple[str, Any, tuple[Any, ...]]] = {
+SETTING_FAULTS: dict[str, tuple[str, Any, tuple[Any, ...]]] = {
     "loss": ("loss", 0.0, (0.01, 0.05, 0.15)),
     "duplicate": ("duplicate", 0.0, (0.01, 0.05)),
     "reorder": ("reorder", 0.0, (0.01, 0.1)),
@@ -51,21 +51,28 @@ THROUGHOUT: dict[str, tuple[str, Any, tuple[Any, ...]]] = {
     "upgrade": ("earlier", (), ()),
 }
 """Faults that are settings for the whole run: kind -> (setting, value when off, possible values when on)."""
-NAMED = (*KINDS, *(kind for kind in THROUGHOUT if kind not in KINDS), "reshape", EMPTY_DISK, *CLOCK_KINDS)
+SELECTABLE_KINDS = (
+    *KINDS,
+    *(kind for kind in SETTING_FAULTS if kind not in KINDS),
+    "reshape",
+    EMPTY_DISK,
+    *CLOCK_KINDS,
+)
 """The fault kinds that a user can select by name."""
-AFTER_STORY_MS = 1_000
+SCHEDULE_TAIL_MS = 1_000
 """Extra time after a schedule's last event, for outstanding replies and flapping links."""
 
 
-def kinds_of(words: str) -> frozenset[str]:
+def kinds_of(text: str) -> frozenset[str]:
     """Parse a list of fault kinds and families, such as "crash,rot". Raises `ValueError` for an
     unknown name.
     """
     kinds: set[str] = set()
-    for word in map(str.strip, words.split(",")) if words not in ("", "none") else ():
-        if word not in FAMILIES and word not in NAMED:
+    for word in map(str.strip, text.split(",")) if text not in ("", "none") else ():
+        if word not in FAMILIES and word not in SELECTABLE_KINDS:
             rows = (
-                f"\n  {name:12}{', '.join(filter(NAMED.__contains__, of))}" for name, of in FAMILIES.items()
+                f"\n  {name:12}{', '.join(filter(SELECTABLE_KINDS.__contains__, of))}"
+                for name, of in FAMILIES.items()
             )
             raise ValueError(
                 f"unknown fault {word!r}; pass none, or any of these families and faults:{''.join(rows)}"
@@ -74,7 +81,7 @@ def kinds_of(words: str) -> frozenset[str]:
     return frozenset(kinds)
 
 
-def possible(trial: Trial, nodes: int) -> list[str]:
+def applicable_kinds(trial: Trial, nodes: int) -> list[str]:
     """Return the fault kinds that apply to this simulation profile and cluster size."""
     never = {
         *(MEMBERSHIP if trial.prefix else ()),
@@ -83,7 +90,7 @@ def possible(trial: Trial, nodes: int) -> list[str]:
         *(("rot", "misdirect", "upgrade", "wrong-clock") if trial.chartered else ()),
         *((*FAMILIES["partition"], *FAMILIES["network"]) if nodes == 1 else ()),
     }
-    return [kind for kind in NAMED if kind not in never]
+    return [kind for kind in SELECTABLE_KINDS if kind not in never]
 
 
 def commands_of(trial: Trial) -> dict[str, str]:
@@ -110,30 +117,32 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     def applied(self, case: Case) -> Case:
         """Return a generated case with these restrictions applied."""
         if self.story is not None:
-            case = _scheduled(case, self.story)
+            case = _with_schedule(case, self.story)
         if self.only is not None:
-            case = _drawn(case, self.only - self.without)
-        changes = {name: off for kind, (name, off, _) in THROUGHOUT.items() if kind in self.without}
+            case = _with_random_faults(case, self.only - self.without)
+        changes = {name: off for kind, (name, off, _) in SETTING_FAULTS.items() if kind in self.without}
         if self.topology is not None:
             changes |= {"latencies_us": self.topology.latencies_us(), "zones": self.topology.nodes}
         faults = tuple(fault for fault in case.faults if fault.kind not in self.without)
         return replace(case, settings=replace(case.settings, **changes), faults=faults)
 
 
-def _drawn(case: Case, allowed: frozenset[str]) -> Case:
+def _with_random_faults(case: Case, allowed: frozenset[str]) -> Case:
     """Regenerate the faults from a random non-empty subset of `allowed`. An upgrade is kept whole
     or dropped.
     """
     stream = SeededRng(case.seed, "chosen faults")
-    kinds = [kind for kind in possible(trial_of(case.protocol), case.nodes) if kind in allowed]
+    kinds = [kind for kind in applicable_kinds(trial_of(case.protocol), case.nodes) if kind in allowed]
     upgrades = "upgrade" in kinds and case.settings.earlier
     kinds = [kind for kind in kinds if kind != "upgrade" and not (upgrades and kind in ("remove", "replace"))]
     kinds = [kind for kind in kinds if stream.chance(0.5)] or kinds
     changes = {
-        name: stream.pick(on) if kind in kinds else off for kind, (name, off, on) in THROUGHOUT.items()
+        name: stream.pick(on) if kind in kinds else off for kind, (name, off, on) in SETTING_FAULTS.items()
     }
     changes |= {"earlier": upgrades or (), "lease": case.settings.lease and "drift" not in kinds}
-    faults = [fault for fault in case.faults if fault.kind in OF_SIEGES or (upgrades and fault.kind in STEPS)]
+    faults = [
+        fault for fault in case.faults if fault.kind in BYZANTINE_FAULTS or (upgrades and fault.kind in STEPS)
+    ]
     timed = [kind for kind in kinds if kind in (*KINDS, "reshape", *CLOCK_KINDS)]
     at_ms, gap_ms = stream.below(min(1000, case.duration_ms)), stream.pick((250, 700, 1500))
     while timed and at_ms < case.duration_ms:
@@ -144,14 +153,14 @@ def _drawn(case: Case, allowed: frozenset[str]) -> Case:
     return replace(case, settings=replace(case.settings, **changes), faults=tuple(faults))
 
 
-def _scheduled(case: Case, story: Schedule) -> Case:
+def _with_schedule(case: Case, story: Schedule) -> Case:
     trial, old = trial_of(case.protocol), case.settings
     case = replace(
         case,
         settings=Settings(
             steady=story.steady, drift_ppm=0, options=old.options, bounds=old.bounds, groups=old.groups
         ),
-        duration_ms=max(story.end_ms + AFTER_STORY_MS, 0 if story.operations else case.duration_ms),
+        duration_ms=max(story.end_ms + SCHEDULE_TAIL_MS, 0 if story.operations else case.duration_ms),
         faults=tuple(story.faults),
         delays=tuple(story.delays),
     )

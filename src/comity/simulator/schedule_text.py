@@ -54,7 +54,7 @@ SENTENCES = {
     **{kind: "at {at} " + words for kind, words in FAULTS.items()},
     **{str(kind): "from {at} to {to} " + words for kind, words in DELAYS.items()},
 }
-_GAPS = {
+_FIELD_PATTERNS = {
     **dict.fromkeys(("at", "to", "until", "duration"), r"\d{1,9}(?:\.\d+)? ?m?s"),
     **dict.fromkeys(("node", "other", "count", "client"), r"\d{1,3}"),
     "nodes": r"nodes? \d{1,3}(?:(?:, | and )\d{1,3})*",
@@ -67,13 +67,13 @@ _GAPS = {
 ANY_MESSAGE = "message"
 WRITES = ("set", "cas", "setnx", "getset", "append", "pair", "put")
 """Operation kinds that take a value."""
-LONGEST_MS = 600_000
-MOST_NODES = 15
-LINES = 12
+MAX_DURATION_MS = 600_000
+MAX_NODES = 15
+MAX_DESCRIBED_EVENTS = 12
 """A case with more events than this is not described."""
 
 
-class StoryError(ValueError):
+class ScheduleError(ValueError):
     """An invalid schedule. The message names the line and suggests a fix."""
 
 
@@ -95,9 +95,9 @@ def command_of(operation: Operation) -> str:
     return f"{operation.kind} {operation.key}{value}"
 
 
-def told(case: Case) -> list[str]:
+def describe_case(case: Case) -> list[str]:
     """Return one line per fault, delay and operation, in time order. Return [] if there are too many."""
-    if len(case.faults) + len(case.delays) + len(case.operations) > LINES:
+    if len(case.faults) + len(case.delays) + len(case.operations) > MAX_DESCRIBED_EVENTS:
         return []
     lines: list[tuple[float, str]] = []
 
@@ -130,32 +130,34 @@ def read(text: str, nodes: int, commands: dict[str, str]) -> Schedule:
 
     `nodes` is the default cluster size, and `commands` maps the allowed commands to operation kinds.
     """
-    story = Schedule(nodes=nodes)
+    schedule = Schedule(nodes=nodes)
     for number, written in enumerate(text.splitlines(), 1):
         if line := " ".join(written.partition("#")[0].split()):
             try:
-                _add(story, *_understood(line), commands)
-            except StoryError as error:
-                raise StoryError(f"line {number}, {shortened(line, 100)!r}: {error}") from None
-    if not story.end_ms:
-        raise StoryError("the schedule has no events; add a line such as 'at 500 ms node 1 crashes for 2 s'")
-    return story
+                _add(schedule, *_parse_line(line), commands)
+            except ScheduleError as error:
+                raise ScheduleError(f"line {number}, {shortened(line, 100)!r}: {error}") from None
+    if not schedule.end_ms:
+        raise ScheduleError(
+            "the schedule has no events; add a line such as 'at 500 ms node 1 crashes for 2 s'"
+        )
+    return schedule
 
 
 @cache
 def _pattern(sentence: str) -> re.Pattern[str]:
     return re.compile(
-        sentence.format(**{gap: f"(?P<{gap}>{fits})" for gap, fits in _GAPS.items()}), re.IGNORECASE
+        sentence.format(**{gap: f"(?P<{gap}>{fits})" for gap, fits in _FIELD_PATTERNS.items()}), re.IGNORECASE
     )
 
 
-def _understood(line: str) -> tuple[Any, dict[str, str]]:
+def _parse_line(line: str) -> tuple[Any, dict[str, str]]:
     for kind, sentence in SENTENCES.items():
         if match := _pattern(sentence).fullmatch(line.removesuffix(".")):
             return kind, match.groupdict()
     samples = {"at": "100 ms", "to": "200 ms", "until": "300 ms", "duration": "2 s", "nodes": "nodes 2, 3"}
     samples = {
-        **dict.fromkeys(_GAPS, "3"),
+        **dict.fromkeys(_FIELD_PATTERNS, "3"),
         **samples,
         "node": "1",
         "message": ANY_MESSAGE,
@@ -163,54 +165,58 @@ def _understood(line: str) -> tuple[Any, dict[str, str]]:
     }
     known = [sentence.format(**samples) for sentence in SENTENCES.values()]
     nearest = get_close_matches(line[:200], known, 1, 0)[0]
-    raise StoryError(f"unknown statement; the closest valid form is {nearest!r}")
+    raise ScheduleError(f"unknown statement; the closest valid form is {nearest!r}")
 
 
-def _add(story: Schedule, kind: Any, gaps: dict[str, str], commands: dict[str, str]) -> None:
+def _add(schedule: Schedule, kind: Any, fields: dict[str, str], commands: dict[str, str]) -> None:
     if kind == "steady":
-        story.steady = True
+        schedule.steady = True
         return
     if kind == "nodes":
-        story.nodes = int(gaps["count"])
-        if story.end_ms or not 1 <= story.nodes <= MOST_NODES:
-            raise StoryError(f"the number of nodes must be 1 to {MOST_NODES} and must come before all events")
+        schedule.nodes = int(fields["count"])
+        if schedule.end_ms or not 1 <= schedule.nodes <= MAX_NODES:
+            raise ScheduleError(
+                f"the number of nodes must be 1 to {MAX_NODES} and must come before all events"
+            )
         return
-    at, to, until, duration = (_ms(gaps.get(gap, "0s")) for gap in ("at", "to", "until", "duration"))
-    named = " ".join(gaps.get(gap, "") for gap in ("node", "other", "nodes"))
+    at, to, until, duration = (_ms(fields.get(gap, "0s")) for gap in ("at", "to", "until", "duration"))
+    named = " ".join(fields.get(gap, "") for gap in ("node", "other", "nodes"))
     nodes = tuple(map(int, re.findall(r"\d+", named)))
-    if len(set(nodes)) < len(nodes) or not all(1 <= node <= story.nodes for node in nodes):
-        raise StoryError(f"node IDs must be 1 to {story.nodes} and must not repeat in a statement")
-    story.end_ms = max(story.end_ms, int(max(at + duration, to, until)) + 1)
-    if story.end_ms > LONGEST_MS:
-        raise StoryError(f"a schedule must end within {LONGEST_MS // 1000} s")
+    if len(set(nodes)) < len(nodes) or not all(1 <= node <= schedule.nodes for node in nodes):
+        raise ScheduleError(f"node IDs must be 1 to {schedule.nodes} and must not repeat in a statement")
+    schedule.end_ms = max(schedule.end_ms, int(max(at + duration, to, until)) + 1)
+    if schedule.end_ms > MAX_DURATION_MS:
+        raise ScheduleError(f"a schedule must end within {MAX_DURATION_MS // 1000} s")
     if kind in FAULTS:
         if duration % 1:
-            raise StoryError("the duration of this fault must be a whole number of milliseconds")
-        amount = int(gaps.get("factor") or gaps.get("amount") or gaps.get("offset") or 0)
+            raise ScheduleError("the duration of this fault must be a whole number of milliseconds")
+        amount = int(fields.get("factor") or fields.get("amount") or fields.get("offset") or 0)
         fault = Fault(at_ms=at, kind=kind, nodes=nodes or (1,), duration_ms=int(duration), amount=amount)
-        story.faults.append(fault)
+        schedule.faults.append(fault)
     elif kind in DELAYS:
-        if to < at or ("until" in gaps and until < at):
-            raise StoryError("the end time is before the start time; all times are absolute")
-        name = "" if gaps.get("message") == ANY_MESSAGE else gaps.get("message", "")
-        story.delays.append(
+        if to < at or ("until" in fields and until < at):
+            raise ScheduleError("the end time is before the start time; all times are absolute")
+        name = "" if fields.get("message") == ANY_MESSAGE else fields.get("message", "")
+        schedule.delays.append(
             Delay(
                 kind=kind, node=nodes[0], peers=nodes[1:], message=name, from_ms=at, to_ms=to, until_ms=until
             )
         )
     else:
-        verb, *words = gaps["command"].split()
+        verb, *words = fields["command"].split()
         kind = commands.get(verb.lower())
         if kind is None or len(words) != 1 + (kind in WRITES):
             known = ", ".join(f"{verb} KEY{' VALUE' * (verb in WRITES)}" for verb in commands)
-            raise StoryError(f"unsupported command; this keyspace supports: {known}")
+            raise ScheduleError(f"unsupported command; this keyspace supports: {known}")
         key, value, *_ = *words, ""
-        if value and any((each.key, each.value) == (key, value) for each in story.operations):
-            raise StoryError("this value was already written to the key; use a unique value for each write")
-        asked = Operation(
-            at_ms=at, client=int(gaps["client"]), node=nodes[0], kind=kind, key=key, value=value
+        if value and any((each.key, each.value) == (key, value) for each in schedule.operations):
+            raise ScheduleError(
+                "this value was already written to the key; use a unique value for each write"
+            )
+        operation = Operation(
+            at_ms=at, client=int(fields["client"]), node=nodes[0], kind=kind, key=key, value=value
         )
-        story.operations.append(asked)
+        schedule.operations.append(operation)
 
 
 def _ms(time: str) -> float:

@@ -42,7 +42,7 @@ class Trial(Declared, frozen=True, kw_only=True):
         return not self.registers
 
     @property
-    def drawn(self) -> tuple[DiagramStyle, ...]:
+    def diagram_styles(self) -> tuple[DiagramStyle, ...]:
         """The protocol's styles for its messages in diagrams."""
         if self.source:
             return read(self.source).declared("DRAWN", DiagramStyle, "sim_profiles")
@@ -52,15 +52,15 @@ class Trial(Declared, frozen=True, kw_only=True):
         """Return the KEYSPACE CREATE command for this profile, with extra `options`. 0 replicas means all
         nodes.
         """
-        words = ["KEYSPACE", "CREATE", name, "REPLICATION", self.replication, "CONSISTENCY", self.level]
+        command = ["KEYSPACE", "CREATE", name, "REPLICATION", self.replication, "CONSISTENCY", self.level]
         if replicas:
-            words += ["REPLICAS", str(replicas)]
+            command += ["REPLICAS", str(replicas)]
         for option, value in sorted({**self.options, **self.bounds, **(options or {})}.items()):
-            words += ["OPTION", option, str(value).lower() if isinstance(value, bool) else str(value)]
-        return words
+            command += ["OPTION", option, str(value).lower() if isinstance(value, bool) else str(value)]
+        return command
 
 
-def filled(protocol: Protocol | KeyedProtocol, declared: Declared) -> Trial:
+def with_defaults(protocol: Protocol | KeyedProtocol, declared: Declared) -> Trial:
     """Complete a protocol's declared simulation profile with default values."""
     fields = msgspec.structs.asdict(declared)
     is_log = isinstance(protocol, Protocol)
@@ -96,7 +96,7 @@ _DECLARED = {
 _ALL = {
     trial.name: trial
     for name, protocol in _PROTOCOLS.items()
-    for trial in (filled(protocol, each) for each in _DECLARED.get(name, (Declared(),)))
+    for trial in (with_defaults(protocol, each) for each in _DECLARED.get(name, (Declared(),)))
 }
 TRIALS = {
     name: trial
@@ -114,4 +114,4 @@ def trial_of(name: str, protocols: dict[str, Protocol | KeyedProtocol] | None = 
     """Return the profile called `name`, or the default one of that protocol in `protocols`. Raises
     `KeyError`.
     """
-    return _ALL.get(name) or INCLUDED.get(name) or filled((protocols or {})[name], Declared())
+    return _ALL.get(name) or INCLUDED.get(name) or with_defaults((protocols or {})[name], Declared())

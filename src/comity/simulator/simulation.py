@@ -24,13 +24,13 @@ from comity.simulator.settings import Case, Client, Operation
 from comity.simulator.sim_profiles import NAME
 from comity.simulator.workloads import transactions
 from comity.simulator.workloads.clients import SimulatedClient
-from comity.simulator.workloads.tracking_clients import Listener
+from comity.simulator.workloads.tracking_clients import TrackingClient
 
 MILLISECOND_NS = 1_000_000
 STEP_NS = 200 * MILLISECOND_NS
 CHECK_STATES = 400_000
 RESTORE_EVERY_STEPS = 15
-LAST_READER = 10_000
+FINAL_READER = 10_000
 """ID of the client that reads every key after the cluster has recovered."""
 
 
@@ -67,16 +67,18 @@ def create_keyspace(cluster: Cluster) -> None:
     creator = SimulatedClient(cluster, Client(number=20_000, node=1))
     creator.connect()
     if cluster.case.settings.earlier:
-        _create_before(cluster)
+        _create_as_previous_release(cluster)
     while not _created(cluster):
         if not creator.waiting and not creator.sent:
-            creator.ask(Operation(at_ms=0, client=20_000, kind="create", key=NAME))
+            creator.submit(Operation(at_ms=0, client=20_000, kind="create", key=NAME))
         world.run_until(world.now_ns + STEP_NS // 4)
         if world.now_ns > deadline:
-            raise ViolationFound("liveness", f"the keyspace was not created: {_why_not(cluster, creator)}")
+            raise ViolationFound(
+                "liveness", f"the keyspace was not created: {_creation_failure(cluster, creator)}"
+            )
 
 
-def _why_not(cluster: Cluster, creator: SimulatedClient) -> str:
+def _creation_failure(cluster: Cluster, creator: SimulatedClient) -> str:
     """Return why the keyspace does not exist. A repeated KEYSPACE CREATE only finds the first one pending."""
     if cluster.move_failure:
         return f"its first write failed: {cluster.move_failure}"
@@ -95,18 +97,18 @@ def _created(cluster: Cluster) -> bool:
     return True
 
 
-def _create_before(cluster: Cluster) -> None:
+def _create_as_previous_release(cluster: Cluster) -> None:
     """Add the keyspace to the catalogue directly, as the previous release did."""
     trial, settings = cluster.trial, cluster.case.settings
     options = {**trial.options, **trial.bounds, **settings.options}
-    wish = KeyspaceSpec(
+    spec = KeyspaceSpec(
         name=NAME,
         replication=trial.replication,
         level=trial.level,
         replicas=settings.replicas,
         options={name: str(value).lower() for name, value in options.items()},
     )
-    wanted = wanted_of(cluster.protocols, cluster.case.nodes, wish)
+    wanted = wanted_of(cluster.protocols, cluster.case.nodes, spec)
 
     def edit(catalogue: Catalogue) -> Catalogue:
         if NAME in catalogue.keyspaces:
@@ -129,9 +131,9 @@ class Simulation:
         self.world = self.cluster.world
         self.clients = {plan.number: self.client(plan) for plan in case.clients}
         self.nemesis = Nemesis(self.cluster)
-        self.listeners: list[Listener] = []
+        self.listeners: list[TrackingClient] = []
         self.began_ns = 0
-        self.notes_luck = False
+        self.records_timing = False
         """Whether to record the run's random timing choices; see `runtime.recorded_choices`."""
         self.recovers = True
         """If False, skip recovery and check only what clients saw during the faults, which is much faster."""
@@ -148,7 +150,7 @@ class Simulation:
             self._start()
             if self.recovers:
                 self._recover()
-            unknown = self._judge()
+            unknown = self._check_histories()
         except ViolationFound as found:
             violation = self._violation(found.kind, found.detail, found.node, found.guilt)
         except Exception as error:  # noqa: BLE001 - a crash of the program is a finding too
@@ -169,11 +171,13 @@ class Simulation:
             client.connect()
         self._prepare()
         began_ns = self.began_ns = self.world.now_ns
-        if self.notes_luck or self.case.delays or self.case.settings.steady:
-            self.cluster.network.follow(Timing(self.world, self.case, self.cluster.codecs, self.notes_luck))
+        if self.records_timing or self.case.delays or self.case.settings.steady:
+            self.cluster.network.use_timing(
+                Timing(self.world, self.case, self.cluster.codecs, self.records_timing)
+            )
         for operation in self.case.operations:
             client = self.clients[operation.client]
-            self.world.at(began_ns + round(operation.at_ms * MILLISECOND_NS), client.ask, operation)
+            self.world.at(began_ns + round(operation.at_ms * MILLISECOND_NS), client.submit, operation)
         for fault in self.case.faults:
             self.world.at(began_ns + round(fault.at_ms * MILLISECOND_NS), self.nemesis.inject, fault)
         self.world.run_until(began_ns + self.case.duration_ms * MILLISECOND_NS)
@@ -184,7 +188,7 @@ class Simulation:
             create_keyspace(self.cluster)
         honest = self.cluster.honest
         if self.case.settings.listeners:
-            self.listeners = [Listener(self.cluster, node) for node in sorted({honest[0], honest[-1]})]
+            self.listeners = [TrackingClient(self.cluster, node) for node in sorted({honest[0], honest[-1]})]
 
     def _recover(self) -> None:
         """Heal all faults, and check that the cluster converges and serves requests within `recovery_ms`."""
@@ -192,8 +196,8 @@ class Simulation:
         deadline = self.world.now_ns + self.case.recovery_ms * MILLISECOND_NS
         while True:
             self.world.run_until(self.world.now_ns + STEP_NS)
-            reason = self._unsettled()
-            restoring = self._restore()
+            reason = self._convergence_blocker()
+            restoring = self._restore_members()
             if reason is None and not restoring:
                 break
             if self.world.now_ns > deadline:
@@ -203,7 +207,7 @@ class Simulation:
         if "wrong-clock" in self.nemesis.injected:
             check_expiry(self.cluster)
 
-    def _restore(self) -> bool:
+    def _restore_members(self) -> bool:
         """Add removed members back as voters. Return True while that is still in progress."""
         leader = self.cluster.leader()
         if leader is None or leader.host is None:
@@ -212,7 +216,7 @@ class Simulation:
         missing = [
             node
             for node, process in self.cluster.processes.items()
-            if node not in members.voters and not process.dead_for_good
+            if node not in members.voters and not process.permanently_failed
         ]
         if not missing and not members.outgoing:
             return False
@@ -220,9 +224,9 @@ class Simulation:
             self.nemesis.restore(missing[0])
         return True
 
-    def _unsettled(self) -> str | None:
+    def _convergence_blocker(self) -> str | None:
         """Return why the cluster has not converged yet, or None if it has."""
-        live = [process for process in self.cluster.processes.values() if not process.dead_for_good]
+        live = [process for process in self.cluster.processes.values() if not process.permanently_failed]
         for process in live:
             if process.host is None:
                 return f"node {process.number} is not running"
@@ -236,11 +240,11 @@ class Simulation:
             for served in process.host.directory.replicas.values() if process.host is not None else ():
                 if served.logged and served.machine.context.ledger.votes:
                     return f"node {process.number} has undecided transactions in {served.name}"
-        reason = self._unsettled_format(live) or self._unsettled_registers(live)
+        reason = self._format_blocker(live) or self._leaderless_blocker(live)
         if reason is not None:
             return reason
         catalogue = leader.host.control.catalogue
-        if (catalogue.moves or catalogue.wishes) and not self._waits_for_the_dead(catalogue):
+        if (catalogue.moves or catalogue.wishes) and not self._blocked_by_lost_replica(catalogue):
             return f"migrations have not finished: {catalogue.moves} {catalogue.wishes}"
         for name, leading in leader.host.directory.replicas.items():
             if leading.keyed:
@@ -271,9 +275,9 @@ class Simulation:
                 raise ViolationFound("digest", f"replicas differ in group {name} at index {applied.pop()}")
         return None
 
-    def _waits_for_the_dead(self, catalogue: Catalogue) -> bool:
+    def _blocked_by_lost_replica(self, catalogue: Catalogue) -> bool:
         """Return True if a permanently failed replica holds data that a migration cannot finish without."""
-        dead = {process.number for process in self.cluster.processes.values() if process.dead_for_good}
+        dead = {process.number for process in self.cluster.processes.values() if process.permanently_failed}
         protocols = self.cluster.protocols
         return any(
             dead.intersection(group.view.nodes)
@@ -283,7 +287,7 @@ class Simulation:
             for group in catalogue.keyspaces.values()
         )
 
-    def _unsettled_format(self, live: list[Process]) -> str | None:
+    def _format_blocker(self, live: list[Process]) -> str | None:
         """Return why the nodes do not yet write the newest common format, or None. Finalize a pending
         upgrade.
 
@@ -294,19 +298,19 @@ class Simulation:
         written = {host.context.format for host in hosts}
         if written != {newest} and len(live) == len(self.cluster.processes):
             if self.case.settings.earlier:
-                live[0].order("COMITY.FINALIZE")
+                live[0].send_command("COMITY.FINALIZE")
             return f"nodes write cluster format versions {sorted(written)} although all support {newest}"
         return None
 
-    def _unsettled_registers(self, live: list[Process]) -> str | None:
+    def _leaderless_blocker(self, live: list[Process]) -> str | None:
         """Return why the groups of the keyspace under test have not converged yet, or None."""
         if not self.cluster.trial.prefix:
             return None
         leader = self.cluster.leader()
         groups = leader.host.control.catalogue.groups_of(NAME) if leader and leader.host else []
-        return next((reason for found in groups if (reason := self._differ(live, found))), None)
+        return next((reason for found in groups if (reason := self._group_blocker(live, found))), None)
 
-    def _differ(self, live: list[Process], found: GroupSpec) -> str | None:
+    def _group_blocker(self, live: list[Process], found: GroupSpec) -> str | None:
         if found.view.outgoing:
             return f"the keyspace is still migrating from nodes {found.view.outgoing} to {found.view.nodes}"
         for process in live:
@@ -328,43 +332,49 @@ class Simulation:
 
     def _final_reads(self, deadline: int) -> None:
         """Read every key once more to expose lost writes, then check caches, queues and counters."""
-        keys = sorted({operation.key for operation in self.case.operations if operation.kind in FINAL})
-        reader = self.client(Client(number=LAST_READER, node=1 + self.case.seed % self.case.nodes))
-        self.clients[LAST_READER] = reader
+        keys = sorted(
+            {operation.key for operation in self.case.operations if operation.kind in FINAL_READ_KINDS}
+        )
+        reader = self.client(Client(number=FINAL_READER, node=1 + self.case.seed % self.case.nodes))
+        self.clients[FINAL_READER] = reader
         reader.connect()
         for key in keys:
-            reader.ask(Operation(at_ms=0, client=LAST_READER, kind="get", key=key))
+            reader.submit(Operation(at_ms=0, client=FINAL_READER, kind="get", key=key))
         counters = sorted(self.cluster.totals) if self.cluster.trial.totals else []
         for key in counters:
-            reader.ask(Operation(at_ms=0, client=LAST_READER, kind="see", key=key))
+            reader.submit(Operation(at_ms=0, client=FINAL_READER, kind="see", key=key))
         counts = 0
         if self.cluster.trial.transactions:
             every = msgspec.json.encode([(key, None) for key in transactions.LISTS]).decode()
             for kind, text in (("lists", every), ("sum", "[]")):
-                reader.ask(Operation(at_ms=0, client=LAST_READER, kind=kind, key="", value=text))
+                reader.submit(Operation(at_ms=0, client=FINAL_READER, kind=kind, key="", value=text))
                 counts += 1
         writer = Operation(
-            at_ms=0, client=LAST_READER, kind="set", key=f"{self.cluster.trial.prefix}after", value="recovery"
+            at_ms=0,
+            client=FINAL_READER,
+            kind="set",
+            key=f"{self.cluster.trial.prefix}after",
+            value="recovery",
         )
-        reader.ask(writer)
+        reader.submit(writer)
         limit = deadline + self.case.recovery_ms * MILLISECOND_NS
         while reader.outcomes.get("ok", 0) < len(keys) + len(counters) + counts + 1:
             self.world.run_until(self.world.now_ns + STEP_NS)
             if self.world.now_ns > limit:
                 raise ViolationFound("liveness", f"the final requests failed: {reader.outcomes}")
             if not reader.waiting and not reader.sent:
-                reader.ask(writer)
+                reader.submit(writer)
         self.world.run_until(self.world.now_ns + STEP_NS)
         for listener in self.listeners:
             listener.check()
         leader = self.cluster.leader()
         if leader is not None and leader.host is not None and self.cluster.trial.log:
             hosts = [self.cluster.processes[node].host for node in self.cluster.honest]
-            self.cluster.elements.account([host.directory for host in hosts if host is not None])
+            self.cluster.elements.check_queues([host.directory for host in hosts if host is not None])
         for key in counters:
             certain, unknown = self.cluster.totals[key]
             number = reader.numbers.get(key, certain)
-            may_be_lost = self._may_be_lost()
+            may_be_lost = self._max_lost_increments()
             if not certain - may_be_lost <= number <= certain + unknown:
                 raise ViolationFound(
                     "total",
@@ -372,7 +382,7 @@ class Simulation:
                     f"more have an unknown outcome, and {may_be_lost} may be lost",
                 )
 
-    def _may_be_lost(self) -> int:
+    def _max_lost_increments(self) -> int:
         """Return how many acknowledged INCRs a keyspace with a declared loss bound may have lost.
 
         Each view change may lose `loss_entries` entries, each with at most one INCR per client.
@@ -384,30 +394,30 @@ class Simulation:
         entries: int = found.options["loss_entries"]
         return entries * len(self.case.clients) * (found.view.epoch - 1)
 
-    def _judge(self) -> int:
+    def _check_histories(self) -> int:
         """Check each recorded history against its consistency model. Return the number of undecided keys."""
         limits = Limits(time_ns=None, states=CHECK_STATES, clock_ns=_stopped_clock)
         report = check_history(self.cluster.history(), KeyValue(), limits)
         if report.status is Status.VIOLATION:
-            raise ViolationFound("linearizability", report.explanation, guilt=_guilt(report.verdicts))
+            raise ViolationFound("linearizability", report.explanation, guilt=_witness_of(report.verdicts))
         if self.cluster.trial.transactions:
-            self._judge_transactions(limits)
+            self._check_transactions(limits)
         for (level, _), recorder in self.cluster.levels.items():
             analysis = analyse(recorder.history(), "register", models=LEVELS[level], limits=limits)
             if analysis.status is Status.VIOLATION:
                 broken = [model for model, told in analysis.models.items() if told is Status.VIOLATION]
                 detail = f"the history of {level} is not {', '.join(broken)}: {analysis.explanation}"
-                raise ViolationFound("level", detail, guilt=_guilt(analysis.verdicts))
+                raise ViolationFound("level", detail, guilt=_witness_of(analysis.verdicts))
         return sum(1 for verdict in report.verdicts if verdict.status is Status.UNKNOWN)
 
-    def _judge_transactions(self, limits: Limits) -> None:
+    def _check_transactions(self, limits: Limits) -> None:
         """Check that the cross-shard transactions are strictly serializable."""
         model = "strict-serializable"
         history = self.cluster.transactions.history()
         analysis = analyse(history, "list-append", models=(model,), limits=limits)
         if analysis.status is Status.VIOLATION:
             detail = f"the transactions are not {model}: {analysis.explanation}"
-            raise ViolationFound("transactions", detail, guilt=_guilt(analysis.verdicts))
+            raise ViolationFound("transactions", detail, guilt=_witness_of(analysis.verdicts))
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:
         outcomes: dict[str, int] = {}
@@ -422,21 +432,23 @@ class Simulation:
             simulated_ms=self.world.now_ns // MILLISECOND_NS,
             events=self.world.events,
             operations=outcomes,
-            faults=dict(sorted((self.nemesis.injected | (timing.met if timing else {})).items())),
+            faults=dict(sorted((self.nemesis.injected | (timing.match_counts if timing else {})).items())),
             elections=self.cluster.oracle.elections,
             entries=self.cluster.oracle.entries,
             messages=self.cluster.network.sent,
             restarts=self.cluster.boots - self.case.nodes,
-            refused_logs=sum(process.dead_for_good for process in self.cluster.processes.values()),
+            refused_logs=sum(process.permanently_failed for process in self.cluster.processes.values()),
             unknown_keys=unknown,
             began_ms=self.began_ns // MILLISECOND_NS,
         )
 
 
-FINAL = frozenset({"set", "get", "cas", "setnx", "getset", "del", "delete", "incr", "append", "once"})
+FINAL_READ_KINDS = frozenset(
+    {"set", "get", "cas", "setnx", "getset", "del", "delete", "incr", "append", "once"}
+)
 
 
-def _guilt(verdicts: tuple[Verdict, ...]) -> Witness | None:
+def _witness_of(verdicts: tuple[Verdict, ...]) -> Witness | None:
     for verdict in verdicts[:1]:
         if guilty := verdict.stuck or tuple(edge.source for edge in verdict.cycle) or verdict.witness[-1:]:
             around = (*guilty, *(verdict.linearization or verdict.witness)[-3:])

@@ -17,7 +17,7 @@ import msgspec
 from comity.checkers import History
 from comity.protocols.two_phase import CommitProtocol, Name, Request, Step, classic
 from comity.replica import SeededRng
-from comity.simulator.diagrams.recording import Asked, Frame, Recording, Reign
+from comity.simulator.diagrams.recording import Frame, LeaderSpan, RecordedOperation, Recording
 from comity.simulator.errors import Violation
 from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.settings import Case, Settings
@@ -25,7 +25,7 @@ from comity.simulator.simulation import Result
 from comity.store.txn_table import PreparedTxn, TxnTable
 
 MILLISECOND_NS = 1_000_000
-CLASSIC, OURS = "two-phase-classic", "two-phase"
+CLASSIC, COMITY = "two-phase-classic", "two-phase"
 NODES = 4
 BEGINS_MS = 20
 LINK_MS = (15, 25)
@@ -33,23 +33,23 @@ LINK_MS = (15, 25)
 WRITE_MS = (5, 15)
 CRASHES_WITHIN_MS = 80
 """The coordinator crashes at a random time within this period after the transaction starts."""
-AWAY_MS = 1000
+DOWNTIME_MS = 1000
 """How long the coordinator stays down."""
-ASKED_MS = 120
+READS_AT_MS = 120
 """When the other clients try to read the keys."""
-SILENCE_MS = 300
+PARTICIPANT_TIMEOUT_MS = 300
 """How long a prepared participant waits for the decision before querying for it."""
 ENDS_MS = 1400
 
 TITLES = {
     CLASSIC: "Classic two-phase commit: a coordinator crash blocks the participants",
-    OURS: "comity's two-phase commit: participants finish without the coordinator",
+    COMITY: "comity's two-phase commit: participants finish without the coordinator",
 }
 LOCK_COLOUR = 3
 COLOURS = {"prepare": "#1c7ed6", "vote": "#2f9e44", "outcome": "#e8590c", "question": "#c2255c"}
 
 
-class Told(msgspec.Struct, frozen=True):
+class TxnOutcome(msgspec.Struct, frozen=True):
     """The outcome of one simulated transaction."""
 
     seed: int
@@ -61,10 +61,10 @@ class Told(msgspec.Struct, frozen=True):
     @property
     def blocked(self) -> bool:
         """Whether clients had to wait for the coordinator to restart."""
-        return self.waited_ms > AWAY_MS / 2
+        return self.waited_ms > DOWNTIME_MS / 2
 
 
-class _Play:
+class _Scenario:
     """The environment shared by both protocols: network, a crashing coordinator, locks and clients."""
 
     def __init__(self, protocol: str, seed: int) -> None:
@@ -73,12 +73,13 @@ class _Play:
         self.stream = SeededRng(seed, "commitment")
         self.frames: list[Frame] = []
         self.events: list[tuple[int, int, str]] = [(0, node, "boot") for node in range(1, NODES + 1)]
-        self.locks: list[Reign] = []
-        self.client = Asked(1, 1, "transfer money", BEGINS_MS * MILLISECOND_NS)
+        self.locks: list[LeaderSpan] = []
+        self.client = RecordedOperation(1, 1, "transfer money", BEGINS_MS * MILLISECOND_NS)
         self.others = [
-            Asked(node, node, f"read key {node}", ASKED_MS * MILLISECOND_NS) for node in range(2, NODES + 1)
+            RecordedOperation(node, node, f"read key {node}", READS_AT_MS * MILLISECOND_NS)
+            for node in range(2, NODES + 1)
         ]
-        self.life = 0
+        self.incarnation = 0
         """The coordinator's crash count. Writes begun before a crash never complete."""
         self.up = True
 
@@ -88,13 +89,13 @@ class _Play:
         world.at(BEGINS_MS * MILLISECOND_NS, self.begin)
         crashes_ms = BEGINS_MS + 1 + self.stream.unit() * CRASHES_WITHIN_MS
         world.at(int(crashes_ms * MILLISECOND_NS), self._crash)
-        world.at(int((crashes_ms + AWAY_MS) * MILLISECOND_NS), self._restart)
+        world.at(int((crashes_ms + DOWNTIME_MS) * MILLISECOND_NS), self._restart)
         for asked in self.others:
             world.at(asked.start_ns, self._serve, asked)
         world.run_until(ENDS_MS * MILLISECOND_NS)
 
     def _crash(self) -> None:
-        self.up, self.life = False, self.life + 1
+        self.up, self.incarnation = False, self.incarnation + 1
         self.events.append((self.world.now_ns, 1, "crash"))
         if self.client.end_ns < 0:
             self.client.end_ns, self.client.outcome = self.world.now_ns, "info"
@@ -102,9 +103,9 @@ class _Play:
     def _restart(self) -> None:
         self.up = True
         self.events.append((self.world.now_ns, 1, "boot"))
-        self.back()
+        self.on_restart()
 
-    def _serve(self, asked: Asked) -> None:
+    def _serve(self, asked: RecordedOperation) -> None:
         """Answer a client's read, polling until its key is unlocked."""
         if self.is_locked(asked.node):
             self.world.after(MILLISECOND_NS, self._serve, asked)
@@ -112,29 +113,29 @@ class _Play:
         asked.end_ns = self.world.now_ns + MILLISECOND_NS // 2
         asked.outcome = "ok"
 
-    def send(self, source: int, target: int, kind: str, words: str, hear: Callable[[], None]) -> None:
+    def send(self, source: int, target: int, kind: str, words: str, on_arrival: Callable[[], None]) -> None:
         """Send a message, and call `on_arrival` when it arrives, unless its target is down."""
         now_ns = self.world.now_ns
-        arrival_ns = now_ns + self._drawn_ns(*LINK_MS)
+        arrival_ns = now_ns + self._random_ns(*LINK_MS)
         self.frames.append(Frame(source, target, now_ns, arrival_ns, kind, words))
 
         def arrive() -> None:
             if target != 1 or self.up:
-                hear()
+                on_arrival()
 
         self.world.at(arrival_ns, arrive)
 
     def write(self, then: Callable[[], None]) -> None:
         """Simulate a durable write by the coordinator, and call `then` unless it crashes first."""
-        life = self.life
+        life = self.incarnation
 
         def written() -> None:
-            if self.life == life:
+            if self.incarnation == life:
                 then()
 
-        self.world.after(self._drawn_ns(*WRITE_MS), written)
+        self.world.after(self._random_ns(*WRITE_MS), written)
 
-    def _drawn_ns(self, least_ms: float, most_ms: float) -> int:
+    def _random_ns(self, least_ms: float, most_ms: float) -> int:
         return int((least_ms + (most_ms - least_ms) * self.stream.unit()) * MILLISECOND_NS)
 
     def answer(self, committed: bool) -> None:
@@ -145,7 +146,7 @@ class _Play:
 
     def lock(self, node: int) -> None:
         """Lock the key of participant `node`."""
-        self.locks.append(Reign(node, LOCK_COLOUR, self.world.now_ns, -1, "key locked"))
+        self.locks.append(LeaderSpan(node, LOCK_COLOUR, self.world.now_ns, -1, "key locked"))
 
     def unlock(self, node: int) -> None:
         for lock in self.locks:
@@ -160,7 +161,7 @@ class _Play:
     def begin(self) -> None:
         """Start the transaction."""
 
-    def back(self) -> None:
+    def on_restart(self) -> None:
         """Recover the coordinator after its restart."""
 
     def outcomes(self) -> Iterable[bool | None]:
@@ -168,31 +169,31 @@ class _Play:
         return ()
 
 
-class _Classic(_Play):
+class _ClassicScenario(_Scenario):
     def __init__(self, protocol: str, seed: int) -> None:
         super().__init__(protocol, seed)
         self.coordinator = classic.Coordinator(range(2, NODES + 1))
         self.participants = {node: classic.Participant(node) for node in range(2, NODES + 1)}
 
     def begin(self) -> None:
-        self._tell(1, self.coordinator.ask())
+        self._send_all(1, self.coordinator.ask())
 
-    def back(self) -> None:
+    def on_restart(self) -> None:
         before = self.coordinator
         self.coordinator = classic.Coordinator(before.participants, before.committed)
-        self._tell(1, self.coordinator.started_again())
+        self._send_all(1, self.coordinator.started_again())
 
     def outcomes(self) -> Iterable[bool | None]:
         return [participant.committed for participant in self.participants.values()]
 
-    def _tell(self, source: int, messages: Iterable[tuple[int, classic.Message]]) -> None:
+    def _send_all(self, source: int, messages: Iterable[tuple[int, classic.Message]]) -> None:
         for target, message in messages:
             match message:
                 case classic.Prepare(participants):
-                    self._ask(target, participants)
+                    self._send_prepare(target, participants)
                 case classic.Vote(yes):
                     words = "yes" if yes else "no"
-                    self.send(source, 1, "vote", words, partial(self._voted, source, yes))
+                    self.send(source, 1, "vote", words, partial(self._on_vote, source, yes))
                 case classic.Outcome(committed):
                     words = "committed" if committed else "aborted"
 
@@ -205,58 +206,58 @@ class _Classic(_Play):
 
                     def asked(node: int = target) -> None:
                         heard: Any = self.coordinator if node == 1 else self.participants[node]
-                        self._tell(node, [(source, answer) for answer in heard.asked()])
+                        self._send_all(node, [(source, answer) for answer in heard.asked()])
 
                     self.send(source, target, "question", "query outcome", asked)
 
-    def _ask(self, node: int, participants: tuple[int, ...]) -> None:
+    def _send_prepare(self, node: int, participants: tuple[int, ...]) -> None:
         def asked() -> None:
             participant = self.participants[node]
             vote = participant.prepare(participants)
             if participant.locked:
                 self.lock(node)
-                self.world.after(SILENCE_MS * MILLISECOND_NS, self._wonder, node)
-            self._tell(node, [(1, vote)])
+                self.world.after(PARTICIPANT_TIMEOUT_MS * MILLISECOND_NS, self._on_timeout, node)
+            self._send_all(node, [(1, vote)])
 
         self.send(1, node, "prepare", "prepare", asked)
 
-    def _voted(self, node: int, yes: bool) -> None:
+    def _on_vote(self, node: int, yes: bool) -> None:
         committed = self.coordinator.voted(node, yes)
         if committed is None:
             return
 
         def written() -> None:
-            self._tell(1, self.coordinator.decided(committed))
+            self._send_all(1, self.coordinator.decided(committed))
             self.answer(committed)
 
         self.write(written)
 
-    def _wonder(self, node: int) -> None:
+    def _on_timeout(self, node: int) -> None:
         participant = self.participants[node]
         if participant.locked:
-            self._tell(node, [(other, classic.Inquiry()) for other in (1, *participant.others)])
-            self.world.after(SILENCE_MS * MILLISECOND_NS, self._wonder, node)
+            self._send_all(node, [(other, classic.Inquiry()) for other in (1, *participant.others)])
+            self.world.after(PARTICIPANT_TIMEOUT_MS * MILLISECOND_NS, self._on_timeout, node)
 
 
-class _Ours(_Play):
+class _ComityScenario(_Scenario):
     def __init__(self, protocol: str, seed: int) -> None:
         super().__init__(protocol, seed)
         self.cores = {node: CommitProtocol(node, 1) for node in range(1, NODES + 1)}
         """Each node coordinates its own transactions, and resolves abandoned ones."""
-        self.ledgers = {node: TxnTable() for node in range(2, NODES + 1)}
+        self.txn_tables = {node: TxnTable() for node in range(2, NODES + 1)}
         self.done: dict[int, bool] = {}
 
     def begin(self) -> None:
         self.cores[1].begin(range(2, NODES + 1))
-        self._go_on(1)
+        self._drain(1)
 
-    def back(self) -> None:
+    def on_restart(self) -> None:
         self.cores[1] = CommitProtocol(1, 2)  # The coordinator keeps no durable state.
 
     def outcomes(self) -> Iterable[bool | None]:
-        return [self.done.get(node) for node in self.ledgers]
+        return [self.done.get(node) for node in self.txn_tables]
 
-    def _go_on(self, node: int) -> None:
+    def _drain(self, node: int) -> None:
         core = self.cores[node]
         while core.requests or core.decided:
             decided, core.decided = core.decided, []
@@ -265,9 +266,9 @@ class _Ours(_Play):
                     self.answer(each.committed)
             requests, core.requests = core.requests, []
             for request in requests:
-                self._ask(node, request)
+                self._send_request(node, request)
 
-    def _ask(self, source: int, request: Request) -> None:
+    def _send_request(self, source: int, request: Request) -> None:
         node, name, step = request.participant, request.name, request.step
         kind, words = {
             Step.PREPARE: ("prepare", "prepare"),
@@ -277,27 +278,27 @@ class _Ours(_Play):
         }[step]
 
         def asked() -> None:
-            yes = self._do(node, request)
+            yes = self._apply(node, request)
             if step in (Step.PREPARE, Step.ASK):
                 words = "yes" if yes else "no"
-                self.send(node, source, "vote", words, lambda: self._voted(source, node, name, yes))
+                self.send(node, source, "vote", words, lambda: self._on_vote(source, node, name, yes))
             else:
                 self.cores[source].did(self.world.now_ns, name, node, step)
-                self._go_on(source)
+                self._drain(source)
 
         if node == source:
             asked()
         else:
             self.send(source, node, kind, words, asked)
 
-    def _do(self, node: int, request: Request) -> bool:
+    def _apply(self, node: int, request: Request) -> bool:
         """Apply a protocol step at a participant, and return its vote."""
-        ledger, name, now_ms = self.ledgers[node], request.name, self.world.now_ns // MILLISECOND_NS
-        participants = list(self.ledgers)
+        ledger, name, now_ms = self.txn_tables[node], request.name, self.world.now_ns // MILLISECOND_NS
+        participants = list(self.txn_tables)
         if request.step is Step.PREPARE and name not in ledger.votes and not ledger.refuses(name):
             ledger.keep(name, PreparedTxn(participants, [], [b"%d" % node], [], now_ms, 0))
             self.lock(node)
-            self.world.after(SILENCE_MS * MILLISECOND_NS, self._wonder, node, name)
+            self.world.after(PARTICIPANT_TIMEOUT_MS * MILLISECOND_NS, self._on_timeout, node, name)
         elif request.step is Step.ASK and name not in ledger.votes:
             ledger.end(name, False, participants, now_ms)
         elif request.step is Step.DECIDE:
@@ -306,35 +307,35 @@ class _Ours(_Play):
             self.unlock(node)
         return name in ledger.votes
 
-    def _voted(self, source: int, node: int, name: Name, yes: bool) -> None:
+    def _on_vote(self, source: int, node: int, name: Name, yes: bool) -> None:
         self.cores[source].voted(name, node, yes=yes)
-        self._go_on(source)
+        self._drain(source)
 
-    def _wonder(self, node: int, name: Name) -> None:
-        vote = self.ledgers[node].votes.get(name)
+    def _on_timeout(self, node: int, name: Name) -> None:
+        vote = self.txn_tables[node].votes.get(name)
         if vote is not None:
             self.cores[node].resolve(name, vote.participants)
-            self._go_on(node)
+            self._drain(node)
 
 
-KINDS: dict[str, type[_Play]] = {CLASSIC: _Classic, OURS: _Ours}
+KINDS: dict[str, type[_Scenario]] = {CLASSIC: _ClassicScenario, COMITY: _ComityScenario}
 
 
-def _told(play: _Play) -> Told:
+def _outcome_of(play: _Scenario) -> TxnOutcome:
     outcomes = {outcome for outcome in play.outcomes() if outcome is not None} or {False}
     waits = [
         (asked.end_ns if asked.end_ns >= 0 else play.world.now_ns) - asked.start_ns for asked in play.others
     ]
-    return Told(play.seed, outcomes.pop() if len(outcomes) == 1 else None, max(waits) / MILLISECOND_NS)
+    return TxnOutcome(play.seed, outcomes.pop() if len(outcomes) == 1 else None, max(waits) / MILLISECOND_NS)
 
 
-def run(protocol: str, seeds: Iterable[int]) -> list[Told]:
+def run(protocol: str, seeds: Iterable[int]) -> list[TxnOutcome]:
     """Simulate one transaction per seed. The seed determines when the coordinator crashes."""
     found = []
     for seed in seeds:
         play = KINDS[protocol](protocol, seed)
         play.run()
-        found.append(_told(play))
+        found.append(_outcome_of(play))
     return found
 
 
@@ -342,13 +343,13 @@ def record(protocol: str, seed: int) -> Recording:
     """Simulate one transaction, and return a recording for a diagram."""
     play = KINDS[protocol](protocol, seed)
     play.run()
-    told, end_ns = _told(play), play.world.now_ns
+    outcome, end_ns = _outcome_of(play), play.world.now_ns
     differs = Violation(
         kind="atomicity", detail="some participants committed and others did not", time_ms=ENDS_MS
     )
     result = Result(
         seed=seed,
-        violation=differs if told.committed is None else None,
+        violation=differs if outcome.committed is None else None,
         trace_hash=play.world.trace_hash(),
         simulated_ms=ENDS_MS,
         events=play.world.events,
@@ -364,9 +365,9 @@ def record(protocol: str, seed: int) -> Recording:
         case=Case(seed=seed, protocol=protocol, nodes=NODES, duration_ms=ENDS_MS, settings=Settings()),
         result=result,
         frames=play.frames,
-        reigns=play.locks,
-        absences=[],
-        asked=[play.client, *play.others],
+        leader_spans=play.locks,
+        isolations=[],
+        operations=[play.client, *play.others],
         events=play.events,
         end_ns=end_ns,
         history=History((), (), 0),
@@ -375,7 +376,7 @@ def record(protocol: str, seed: int) -> Recording:
     )
 
 
-def summary(protocol: str, found: list[Told]) -> dict[str, Any]:
+def summary(protocol: str, found: list[TxnOutcome]) -> dict[str, Any]:
     """Aggregate the outcomes of many transactions as JSON-compatible data."""
     blocked = [each for each in found if each.blocked]
     return {

@@ -216,7 +216,7 @@ def test_quorum_promises_what_its_arithmetic_says(
     quorums = quorums_of(replicas, n, r, w)
     strongest = quorum_promise(quorums.n, quorums.r, quorums.w, sloppy, conflicts).level
     assert made.levels[0] == strongest
-    assert ("session" in made.levels) == (quorums.meet and not sloppy)
+    assert ("session" in made.levels) == (quorums.overlap and not sloppy)
     assert (made.read_quorum, made.write_quorum) == (quorums.r, quorums.w)
     assert made.crash_faults == (replicas if sloppy else quorums.n) - max(quorums.r, quorums.w)
 

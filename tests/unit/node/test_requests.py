@@ -21,7 +21,7 @@ def _asked(*commands: tuple[str | int, ...]) -> list[Any]:
     cluster.world.run_until(3 * SECOND_NS)
     reader = hiredis.Reader(encoding="utf-8")
     answers: list[Any] = []
-    cluster.replied = lambda connection, data: reader.feed(data)  # type: ignore[method-assign]
+    cluster.send_reply = lambda connection, data: reader.feed(data)  # type: ignore[method-assign]
     process = cluster.processes[1]
     assert process.host is not None
     process.stimulus(process.life, process.host.client_input.connected, 77, "test")

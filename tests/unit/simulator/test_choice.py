@@ -15,7 +15,7 @@ from comity.simulator import schedule_text
 from comity.simulator.campaign import Plan, run_seed
 from comity.simulator.diagrams.recording import record
 from comity.simulator.generate import run_case
-from comity.simulator.scenario import FAMILIES, NAMED
+from comity.simulator.scenario import FAMILIES, SELECTABLE_KINDS
 from comity.simulator.settings import Case
 
 PLAN = Plan(nodes=0, per_second=1)
@@ -27,12 +27,12 @@ def cases(**options: str) -> list[Case]:
 
 
 def test_every_kind_of_fault_is_in_one_family() -> None:
-    assert all(sum(kind in family for family in FAMILIES.values()) == 1 for kind in NAMED)
+    assert all(sum(kind in family for family in FAMILIES.values()) == 1 for kind in SELECTABLE_KINDS)
 
 
 def test_all_chosen_faults_strike_and_no_others() -> None:
     chosen = cases(faults="crash,partition", without="flap")
-    wanted = {*FAMILIES["crash"], *FAMILIES["partition"]} & set(NAMED) - {"flap"}
+    wanted = {*FAMILIES["crash"], *FAMILIES["partition"]} & set(SELECTABLE_KINDS) - {"flap"}
     assert {fault.kind for case in chosen for fault in case.faults} == wanted
     assert all(case.faults for case in chosen)
     assert all(case.settings.loss and not case.faults for case in cases(faults="loss"))
@@ -69,7 +69,7 @@ def test_a_story_breaks_the_bug_that_it_was_written_for_and_nothing_else() -> No
     sound, broken = run_case(case), record(replace(case, mutant=ABD))
     assert sound.violation is None
     assert broken.result.faults == {"isolate": 1, "loss of Store": 2}
-    reads = [(each.node, each.answer, each.guilty) for each in broken.asked[1:3]]
+    reads = [(each.node, each.answer, each.violates) for each in broken.operations[1:3]]
     assert reads == [(1, "new", False), (3, "nothing", True)]
 
 
@@ -79,7 +79,7 @@ def test_every_sentence_is_documented_is_told_as_it_was_read_and_runs(tmp_path: 
     for line in lines:
         read = schedule_text.read(line, 5, COMMANDS)
         case = Case(seed=0, faults=(*read.faults,), delays=(*read.delays,), operations=(*read.operations,))
-        assert schedule_text.told(case) == [line]
+        assert schedule_text.describe_case(case) == [line]
     (tmp_path / "all").write_text("\n".join(lines))
     result = run_case(ScenarioOptions(schedule=str(tmp_path / "all")).applied(PLAN).case(0))
     assert result.violation is None
@@ -102,7 +102,7 @@ def test_every_sentence_is_documented_is_told_as_it_was_read_and_runs(tmp_path: 
     ],
 )
 def test_a_story_that_cannot_be_is_refused_with_its_line(text: str, said: str) -> None:
-    with pytest.raises(schedule_text.StoryError, match=said):
+    with pytest.raises(schedule_text.ScheduleError, match=said):
         schedule_text.read(text, 3, COMMANDS)
 
 

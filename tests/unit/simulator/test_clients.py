@@ -39,7 +39,7 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
     node.host.client_input.disconnected = None
     client = SimulatedClient(cluster, Client(number=1, node=1))
     client.connect()
-    client.ask(Operation(at_ms=0, client=1, kind=kind, key="t:r1", value="v"))
+    client.submit(Operation(at_ms=0, client=1, kind=kind, key="t:r1", value="v"))
     for answer in answers:
         client.received(1, answer)
     return [operation.outcome for operation in recorder.history().operations]

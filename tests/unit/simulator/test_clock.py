@@ -14,7 +14,7 @@ times = st.integers(0, 3600 * SECOND_NS)
 def test_due_is_the_earliest_time_at_which_the_clock_shows_it(drift: int, now: int, ahead: int) -> None:
     clock = NodeClock(0, 12_345, 0, drift)
     wanted = clock.monotonic(now) + ahead
-    due = clock.due(wanted)
+    due = clock.virtual_time_of(wanted)
     assert clock.monotonic(due) >= wanted
     assert clock.monotonic(due - 1) < wanted
 
@@ -23,7 +23,7 @@ def test_due_is_the_earliest_time_at_which_the_clock_shows_it(drift: int, now: i
 def test_monotonic_time_never_goes_back(drift: int, other: int, change: int, later: int) -> None:
     clock = NodeClock(0, 0, 0, drift)
     before = clock.monotonic(change)
-    clock.drift(change, other)
+    clock.set_drift(change, other)
     clock.jump(change, -10_000)
     assert clock.monotonic(change) == before
     assert clock.monotonic(change + later) >= before

@@ -29,8 +29,8 @@ def test_all_participants_do_it_or_none_whenever_the_coordinator_crashes(protoco
 def test_only_in_the_classical_protocol_others_wait_until_the_coordinator_is_back() -> None:
     blocked = sum(told.blocked for told in two_phase.run(two_phase.CLASSIC, SEEDS))
     assert blocked > len(SEEDS) // 4
-    ours = two_phase.run(two_phase.OURS, SEEDS)
-    assert max(told.waited_ms for told in ours) < two_phase.SILENCE_MS + 4 * two_phase.LINK_MS[1]
+    ours = two_phase.run(two_phase.COMITY, SEEDS)
+    assert max(told.waited_ms for told in ours) < two_phase.PARTICIPANT_TIMEOUT_MS + 4 * two_phase.LINK_MS[1]
 
 
 def test_one_refusal_aborts_and_nobody_is_told_before_that_is_written_down() -> None:

@@ -17,20 +17,20 @@ from comity.measure.detectors import (
     PAUSES,
     SLOW,
     Contender,
+    DetectorCluster,
     Links,
     Quantiles,
     Scenario,
-    Seen,
-    World,
+    StatusChange,
     detections,
+    false_positives,
     markdown,
     measure,
-    mistakes,
     plot,
     traffic,
 )
 from comity.measure.detectors.report import number
-from comity.measure.detectors.scenarios import after
+from comity.measure.detectors.scenarios import skip_window
 
 SECOND = 1_000_000_000
 HEARTBEAT, PHI, PLAIN, LIFEGUARD = CONTENDERS
@@ -50,12 +50,12 @@ def test_a_crash_comes_to_be_known_to_everyone(contender: Contender, nodes: int)
 @every
 def test_every_detector_keeps_its_invariants_whatever_happens(contender: Contender) -> None:
     for scenario in (CRASH, LOSS, PAUSES, SLOW):
-        World(contender, scenario, 7, 40 * SECOND, 3, audit=True).go()
+        DetectorCluster(contender, scenario, 7, 40 * SECOND, 3, audit=True).simulate()
 
 
 @every
 def test_the_same_seed_gives_the_same_run_and_another_one_another(contender: Contender) -> None:
-    runs = [World(contender, LOSS, 6, 60 * SECOND, seed).go() for seed in (1, 1, 2)]
+    runs = [DetectorCluster(contender, LOSS, 6, 60 * SECOND, seed).simulate() for seed in (1, 1, 2)]
     assert runs[0] == runs[1]
     assert runs[0] != runs[2]
 
@@ -84,10 +84,10 @@ def test_the_hash_seed_changes_nothing() -> None:
 def test_links_by_themselves_give_exactly_what_the_whole_group_gives(
     contender: Contender, scenario: Scenario
 ) -> None:
-    world = World(contender, scenario, 6, 90 * SECOND, 5, by_link=True)
-    whole = world.go()
+    world = DetectorCluster(contender, scenario, 6, 90 * SECOND, 5, by_link=True)
+    whole = world.simulate()
     links = Links(contender, scenario, 6, 90 * SECOND, 5)
-    alone: list[Seen] = []
+    alone: list[StatusChange] = []
     for observer in range(1, 7):
         for subject in range(1, 7):
             if subject != observer:
@@ -97,13 +97,13 @@ def test_links_by_themselves_give_exactly_what_the_whole_group_gives(
     assert scenario is CRASH or len(whole.seen) > 10
 
 
-def key(seen: Seen) -> tuple[int, ...]:
+def key(seen: StatusChange) -> tuple[int, ...]:
     return (seen.time_ns, seen.observer, seen.subject, seen.status)
 
 
 def test_lifeguard_has_fewer_false_positives_than_plain_swim_under_a_slow_member() -> None:
     """The claim of its paper, section V: by an order of magnitude."""
-    plain, lifeguard = (mistakes(each, SLOW, 24, 3, 120 * SECOND, 1) for each in (PLAIN, LIFEGUARD))
+    plain, lifeguard = (false_positives(each, SLOW, 24, 3, 120 * SECOND, 1) for each in (PLAIN, LIFEGUARD))
     assert plain.deaths > 50
     assert lifeguard.deaths < plain.deaths / 20
     assert lifeguard.suspicions < plain.suspicions / 5
@@ -130,8 +130,8 @@ def test_all_to_all_costs_grow_with_the_group_and_those_of_swim_do_not() -> None
 
 
 def test_a_falsely_dead_member_comes_back() -> None:
-    world = World(PLAIN, SLOW, 10, 120 * SECOND, 2)
-    run = world.go()
+    world = DetectorCluster(PLAIN, SLOW, 10, 120 * SECOND, 2)
+    run = world.simulate()
     dead = [each for each in run.seen if each.status is Status.DEAD and each.subject != 1 != each.observer]
     assert dead
     assert {each.subject for each in dead} <= {
@@ -141,7 +141,16 @@ def test_a_falsely_dead_member_comes_back() -> None:
 
 def test_what_happens_in_a_stretch_is_put_off_to_its_end() -> None:
     windows = ([10, 40], [20, 50])
-    assert [after(windows, time) for time in (0, 9, 10, 15, 20, 39, 40, 60)] == [0, 9, 20, 20, 20, 39, 50, 60]
+    assert [skip_window(windows, time) for time in (0, 9, 10, 15, 20, 39, 40, 60)] == [
+        0,
+        9,
+        20,
+        20,
+        20,
+        39,
+        50,
+        60,
+    ]
 
 
 def test_quantiles_are_times_that_occurred() -> None:

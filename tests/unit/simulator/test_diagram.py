@@ -42,13 +42,13 @@ def test_watching_changes_nothing() -> None:
 
 
 def test_a_recording_holds_what_happened(recording: Recording) -> None:
-    assert len(recording.reigns) >= 2
-    assert recording.reigns[0].end_ns > 0, "the leader's reign ended with its crash"
+    assert len(recording.leader_spans) >= 2
+    assert recording.leader_spans[0].end_ns > 0, "the leader's reign ended with its crash"
     assert {"vote", "append", "heartbeat"} <= {frame.kind for frame in recording.frames}
-    assert [absence.node for absence in recording.absences] == [3]
-    assert recording.absences[0].start_ns == 1_400_000_000
-    assert sum(each.client == 0 for each in recording.asked) == 17
-    assert all(each.outcome for each in recording.asked)
+    assert [absence.node for absence in recording.isolations] == [3]
+    assert recording.isolations[0].start_ns == 1_400_000_000
+    assert sum(each.client == 0 for each in recording.operations) == 17
+    assert all(each.outcome for each in recording.operations)
 
 
 def test_a_diagram_is_well_formed_and_shows_it(recording: Recording) -> None:

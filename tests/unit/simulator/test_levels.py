@@ -13,12 +13,12 @@ from comity.simulator.simulation import Simulation
 def crossed(cluster: Cluster, level: str, one: str, other: str) -> None:
     """Two processes write a key each; two others see the writes in opposite orders."""
     for process, key in ((1, one), (2, other)):
-        cluster.level(level, key).invoke(process, "write", key, key, time_ns=process)
-        cluster.level(level, key).ok(process, key, time_ns=process)
+        cluster.recorder_for(level, key).invoke(process, "write", key, key, time_ns=process)
+        cluster.recorder_for(level, key).ok(process, key, time_ns=process)
     for process, first, second in ((3, one, other), (4, other, one)):
         for key, value in ((first, first), (second, None)):
-            cluster.level(level, key).invoke(process, "read", key, None, time_ns=process)
-            cluster.level(level, key).ok(process, value, time_ns=process)
+            cluster.recorder_for(level, key).invoke(process, "read", key, None, time_ns=process)
+            cluster.recorder_for(level, key).ok(process, value, time_ns=process)
 
 
 def test_an_order_that_is_no_order_is_a_violation_within_a_keyspace_and_none_across_two() -> None:
@@ -27,6 +27,6 @@ def test_an_order_that_is_no_order_is_a_violation_within_a_keyspace_and_none_acr
         crossed(simulation.cluster, "sequential", one, other)
         if keyspace:
             with pytest.raises(ViolationFound, match="sequential is not sequential"):
-                simulation._judge()
+                simulation._check_histories()
         else:
-            simulation._judge()
+            simulation._check_histories()

@@ -43,8 +43,8 @@ def pair(**settings: Any) -> tuple[EventLoop, Network, Machine, Machine]:
     machines: Any = (Machine(1), Machine(2))
     for machine in machines:
         network.add(machine)
-    network.want(1, [2])
-    network.want(2, [1])
+    network.set_peers(1, [2])
+    network.set_peers(2, [1])
     world.run_until(SECOND_NS)
     return world, network, *machines
 

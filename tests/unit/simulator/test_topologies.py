@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from comity.measure.clients import Key
-from comity.measure.keyspaces import missed
+from comity.measure.keyspaces import missed_versions
 from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.runtime.network import Network
 from comity.simulator.runtime.topologies import (
@@ -12,9 +12,9 @@ from comity.simulator.runtime.topologies import (
     TOPOLOGIES,
     Topology,
     TopologyError,
-    even,
     named,
     parse,
+    uniform,
 )
 from comity.simulator.settings import Settings
 
@@ -98,16 +98,16 @@ def test_links_take_as_long_as_the_topology_says() -> None:
 
 
 def test_on_the_ruler_everybody_is_as_far_from_everybody() -> None:
-    ruler = even(4, 20_000)
+    ruler = uniform(4, 20_000)
     assert {ruler.one_way_us(a, b) for a in range(1, 5) for b in range(1, 5) if a != b} == {20_000}
 
 
 def test_a_read_is_as_stale_as_the_first_acknowledged_version_it_misses() -> None:
     key = Key("k")
     key.acknowledged = [(100, 1), (200, 2), (300, 4)]
-    assert missed(key, 350, 4) == (0, 0)
-    assert missed(key, 350, 5) == (0, 0)
-    assert missed(key, 350, 3) == (50, 1)
-    assert missed(key, 350, 1) == (150, 2)
-    assert missed(key, 250, 1) == (50, 1)
-    assert missed(key, 99, 0) == (0, 0)
+    assert missed_versions(key, 350, 4) == (0, 0)
+    assert missed_versions(key, 350, 5) == (0, 0)
+    assert missed_versions(key, 350, 3) == (50, 1)
+    assert missed_versions(key, 350, 1) == (150, 2)
+    assert missed_versions(key, 250, 1) == (50, 1)
+    assert missed_versions(key, 99, 0) == (0, 0)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from comity.protocols import load
 from comity.replica.sim_profiles import OVERWRITES, UPDATES, SimProfile
-from comity.simulator.sim_profiles import TRIALS, VARIANTS, filled
+from comity.simulator.sim_profiles import TRIALS, VARIANTS, with_defaults
 
 
 def test_what_a_protocol_does_not_declare_follows_from_its_kind() -> None:
-    usual = {name: filled(protocol, SimProfile()) for name, protocol in load().items()}
+    usual = {name: with_defaults(protocol, SimProfile()) for name, protocol in load().items()}
     assert usual["chain"].log
     assert usual["chain"].levels.count("linearizable") == 3
     assert (usual["paxos"].registers, usual["paxos"].counters) == (UPDATES, True)

@@ -3,17 +3,17 @@
 from comity.measure.detectors.links import Links
 from comity.measure.detectors.measure import (
     SIZES,
+    FalsePositives,
     Quantiles,
     Row,
-    Wrong,
     detections,
+    false_positives,
     measure,
-    mistakes,
     traffic,
 )
 from comity.measure.detectors.report import markdown, plot
 from comity.measure.detectors.scenarios import CONTENDERS, CRASH, LOSS, PAUSES, SLOW, Contender, Scenario
-from comity.measure.detectors.world import Seen, World
+from comity.measure.detectors.world import DetectorCluster, StatusChange
 
 __all__ = [
     "CONTENDERS",
@@ -23,17 +23,17 @@ __all__ = [
     "SIZES",
     "SLOW",
     "Contender",
+    "DetectorCluster",
+    "FalsePositives",
     "Links",
     "Quantiles",
     "Row",
     "Scenario",
-    "Seen",
-    "World",
-    "Wrong",
+    "StatusChange",
     "detections",
+    "false_positives",
     "markdown",
     "measure",
-    "mistakes",
     "plot",
     "traffic",
 ]

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from comity.detectors import CODEC
-from comity.measure.detectors.scenarios import Contender, Fates, Luck, Scenario, after
-from comity.measure.detectors.world import Seen, handled
+from comity.measure.detectors.scenarios import Contender, NodeFaults, RandomNetwork, Scenario, skip_window
+from comity.measure.detectors.world import StatusChange, delivery_time
 from comity.replica import NEVER, NodeId, SeededRng
 
 
@@ -27,21 +27,21 @@ class Links:
         self.nodes = nodes
         self.duration_ns = duration_ns
         self.seed = seed
-        self.fates = Fates(scenario, nodes, duration_ns, seed)
-        self.luck = Luck(scenario, seed, by_link=True)
+        self.fates = NodeFaults(scenario, nodes, duration_ns, seed)
+        self.network = RandomNetwork(scenario, seed, by_link=True)
         self._sent: dict[NodeId, list[tuple[int, Any]]] = {}
 
-    def watch(self, observer: NodeId, subjects: Sequence[NodeId]) -> list[Seen]:
+    def watch(self, observer: NodeId, subjects: Sequence[NodeId]) -> list[StatusChange]:
         """Simulate one observer, and return the status changes that it sees for `subjects`."""
         detector = self.contender.build(observer, subjects, SeededRng(self.seed, f"node {observer}"))
         pauses = self.fates.pauses(observer)
         end_ns = min(self.duration_ns, self.fates.crashes.get(observer, NEVER) - 1)
         arrivals = self._arrivals(observer, subjects, end_ns)
-        seen: list[Seen] = []
+        seen: list[StatusChange] = []
         place, count = 0, len(arrivals)
         detector.start(0)
         while True:
-            due_ns = after(pauses, detector.deadline_ns)
+            due_ns = skip_window(pauses, detector.deadline_ns)
             if place < count and arrivals[place][0] <= due_ns:
                 now_ns, _, source, message = arrivals[place]
                 place += 1
@@ -53,7 +53,7 @@ class Links:
                 return seen
             if detector.busy:
                 seen.extend(
-                    Seen(now_ns, observer, change.node, change.status)
+                    StatusChange(now_ns, observer, change.node, change.status)
                     for change in detector.take(now_ns).transitions
                 )
 
@@ -79,9 +79,9 @@ class Links:
         pauses, blocks = self.fates.pauses(node), self.fates.blocks(node)
         end_ns = min(self.duration_ns, self.fates.crashes.get(node, NEVER) - 1)
         departures: list[tuple[int, Any]] = []
-        while (now_ns := after(pauses, detector.deadline_ns)) <= end_ns:
+        while (now_ns := skip_window(pauses, detector.deadline_ns)) <= end_ns:
             detector.wake(now_ns)
-            leaves_ns = after(blocks, now_ns)
+            leaves_ns = skip_window(blocks, now_ns)
             departures.extend((leaves_ns, send.message) for send in detector.take(now_ns).send)
         return departures
 
@@ -91,11 +91,11 @@ class Links:
         arrivals = []
         for subject in subjects:
             for leaves_ns, message in self.sent(subject):
-                delay_ns = self.luck.delay(subject, observer)
+                delay_ns = self.network.delay(subject, observer)
                 if delay_ns is None:
                     continue
                 arrives_ns = leaves_ns + delay_ns
-                handled_ns = handled(self.fates, observer, arrives_ns)
+                handled_ns = delivery_time(self.fates, observer, arrives_ns)
                 if handled_ns <= end_ns:
                     arrivals.append((handled_ns, arrives_ns, subject, message))
         arrivals.sort(key=lambda arrival: arrival[:3])

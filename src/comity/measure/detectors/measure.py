@@ -11,21 +11,21 @@ from comity.measure.detectors.links import Links
 from comity.measure.detectors.scenarios import (
     CONTENDERS,
     CRASH,
-    FALSE,
+    CRASH_FREE,
     MILLISECOND_NS,
     SECOND_NS,
     Contender,
-    Fates,
+    NodeFaults,
     Scenario,
 )
-from comity.measure.detectors.world import Seen, World
+from comity.measure.detectors.world import DetectorCluster, StatusChange
 from comity.replica import NodeId, SeededRng
 
 SIZES = (3, 10, 100, 300, 1000)
 HOUR_NS = 3600 * SECOND_NS
-OBSERVERS, SUBJECTS = 40, 25
+MAX_OBSERVERS, MAX_SUBJECTS = 40, 25
 """Sample sizes for false suspicions in all-to-all detectors: observers, and subjects per observer."""
-VICTIMS = 10
+MAX_VICTIMS = 10
 """Maximum crashed nodes per run whose links are simulated."""
 
 
@@ -45,7 +45,7 @@ class Quantiles(msgspec.Struct, frozen=True):
         return cls(*ranks)
 
 
-class Wrong(msgspec.Struct, frozen=True):
+class FalsePositives(msgspec.Struct, frozen=True):
     """False suspicions and false deaths per observer and hour, summed over all its peers.
 
     `node_hours` is the observation time simulated. `messages` and `size` (bytes) are sent per node and
@@ -75,7 +75,7 @@ class Row(msgspec.Struct, frozen=True):
     messages: float
     size: float
     """Bytes in the `messages` sent per node and second without faults, excluding UDP headers."""
-    wrong: dict[str, Wrong]
+    wrong: dict[str, FalsePositives]
     """False positives by scenario name."""
 
 
@@ -92,7 +92,7 @@ class Effort(msgspec.Struct, frozen=True):
 CRASH_RUN_NS = 54 * SECOND_NS
 
 
-WARM_NS = 18 * SECOND_NS
+WARMUP_NS = 18 * SECOND_NS
 """Events before this time are ignored, because no detector can have timed out yet. SWIM needs 17 s at 1,000
 nodes.
 """
@@ -103,7 +103,7 @@ def effort(contender: Contender, nodes: int) -> Effort:
     run_s = (
         300 if nodes <= 30 else 120 if nodes <= 100 or contender.all_to_all else 50 if nodes <= 300 else 30
     )
-    lengths = {each.name: max(run_s, 60 if each.slow else 0) * SECOND_NS for each in FALSE}
+    lengths = {each.name: max(run_s, 60 if each.slow else 0) * SECOND_NS for each in CRASH_FREE}
     return Effort(max(1, min(60, 400 // nodes)), max(1, min(8, 50 // nodes)), lengths)
 
 
@@ -137,8 +137,8 @@ def _row(contender: Contender, nodes: int, seed: int) -> Row:
         messages,
         size,
         {
-            each.name: mistakes(contender, each, nodes, amount.runs, amount.run_ns[each.name], seed)
-            for each in FALSE
+            each.name: false_positives(contender, each, nodes, amount.runs, amount.run_ns[each.name], seed)
+            for each in CRASH_FREE
         },
     )
 
@@ -152,19 +152,19 @@ def detections(
     if contender.all_to_all:
         links = Links(contender, scenario, nodes, duration_ns, seed)
         fates = links.fates
-        victims = tuple(fates.crashes)[:VICTIMS]
+        victims = tuple(fates.crashes)[:MAX_VICTIMS]
         observers = [node for node in range(1, nodes + 1) if fates.survives(node)]
         seen = [each for observer in observers for each in links.watch(observer, victims)]
     else:
-        world = World(contender, scenario, nodes, duration_ns, seed)
+        world = DetectorCluster(contender, scenario, nodes, duration_ns, seed)
         fates = world.fates
         victims = tuple(fates.crashes)
-        seen = world.go().seen
+        seen = world.simulate().seen
     return [_detected(victim, fates, seen, nodes) for victim in victims]
 
 
 def _detected(
-    victim: NodeId, fates: Fates, seen: Sequence[Seen], nodes: int
+    victim: NodeId, fates: NodeFaults, seen: Sequence[StatusChange], nodes: int
 ) -> tuple[int | None, int | None]:
     """Return the first and last detection delay of one crash. A node already considered dead counts as 0."""
     survivors = sum(fates.survives(node) for node in range(1, nodes + 1))
@@ -189,15 +189,15 @@ def traffic(
     if contender.all_to_all:
         messages, size = Links(contender, calm, nodes, duration_ns, seed).traffic()
     else:
-        run = World(contender, calm, nodes, duration_ns, seed).go()
+        run = DetectorCluster(contender, calm, nodes, duration_ns, seed).simulate()
         messages, size = run.messages, run.size
     node_seconds = nodes * duration_ns / SECOND_NS
     return messages / node_seconds, size / node_seconds
 
 
-def mistakes(
+def false_positives(
     contender: Contender, scenario: Scenario, nodes: int, runs: int, duration_ns: int, seed: int
-) -> Wrong:
+) -> FalsePositives:
     """Measure false suspicions and deaths among healthy nodes. A slow member is neither observer
     nor subject.
     """
@@ -209,34 +209,34 @@ def mistakes(
             seen, weight, observers = _sampled(links, scenario, seed + run)
             sent, sent_bytes = links.traffic()
         else:
-            world = World(contender, scenario, nodes, duration_ns, seed + run).go()
+            world = DetectorCluster(contender, scenario, nodes, duration_ns, seed + run).simulate()
             seen, sent, sent_bytes = world.seen, world.messages, world.size
             weight, observers = 1.0, nodes - scenario.slow
-        observed_ns += observers * (duration_ns - WARM_NS)
+        observed_ns += observers * (duration_ns - WARMUP_NS)
         messages += sent
         size += sent_bytes
         for each in seen:
-            if each.time_ns < WARM_NS or (scenario.slow and 1 in (each.observer, each.subject)):
+            if each.time_ns < WARMUP_NS or (scenario.slow and 1 in (each.observer, each.subject)):
                 continue
             suspicions += weight * (each.status is Status.SUSPECT)
             deaths += weight * (each.status is Status.DEAD)
     hours = observed_ns / HOUR_NS
     seconds = runs * nodes * duration_ns / SECOND_NS
-    return Wrong(suspicions / hours, deaths / hours, hours, messages / seconds, size / seconds)
+    return FalsePositives(suspicions / hours, deaths / hours, hours, messages / seconds, size / seconds)
 
 
-def _sampled(links: Links, scenario: Scenario, seed: int) -> tuple[list[Seen], float, int]:
+def _sampled(links: Links, scenario: Scenario, seed: int) -> tuple[list[StatusChange], float, int]:
     """Simulate a random sample of links. Return their status changes, each link's weight and the observer
     count.
     """
     stream = SeededRng(seed, f"sample {scenario.name} {links.nodes}")
-    well = list(range(2 if scenario.slow else 1, links.nodes + 1))
-    observers = sorted(stream.shuffled(well)[:OBSERVERS])
-    seen: list[Seen] = []
+    healthy = list(range(2 if scenario.slow else 1, links.nodes + 1))
+    observers = sorted(stream.shuffled(healthy)[:MAX_OBSERVERS])
+    seen: list[StatusChange] = []
     simulated = 0
     for observer in observers:
-        others = [node for node in well if node != observer]
-        subjects = stream.shuffled(others)[:SUBJECTS]
+        others = [node for node in healthy if node != observer]
+        subjects = stream.shuffled(others)[:MAX_SUBJECTS]
         simulated = len(subjects)
         seen.extend(links.watch(observer, sorted(subjects)))
-    return seen, (len(well) - 1) / max(1, simulated), len(observers)
+    return seen, (len(healthy) - 1) / max(1, simulated), len(observers)

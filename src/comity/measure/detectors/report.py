@@ -121,5 +121,5 @@ def _panel(rows: Sequence[Row], title: str, value: Value, x: int, y: int) -> Ite
         line = "L".join(f"{at_x(nodes):.1f} {at_y(amount):.1f}" for nodes, amount in points)
         yield path(f"M{line}", fill="none", stroke=colour, stroke_width=3.4 - 0.7 * place)
         for nodes, amount in points:
-            told = f"{name}, {nodes:,} nodes: {number(amount)}"
-            yield circle(at_x(nodes), at_y(amount), 4.4 - 0.6 * place, told, fill=colour)
+            tooltip = f"{name}, {nodes:,} nodes: {number(amount)}"
+            yield circle(at_x(nodes), at_y(amount), 4.4 - 0.6 * place, tooltip, fill=colour)

@@ -49,7 +49,7 @@ CRASH = Scenario(name="crash", crash_share=0.05)
 LOSS = Scenario(name="loss", loss=0.1, delay_ns=(200_000, 100 * MILLISECOND_NS))
 PAUSES = Scenario(name="pauses", pause_every_ns=60 * SECOND_NS, pause_ns=(SECOND_NS, 6 * SECOND_NS))
 SLOW = Scenario(name="slow", slow=True)
-FALSE = (LOSS, PAUSES, SLOW)
+CRASH_FREE = (LOSS, PAUSES, SLOW)
 """The scenarios without crashes, in which every declared death is a false positive."""
 
 Build = Callable[[int, Sequence[int], SeededRng], Detector]
@@ -79,14 +79,14 @@ Windows = tuple[list[int], list[int]]
 """The start times and end times of sorted, disjoint intervals."""
 
 
-def after(windows: Windows, time_ns: int) -> int:
+def skip_window(windows: Windows, time_ns: int) -> int:
     """Return `time_ns`, or the end of the interval in `windows` that contains it."""
     begins, ends = windows
     place = bisect_right(begins, time_ns) - 1
     return max(time_ns, ends[place]) if place >= 0 else time_ns
 
 
-class Fates:
+class NodeFaults:
     """The crashes, pauses and message blocks of each node in one run. Identical for all detectors."""
 
     def __init__(self, scenario: Scenario, nodes: int, duration_ns: int, seed: int) -> None:
@@ -147,7 +147,7 @@ def _blocks(stream: SeededRng, duration_ns: int, scenario: Scenario) -> Windows:
     return begins, ends
 
 
-class Luck:
+class RandomNetwork:
     """Random message delays and losses.
 
     With `by_link`, each link has its own generator, so it behaves the same whichever other links are

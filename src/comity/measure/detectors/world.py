@@ -7,11 +7,11 @@ import heapq
 import msgspec
 
 from comity.detectors import CODEC, Detector, Status
-from comity.measure.detectors.scenarios import Contender, Fates, Luck, Scenario, after
+from comity.measure.detectors.scenarios import Contender, NodeFaults, RandomNetwork, Scenario, skip_window
 from comity.replica import NEVER, NodeId, SeededRng
 
 
-class Seen(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StatusChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A change in the status that `observer` assigns to `subject`."""
 
     time_ns: int
@@ -25,7 +25,7 @@ class Run(msgspec.Struct):
     headers.
     """
 
-    seen: list[Seen]
+    seen: list[StatusChange]
     messages: int = 0
     size: int = 0
 
@@ -34,7 +34,7 @@ DELIVER, WAKE = 0, 1
 _Event = tuple[int, int, int, int, NodeId, NodeId, object]
 
 
-class World:
+class DetectorCluster:
     """A group of failure detectors in virtual time.
 
     At equal times, messages are handled before timers, as in an event loop that polls its sockets first.
@@ -51,8 +51,8 @@ class World:
         by_link: bool = False,
         audit: bool = False,
     ) -> None:
-        self.fates = Fates(scenario, nodes, duration_ns, seed)
-        self.luck = Luck(scenario, seed, by_link=by_link)
+        self.fates = NodeFaults(scenario, nodes, duration_ns, seed)
+        self.network = RandomNetwork(scenario, seed, by_link=by_link)
         self.duration_ns = duration_ns
         self.audit = audit
         everyone = tuple(range(1, nodes + 1))
@@ -65,7 +65,7 @@ class World:
         self._events: list[_Event] = []
         self._order = 0
 
-    def go(self) -> Run:
+    def simulate(self) -> Run:
         """Run the simulation to its end, and return the results."""
         for node, detector in self.detectors.items():
             detector.start(0)
@@ -98,10 +98,10 @@ class World:
             return
         taken = detector.take(now_ns)
         for change in taken.transitions:
-            self.run.seen.append(Seen(now_ns, node, change.node, change.status))
+            self.run.seen.append(StatusChange(now_ns, node, change.node, change.status))
         if not taken.send:
             return
-        leaves_ns = after(self.fates.blocks(node), now_ns)
+        leaves_ns = skip_window(self.fates.blocks(node), now_ns)
         last: object = None
         size = 0
         for send in taken.send:
@@ -112,13 +112,15 @@ class World:
             self._deliver(leaves_ns, node, send.peer, send.message)
 
     def _deliver(self, leaves_ns: int, source: NodeId, target: NodeId, message: object) -> None:
-        delay_ns = self.luck.delay(source, target)
+        delay_ns = self.network.delay(source, target)
         if delay_ns is not None:
             arrives_ns = leaves_ns + delay_ns
-            self._push(handled(self.fates, target, arrives_ns), DELIVER, arrives_ns, target, source, message)
+            self._push(
+                delivery_time(self.fates, target, arrives_ns), DELIVER, arrives_ns, target, source, message
+            )
 
     def _set_alarm(self, node: NodeId, detector: Detector) -> None:
-        due_ns = after(self.fates.pauses(node), detector.deadline_ns)
+        due_ns = skip_window(self.fates.pauses(node), detector.deadline_ns)
         if due_ns < self._alarms[node]:
             self._alarms[node] = due_ns
             self._push(due_ns, WAKE, due_ns, node, 0, None)
@@ -130,6 +132,6 @@ class World:
         heapq.heappush(self._events, (time_ns, kind, place, self._order, node, source, message))
 
 
-def handled(fates: Fates, node: NodeId, arrives_ns: int) -> int:
+def delivery_time(fates: NodeFaults, node: NodeId, arrives_ns: int) -> int:
     """Return when `node` handles a message that arrives at `arrives_ns`, after any pause or block."""
-    return after(fates.blocks(node), after(fates.pauses(node), arrives_ns))
+    return skip_window(fates.blocks(node), skip_window(fates.pauses(node), arrives_ns))

@@ -8,7 +8,7 @@ from comity.replica import CoreContext, within_reach
 from comity.replica.registers import Report
 
 MILLISECOND_NS = 1_000_000
-WRITES_PER_MS = 1000
+MAX_WRITES_PER_MS = 1000
 """A write rate that no replica reaches, which bounds plausible counters."""
 
 
@@ -30,7 +30,7 @@ class Clock:
         self.time = self.time.tick(self.wall_ns())
         return self.time.pack()
 
-    def see(self, stamp: int) -> None:
+    def observe(self, stamp: int) -> None:
         """Advance past a peer's timestamp, unless it is more than `max_drift_ns` ahead.
 
         The peer's write is applied either way, and later writes to the same key still supersede it.
@@ -41,12 +41,13 @@ class Clock:
             self.report.count("clock_refusals")
             self.context.note("gossip.clock", stamp=stamp)
 
-    def conceivable(self, told: Counts, own: Counts) -> bool:
+    def is_plausible(self, reported: Counts, own: Counts) -> bool:
         """Return True if every origin could have made as many writes as the `reported` vector claims.
 
         Adopting an inflated counter is permanent: the real writes below it would be dropped as duplicates.
         """
         wall_ms = self.context.wall_ms()
         return all(
-            within_reach(count, own.get(node, 0), wall_ms, WRITES_PER_MS) for node, count in told.items()
+            within_reach(count, own.get(node, 0), wall_ms, MAX_WRITES_PER_MS)
+            for node, count in reported.items()
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from comity.protocols.gossip.buffer import Buffer
+from comity.protocols.gossip.buffer import CausalBuffer
 from comity.protocols.gossip.clock import MILLISECOND_NS, Clock
 from comity.protocols.gossip.exchange import Exchange
 from comity.protocols.gossip.log import DeltaLogs
@@ -13,7 +13,7 @@ from comity.protocols.gossip.membership import Membership, Peer
 from comity.protocols.gossip.messages import Batch, Gossip
 from comity.protocols.gossip.messages import Cells as Part
 from comity.protocols.gossip.options import GossipOptions
-from comity.protocols.gossip.pending_acks import PendingAcks, Turn
+from comity.protocols.gossip.pending_acks import PendingAcks, UnsyncedTurn
 from comity.protocols.gossip.records import BOOKKEEPING, Bookkeeping, decode_bookkeeping, encode
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.states import States
@@ -52,7 +52,7 @@ TOO_STRONG = (
 )
 NODE_BITS = 24
 NODE_MASK = (1 << NODE_BITS) - 1
-COUNTED = ("collected", "transfers", "stale_parts", "duplicates", "overflows", "clock_refusals")
+STATUS_COUNTERS = ("collected", "transfers", "stale_parts", "duplicates", "overflows", "clock_refusals")
 
 
 class GossipCore(RegisterCore):
@@ -71,15 +71,15 @@ class GossipCore(RegisterCore):
         self.random = context.stream("gossip")
         self.now_ns = 0
         fresh = Bookkeeping(origin=self.node)
-        book = self.book = self.disk.recovered(BOOKKEEPING, decode_bookkeeping, fresh)
-        self.book_changed = False
+        book = self.metadata = self.disk.recovered(BOOKKEEPING, decode_bookkeeping, fresh)
+        self.metadata_dirty = False
         self.vector = book.vector
         """Version vector of the writes delivered here. The same object as `metadata.vector`."""
         self.clock = Clock(context, book.stamp, options.max_drift_ns, self.report)
-        self.turns = PendingAcks(self.disk, book.vector)
-        self.states = States(self.disk, self.turns, semantics)
+        self.pending_acks = PendingAcks(self.disk, book.vector)
+        self.states = States(self.disk, self.pending_acks, semantics)
         self.logs = DeltaLogs(book, self.disk, self.states)
-        self.buffer = Buffer(options.max_buffer_bytes)
+        self.buffer = CausalBuffer(options.max_buffer_bytes)
         self.membership = Membership(self.node, book)
         self.stability = Stability(book, self.membership, self.logs)
         self.incoming = IncomingState(book, self.states, self.clock, 2 * options.round_ns)
@@ -88,70 +88,75 @@ class GossipCore(RegisterCore):
         self.deltas: dict[bytes, bytes] = {}
         """The current turn's local writes, joined into one delta per key."""
         self.deltas_bytes = 0
-        self.known_after: Counts = {}
+        self.vector_at_last_publish: Counts = {}
         """The version vector when the last local batch was published. Empty after a restart, so that the
         first batch lists all its dependencies.
         """
         self.waiting: dict[RequestId, tuple[KeyOperation, Counts]] = {}
         """Operations waiting for this replica to catch up with their session tokens, in order of arrival."""
-        self.grew = False
+        self.recheck_waiting = False
         """Whether the replica has made progress that may unblock operations in `waiting`."""
-        self.alone_due_ns = self.retry_due_ns = NEVER
+        self.bootstrap_deadline_ns = self.retry_deadline_ns = NEVER
 
     # -- lifecycle
 
     def start(self, now_ns: int) -> None:
         """Adopt the initial view, resume any interrupted state transfer, and pull from every peer."""
-        book = self.book
+        book = self.metadata
         self.report.remember("start", now_ns, book.view.epoch, book.counter)
         self.view(now_ns, self.context.view)
         if self.incoming.receiving:
-            self.incoming.due_ns = now_ns
-        if self.membership.belongs and not book.joined and book.transfer is None:
-            self.alone_due_ns = now_ns + self.options.alone_ns
-        self.exchange.ask_everyone(now_ns)
+            self.incoming.deadline_ns = now_ns
+        if self.membership.is_member and not book.joined and book.transfer is None:
+            self.bootstrap_deadline_ns = now_ns + self.options.alone_ns
+        self.exchange.pull_from_all(now_ns)
 
     def wake(self, now_ns: int) -> None:
         """Run the timers that have expired."""
         self.now_ns = now_ns
-        if now_ns >= self.alone_due_ns:
-            self.alone_due_ns = NEVER
+        if now_ns >= self.bootstrap_deadline_ns:
+            self.bootstrap_deadline_ns = NEVER
             # No peer with state answered in time. Prefer availability, and start empty.
-            if not self.book.joined and self.book.transfer is None:
-                self.found()
-                self.grew = True
-        if now_ns >= self.exchange.round_due_ns:
+            if not self.metadata.joined and self.metadata.transfer is None:
+                self.bootstrap()
+                self.recheck_waiting = True
+        if now_ns >= self.exchange.round_deadline_ns:
             self.begin_round(now_ns)
-        if now_ns >= self.retry_due_ns:
+        if now_ns >= self.retry_deadline_ns:
             self.retry(now_ns)
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
         """The earliest timer deadline."""
-        return min(self.exchange.round_due_ns, self.retry_due_ns, self.incoming.due_ns, self.alone_due_ns)
+        return min(
+            self.exchange.round_deadline_ns,
+            self.retry_deadline_ns,
+            self.incoming.deadline_ns,
+            self.bootstrap_deadline_ns,
+        )
 
     def take(self, now_ns: int) -> Effects:
         """End the turn: publish its writes as one batch, send at most one message per peer, and return the
         effects.
         """
         self.now_ns = now_ns
-        if self.grew:
-            self.carry_out_waiting(now_ns)
+        if self.recheck_waiting:
+            self.execute_waiting(now_ns)
         published = self.publish(now_ns) if self.deltas else None
         if published is not None:
             self.stability.count_reports()
         if self.states.collectable and (collected := self.stability.collect(self.options.collect_keys)):
             self.report.count("collected", collected)
-            self.book_changed = True
-        if now_ns >= self.incoming.due_ns:
-            self.pursue_transfer(now_ns)
+            self.metadata_dirty = True
+        if now_ns >= self.incoming.deadline_ns:
+            self.request_next_chunk(now_ns)
         for peer, message in self.exchange.messages(now_ns, published):
             self.send(peer, message)
-        if self.book_changed:
-            self.book.stamp = self.clock.time.pack()
-            self.disk.put(BOOKKEEPING, encode(self.book))
-            self.book_changed = False
-        self.turns.close(self.vector)
+        if self.metadata_dirty:
+            self.metadata.stamp = self.clock.time.pack()
+            self.disk.put(BOOKKEEPING, encode(self.metadata))
+            self.metadata_dirty = False
+        self.pending_acks.close(self.vector)
         return super().take(now_ns)
 
     @property
@@ -160,12 +165,12 @@ class GossipCore(RegisterCore):
         return bool(
             self.deltas
             or self.disk.dirty
-            or self.book_changed
-            or (self.grew and self.waiting)
+            or self.metadata_dirty
+            or (self.recheck_waiting and self.waiting)
             or self.states.collectable
-            or self.now_ns >= self.incoming.due_ns
+            or self.now_ns >= self.incoming.deadline_ns
             or any(
-                peer.asks or peer.ask or peer.tell or peer.wants >= 0
+                peer.pull_received or peer.send_pull or peer.send_status or peer.chunk_requested >= 0
                 for peer in self.membership.peers.values()
             )
             or self.effects
@@ -174,8 +179,8 @@ class GossipCore(RegisterCore):
     def persisted(self, now_ns: int, writes: int) -> None:
         """Record that the first `writes` turns are durable, and send the replies that waited for them."""
         self.now_ns = now_ns
-        for request, reply, seen in self.turns.persisted(writes):
-            self.reply(request, self.turns.answered(reply, seen))
+        for request, reply, seen in self.pending_acks.persisted(writes):
+            self.reply(request, self.pending_acks.build_reply(reply, seen))
 
     # -- peers
 
@@ -187,19 +192,19 @@ class GossipCore(RegisterCore):
             self.report.drop(sender, message, "not a message of gossip")
         elif peer is None:
             self.report.drop(sender, message, "not of this view")
-        elif message.epoch < self.book.view.epoch:  # The epoch is the fencing token.
+        elif message.epoch < self.metadata.view.epoch:  # The epoch is the fencing token.
             self.report.drop(sender, message, "of an older view")
-        elif not self.clock.conceivable(dict(message.vector), self.vector):
+        elif not self.clock.is_plausible(dict(message.vector), self.vector):
             self.report.drop(sender, message, "writes ahead of time")
         else:
             self.learn_admissions(now_ns, message)
-            peer.hear(now_ns, message)
-            fenced = self.membership.fenced(peer)
+            peer.on_message(now_ns, message)
+            fenced = self.membership.is_fenced(peer)
             peer.ready = message.ready and not fenced
             if fenced:
                 self.report.drop(sender, message, "out of a view and has not started over")
                 # Our message lists the peer's readmission, which makes it reset itself.
-                peer.tell = True
+                peer.send_status = True
             else:
                 self.on_gossip(now_ns, peer, message)
 
@@ -207,32 +212,32 @@ class GossipCore(RegisterCore):
         """Apply the batches and state chunk in a peer's message, and record its version vector and
         requests.
         """
-        same_view = message.epoch == self.book.view.epoch
+        same_view = message.epoch == self.metadata.view.epoch
         if same_view:
-            self.hear_standing(now_ns, message)
+            self.on_peer_status(now_ns, message)
         for batch in message.batches:
             if self.disk.cells.full:
-                peer.ask = True  # This turn's storage budget is spent; pull the rest afterwards.
+                peer.send_pull = True  # This turn's storage budget is spent; pull the rest afterwards.
                 break
-            self.take_in(now_ns, peer.node, batch)
+            self.on_batch(now_ns, peer.node, batch)
         if message.part is not None:
-            self.take_cells(now_ns, peer, message.part)
+            self.on_chunk(now_ns, peer, message.part)
         peer.reported = dict(message.vector)
         # Stability counts only reports made in the current view, which include all of its members' writes.
         if same_view:
-            self.stability.note(peer, peer.reported)
-        peer.asks = peer.asks or message.pull
-        peer.wants = message.wanted if message.wanted >= 0 else peer.wants
-        peer.ask = peer.ask or (message.more and not self.incoming.receiving)
+            self.stability.on_report(peer, peer.reported)
+        peer.pull_received = peer.pull_received or message.pull
+        peer.chunk_requested = message.wanted if message.wanted >= 0 else peer.chunk_requested
+        peer.send_pull = peer.send_pull or (message.more and not self.incoming.receiving)
         if message.behind:
-            self.fell_behind(now_ns, peer)
+            self.on_fell_behind(now_ns, peer)
         if message.batches or peer.reported != self.vector:
-            self.exchange.hurry(now_ns)
+            self.exchange.expedite_round(now_ns)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
         """Stop pushing writes to a disconnected peer until a message arrives from it."""
         if lost := self.membership.peers.get(peer):
-            lost.unheard_bytes = self.options.max_unheard_bytes
+            lost.unacked_bytes = self.options.max_unheard_bytes
 
     # -- views
 
@@ -241,90 +246,90 @@ class GossipCore(RegisterCore):
         requires.
         """
         self.now_ns = now_ns
-        before, book, membership = self.book.view, self.book, self.membership
+        before, book, membership = self.metadata.view, self.metadata, self.membership
         if view.epoch <= before.epoch:
             return
-        self.book_changed = True
+        self.metadata_dirty = True
         self.report.remember("view", view.epoch, view.nodes, view.joining, view.outgoing)
         membership.adopt(view)
-        if not membership.belongs:
-            self.alone_due_ns = NEVER
+        if not membership.is_member:
+            self.bootstrap_deadline_ns = NEVER
             return
-        if membership.must_start_over():
-            self.start_over(now_ns)
+        if membership.must_reset():
+            self.reset_replica(now_ns)
         elif book.joined:
             # We may have been absent from a view that we never saw. Stop serving until a peer rules that out.
             skipped = before.epoch and view.epoch > before.epoch + 1 and membership.peers
             membership.confirmed = membership.confirmed and not skipped
         elif view.epoch == 1 or not membership.peers:
             # No other replica can have any state to fetch.
-            self.found()
+            self.bootstrap()
         elif book.transfer is None:
-            self.alone_due_ns = now_ns + self.options.alone_ns
-        self.exchange.ask_everyone(now_ns)
+            self.bootstrap_deadline_ns = now_ns + self.options.alone_ns
+        self.exchange.pull_from_all(now_ns)
 
-    def found(self) -> None:
+    def bootstrap(self) -> None:
         """Join the keyspace with an empty state, without a state transfer."""
-        self.report.remember("found", self.book.view.epoch)
-        self.book.joined = self.book.view.epoch
-        self.alone_due_ns = NEVER
-        self.book_changed = True
+        self.report.remember("found", self.metadata.view.epoch)
+        self.metadata.joined = self.metadata.view.epoch
+        self.bootstrap_deadline_ns = NEVER
+        self.metadata_dirty = True
 
-    def start_over(self, now_ns: int) -> None:
+    def reset_replica(self, now_ns: int) -> None:
         """Discard the local state after a removal: fetch a peer's full state, and write under a new origin
         ID.
         """
-        book, epoch, peers = self.book, self.book.view.epoch, self.membership.peers.values()
+        book, epoch, peers = self.metadata, self.metadata.view.epoch, self.membership.peers.values()
         self.report.remember("start over", epoch)
         self.context.note("gossip.start_over", epoch=epoch)
         seen = max((peer.reported.get(book.origin, 0) for peer in peers), default=0)
         book.discarded += max(self.vector.get(book.origin, 0) - seen, 0)
-        for request in self.turns.unanswered:
+        for request in self.pending_acks.unanswered:
             self.reply(
                 request, Unknown("this node was removed from the keyspace and is resetting its replica")
             )
-        self.turns.unanswered.clear()
+        self.pending_acks.unanswered.clear()
         self.deltas, self.deltas_bytes = {}, 0
         self.logs.forget_all()
         self.vector.clear()
-        self.known_after = {}
+        self.vector_at_last_publish = {}
         book.stable = {}
         book.joined = book.counter = 0
         # The old origin's counters may collide with writes that peers never saw, so use a fresh ID. Its low
         # bits still identify this node.
         book.origin = (max(epoch, (book.origin >> NODE_BITS) + 1) << NODE_BITS) | self.node
         self.membership.confirmed = True
-        self.membership.gather()
+        self.membership.reset_peers()
         self.begin_transfer(now_ns, wipe=True)
 
     def learn_admissions(self, now_ns: int, message: Gossip) -> None:
         """Merge a peer's list of admissions, and reset this replica if it turns out to have been removed."""
-        if self.membership.learn(message.admitted):
-            self.book_changed = True
-        if self.membership.must_start_over():
-            self.start_over(now_ns)
+        if self.membership.merge_admissions(message.admitted):
+            self.metadata_dirty = True
+        if self.membership.must_reset():
+            self.reset_replica(now_ns)
 
-    def hear_standing(self, now_ns: int, message: Gossip) -> None:
+    def on_peer_status(self, now_ns: int, message: Gossip) -> None:
         """Use the status of a peer in the same view to confirm our membership and, if we have no state, to
         get one.
         """
-        membership, book = self.membership, self.book
-        if not membership.confirmed and (message.ready or membership.all_heard()):
+        membership, book = self.membership, self.metadata
+        if not membership.confirmed and (message.ready or membership.all_peers_in_view()):
             membership.confirmed = True  # A serving peer, or every peer, knows of no view without us.
             self.report.remember("confirmed", book.view.epoch)
         if book.joined or book.transfer is not None:
             return
         if message.joined:
-            self.alone_due_ns = NEVER
+            self.bootstrap_deadline_ns = NEVER
             self.begin_transfer(now_ns, wipe=False)
-        elif membership.all_heard() and not any(peer.joined for peer in membership.peers.values()):
+        elif membership.all_peers_in_view() and not any(peer.joined for peer in membership.peers.values()):
             # Every replica is new, so there is no state to fetch.
-            self.found()
+            self.bootstrap()
 
     @property
     def current(self) -> View:
         """The current view."""
-        return self.book.view
+        return self.metadata.view
 
     @property
     def settled(self) -> int:
@@ -333,22 +338,22 @@ class GossipCore(RegisterCore):
 
     # -- causal delivery: a batch is applied only after all its dependencies
 
-    def take_in(self, now_ns: int, sender: NodeId, batch: Batch) -> None:
+    def on_batch(self, now_ns: int, sender: NodeId, batch: Batch) -> None:
         """Deliver a received batch, buffer it if its dependencies are missing, or drop it if it is invalid or
         old.
         """
         if batch.last <= self.vector.get(batch.origin, 0):
             self.report.count("duplicates")
-        elif flaw := self.flaw_of(batch):
+        elif flaw := self.batch_error(batch):
             self.report.drop(sender, batch, flaw)
         elif not self.may_deliver(batch):
-            self.retry_due_ns = min(self.retry_due_ns, now_ns + self.options.retry_ns)
+            self.retry_deadline_ns = min(self.retry_deadline_ns, now_ns + self.options.retry_ns)
             if not self.buffer.add(batch):
                 self.report.count("overflows")
         elif self.deliver(now_ns, sender, batch):
             self.deliver_buffered(now_ns)
 
-    def flaw_of(self, batch: Batch) -> str:
+    def batch_error(self, batch: Batch) -> str:
         """Return why a correct replica cannot have sent `batch`, or "" if it is valid."""
         if (
             batch.origin < 1
@@ -357,7 +362,7 @@ class GossipCore(RegisterCore):
             or len(dict(batch.deltas)) != len(batch.deltas)
         ):
             return "malformed batch"
-        if batch.origin == self.book.origin:
+        if batch.origin == self.metadata.origin:
             return "writes of ours that we never made"
         if batch.previous < self.vector.get(batch.origin, 0):
             return "batch that does not fit those before it"
@@ -365,15 +370,19 @@ class GossipCore(RegisterCore):
 
     def may_deliver(self, batch: Batch) -> bool:
         """Return True if the batch's causal dependencies are applied and no state transfer is receiving."""
-        return not self.incoming.receiving and self.follows(batch) and self.depends_on_delivered(batch)
+        return (
+            not self.incoming.receiving
+            and self.is_next_from_origin(batch)
+            and self.dependencies_delivered(batch)
+        )
 
-    def follows(self, batch: Batch) -> bool:
+    def is_next_from_origin(self, batch: Batch) -> bool:
         """Return True if `batch` directly follows its origin's last delivered one (causal delta-merging
         condition).
         """
         return self.vector.get(batch.origin, 0) == batch.previous
 
-    def depends_on_delivered(self, batch: Batch) -> bool:
+    def dependencies_delivered(self, batch: Batch) -> bool:
         """Return True if the batch's dependencies on other origins have been delivered (COPS)."""
         return covers(self.vector, batch.after)
 
@@ -394,8 +403,8 @@ class GossipCore(RegisterCore):
         rival = self.buffer.next(batch.origin, batch.previous)
         if rival is not None:
             self.buffer.remove(rival)  # A different batch for the same counters can never be delivered now.
-        self.clock.see(batch.stamp)
-        self.keep(now_ns, batch)
+        self.clock.observe(batch.stamp)
+        self.log_batch(now_ns, batch)
         return True
 
     def deliver_buffered(self, now_ns: int) -> None:
@@ -404,7 +413,7 @@ class GossipCore(RegisterCore):
         progress = buffer.count > 0
         while progress:
             progress = False
-            for origin in sorted(buffer.of):
+            for origin in sorted(buffer.by_origin):
                 while (batch := buffer.next(origin, self.vector.get(origin, 0))) and self.may_deliver(batch):
                     if self.disk.cells.full:
                         # This turn's storage budget is spent. No deliverable batch may stay buffered, so drop
@@ -415,17 +424,17 @@ class GossipCore(RegisterCore):
                     if not self.deliver(now_ns, origin, batch):
                         break
                     progress = True
-        self.grew = True
+        self.recheck_waiting = True
         if self.incoming.complete():
             self.finish_transfer()
         self.stability.count_reports()
 
-    def keep(self, now_ns: int, batch: Batch) -> None:
+    def log_batch(self, now_ns: int, batch: Batch) -> None:
         """Append an applied batch to its origin's delta log, and advance the version vector."""
         # A peer that is receiving the full state will need every delta since its transfer began.
         room = 4 if now_ns < self.exchange.sending_until_ns else 1
-        self.logs.keep(now_ns, batch, room * self.options.max_log_bytes)
-        self.book_changed = True
+        self.logs.append(now_ns, batch, room * self.options.max_log_bytes)
+        self.metadata_dirty = True
 
     # -- client operations, served without contacting peers
 
@@ -436,10 +445,10 @@ class GossipCore(RegisterCore):
         if seen is None:
             detail = "the session token cannot be read: start a new session"
             self.reply(request, Refused(REASON_INVALID, detail))
-        elif refused := self.refusal(operation):
+        elif refused := self.validate(operation):
             self.reply(request, refused)
-        elif self.may_carry_out(operation, seen):
-            self.carry_out(now_ns, request, operation, seen)
+        elif self.can_execute(operation, seen):
+            self.execute_now(now_ns, request, operation, seen)
         elif len(self.waiting) >= self.options.max_waiting:
             detail = (
                 f"{len(self.waiting)} requests are waiting for this replica to catch up with their sessions"
@@ -448,9 +457,9 @@ class GossipCore(RegisterCore):
         else:
             self.waiting[request] = (operation, seen)
 
-    def refusal(self, operation: KeyOperation) -> Refused | None:
+    def validate(self, operation: KeyOperation) -> Refused | None:
         """Return the rejection for an operation that is invalid or cannot be admitted here, or None."""
-        view = self.book.view
+        view = self.metadata.view
         if operation.level not in LEVELS:
             known = (
                 f"gossip does not support the consistency level {operation.level!r}; supported levels: "
@@ -463,13 +472,13 @@ class GossipCore(RegisterCore):
         if view.epoch and self.node not in view.nodes:
             other = view.nodes[0] if view.nodes else 0
             return Refused(REASON_STOPPED, f"node {self.node} does not serve this keyspace", other)
-        if len(self.turns.unanswered) >= self.options.max_unanswered or (
+        if len(self.pending_acks.unanswered) >= self.options.max_unanswered or (
             operation.writes and self.deltas_bytes >= self.options.max_batch_bytes
         ):
             return Refused(REASON_OVERLOADED, "too many writes are waiting for the disk")
         return None
 
-    def may_carry_out(self, operation: KeyOperation, seen: Counts) -> bool:
+    def can_execute(self, operation: KeyOperation, seen: Counts) -> bool:
         """Return True if the replica is ready and has caught up with the session. Eventual reads
         never wait.
         """
@@ -482,29 +491,29 @@ class GossipCore(RegisterCore):
         if covers(self.vector, seen):
             return True
         # Once the view has settled, writes that only removed nodes had will never arrive.
-        everyone = self.book.view.everyone()
+        everyone = self.metadata.view.everyone()
         lacking = [origin for origin, count in seen.items() if self.vector.get(origin, 0) < count]
         gone = all(origin & NODE_MASK not in everyone for origin in lacking)
-        return gone and self.settled == self.book.view.epoch
+        return gone and self.settled == self.metadata.view.epoch
 
-    def carry_out_waiting(self, now_ns: int) -> None:
+    def execute_waiting(self, now_ns: int) -> None:
         """Execute or reject the waiting operations that are no longer blocked, in order of arrival."""
-        self.grew = False
+        self.recheck_waiting = False
         for request, (operation, seen) in list(self.waiting.items()):
             if self.disk.cells.full:
-                self.grew = True  # Continue in the next turn.
+                self.recheck_waiting = True  # Continue in the next turn.
                 return
-            refused = self.refusal(operation)
-            if refused is not None or self.may_carry_out(operation, seen):
+            refused = self.validate(operation)
+            if refused is not None or self.can_execute(operation, seen):
                 del self.waiting[request]
                 if refused is not None:
                     self.reply(request, refused)
                 else:
-                    self.carry_out(now_ns, request, operation, seen)
+                    self.execute_now(now_ns, request, operation, seen)
 
-    def carry_out(self, now_ns: int, request: RequestId, operation: KeyOperation, seen: Counts) -> None:
+    def execute_now(self, now_ns: int, request: RequestId, operation: KeyOperation, seen: Counts) -> None:
         """Apply an operation to the local state, and reply once the data behind the reply is durable."""
-        book, key = self.book, operation.key
+        book, key = self.metadata, operation.key
         state = self.states.get(key)
         now_ms = max(self.context.wall_ms(), 0)
         if not operation.writes:
@@ -515,28 +524,28 @@ class GossipCore(RegisterCore):
             )
             if delta is not None:
                 self.write(now_ns, key, state, delta)
-                self.answer(self.turns.open, request, reply, seen, writes=True)
+                self.reply_when_durable(self.pending_acks.open, request, reply, seen, writes=True)
                 return
-        self.answer(self.turns.before_reading(key), request, reply, seen, writes=False)
+        self.reply_when_durable(self.pending_acks.read_barrier(key), request, reply, seen, writes=False)
 
-    def answer(
-        self, turn: Turn | None, request: RequestId, reply: bytes, seen: Counts, *, writes: bool
+    def reply_when_durable(
+        self, turn: UnsyncedTurn | None, request: RequestId, reply: bytes, seen: Counts, *, writes: bool
     ) -> None:
         """Reply when `turn` is durable, or immediately if `turn` is None."""
         if turn is None:
-            self.reply(request, self.turns.answered(reply, seen))
+            self.reply(request, self.pending_acks.build_reply(reply, seen))
         else:
-            self.turns.wait(turn, request, reply, seen, writes=writes)
+            self.pending_acks.wait(turn, request, reply, seen, writes=writes)
 
     def write(self, now_ns: int, key: bytes, state: bytes | None, delta: bytes) -> None:
         """Apply a local delta, and queue it for publication at the end of the turn."""
-        self.book.counter += 1
-        self.book_changed = True
+        self.metadata.counter += 1
+        self.metadata_dirty = True
         self.states.store(key, self.semantics.join(state, delta))
         before = self.deltas.get(key)
         self.deltas[key] = delta if before is None else self.semantics.join(before, delta)
         self.deltas_bytes += len(key) + len(delta)
-        self.exchange.hurry(now_ns)
+        self.exchange.expedite_round(now_ns)
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
         """Time out a request. Its outcome is unknown if it has written, and a definite failure if it waited
@@ -551,7 +560,7 @@ class GossipCore(RegisterCore):
                 )
                 return Refused(REASON_BUSY, why)
             return Refused(REASON_BUSY, "this replica is resynchronizing")
-        writes = self.turns.unanswered.pop(request, None)
+        writes = self.pending_acks.unanswered.pop(request, None)
         if writes is None:
             return Unknown("the reply is still pending")
         if writes:
@@ -560,7 +569,7 @@ class GossipCore(RegisterCore):
 
     def publish(self, now_ns: int) -> Batch:
         """Combine this turn's writes into one batch, which every replica delivers atomically, and log it."""
-        book = self.book
+        book = self.metadata
         batch = Batch(
             book.origin,
             self.vector.get(book.origin, 0),
@@ -571,13 +580,13 @@ class GossipCore(RegisterCore):
         )
         self.deltas = {}
         self.deltas_bytes = 0
-        self.keep(now_ns, batch)
-        self.known_after = dict(self.vector)
+        self.log_batch(now_ns, batch)
+        self.vector_at_last_publish = dict(self.vector)
         return batch
 
     def dependencies(self) -> list[tuple[int, int]]:
         """Return the vector entries that grew since our previous batch, which implies all the others."""
-        before, own = self.known_after, self.book.origin
+        before, own = self.vector_at_last_publish, self.metadata.origin
         return [
             (origin, count)
             for origin, count in sorted(self.vector.items())
@@ -589,26 +598,26 @@ class GossipCore(RegisterCore):
     def begin_round(self, now_ns: int) -> None:
         """Run an anti-entropy round: continue the tombstone scan, and pull from some peers."""
         self.states.scan(self.options.scan_keys)
-        if self.stranded():
-            self.start_over(now_ns)
-        self.exchange.ask_some(now_ns)
+        if self.is_transfer_stuck():
+            self.reset_replica(now_ns)
+        self.exchange.pull_from_some(now_ns)
 
     def retry(self, now_ns: int) -> None:
         """Pull from one peer if buffered batches are still missing their dependencies."""
-        self.retry_due_ns = NEVER
+        self.retry_deadline_ns = NEVER
         peers = self.membership.peers
         if self.buffer.count and peers and not self.incoming.receiving:
-            self.random.shuffled(self.membership.ahead() or list(peers.values()))[0].ask = True
-            self.retry_due_ns = now_ns + self.options.round_ns
+            self.random.shuffled(self.membership.peers_ahead() or list(peers.values()))[0].send_pull = True
+            self.retry_deadline_ns = now_ns + self.options.round_ns
 
     def send(self, peer: NodeId, message: Gossip) -> None:
         """Send a message once the version vector that it reports is durable."""
-        durable = self.disk.durable() and not self.book_changed
+        durable = self.disk.durable() and not self.metadata_dirty
         (self.effects.send if durable else self.effects.send_durable).append(Send(peer, message))
 
     # -- full state transfer, for a replica that needs deltas that are no longer logged
 
-    def fell_behind(self, now_ns: int, peer: Peer) -> None:
+    def on_fell_behind(self, now_ns: int, peer: Peer) -> None:
         """Start a state transfer if `peer` has writes that we lack and no longer has their deltas."""
         if peer.joined and not self.incoming.receiving and not covers(self.vector, peer.reported):
             self.begin_transfer(now_ns, wipe=False)
@@ -621,66 +630,66 @@ class GossipCore(RegisterCore):
         self.context.note("gossip.transfer", wipe=wipe)
         self.report.count("transfers")
         self.incoming.begin(now_ns, wipe=wipe)
-        self.book_changed = True
+        self.metadata_dirty = True
 
-    def pursue_transfer(self, now_ns: int) -> None:
+    def request_next_chunk(self, now_ns: int) -> None:
         """Request the next chunk of the full state, from a different source than last time if possible."""
         sources = self.membership.sources(self.incoming.source)
         if sources:
             source = self.random.pick(sources)
-            source.tell = True
+            source.send_status = True
             self.incoming.expect(now_ns, source.node)
         else:
             self.incoming.expect(now_ns, 0)
-            self.exchange.ask_everyone(now_ns)
+            self.exchange.pull_from_all(now_ns)
 
-    def take_cells(self, now_ns: int, peer: Peer, part: Part) -> None:
+    def on_chunk(self, now_ns: int, peer: Peer, part: Part) -> None:
         """Apply a chunk of the full state if it is the expected one, and request the next."""
-        transfer = self.book.transfer
+        transfer = self.metadata.transfer
         if transfer is None or part.start != transfer.cursor:
             return
-        if not covers(dict(part.vector), self.book.stable):
+        if not covers(dict(part.vector), self.metadata.stable):
             # The chunk predates a stable write, so it could resurrect a key whose tombstone was collected.
             self.report.count("stale_parts")
-        elif flaw := self.incoming.take(part):
+        elif flaw := self.incoming.apply_chunk(part):
             self.report.drop(peer.node, part, flaw)
         else:
-            self.book_changed = True
+            self.metadata_dirty = True
             if transfer.cursor < 0:
-                self.all_cells_here(now_ns, transfer.start or {})
+                self.on_last_chunk(now_ns, transfer.start or {})
             else:
-                peer.tell = True
+                peer.send_status = True
                 self.incoming.expect(now_ns, peer.node)
 
-    def all_cells_here(self, now_ns: int, start: Counts) -> None:
+    def on_last_chunk(self, now_ns: int, start: Counts) -> None:
         """Advance the version vector to `start`, which every chunk covers, and resume delivering deltas."""
         self.vector.update(merged(self.vector, start))
-        self.logs.jump()
+        self.logs.skip_to_vector()
         self.buffer.purge(self.vector)
-        self.incoming.due_ns = NEVER
+        self.incoming.deadline_ns = NEVER
         self.deliver_buffered(now_ns)
-        self.exchange.ask_everyone(now_ns)
+        self.exchange.pull_from_all(now_ns)
 
     def finish_transfer(self) -> None:
         """End the state transfer and resume serving, now that the state is causally consistent."""
-        book = self.book
+        book = self.metadata
         self.report.remember("transferred", book.view.epoch)
         book.transfer = None
-        self.turns.whole = self.turns.open.number
+        self.pending_acks.transfer_turn = self.pending_acks.open.number
         if not book.joined:
             book.joined = max(book.view.epoch, book.admitted.get(self.node, 0))
-        self.known_after = {}
-        self.book_changed = True
+        self.vector_at_last_publish = {}
+        self.metadata_dirty = True
 
-    def stranded(self) -> bool:
+    def is_transfer_stuck(self) -> bool:
         """Return True if a fully received transfer waits for deltas that no peer has.
 
         That happens if a source was removed with writes that only it had. Every peer has the same vector as
         we do, so a reset loses nothing.
         """
         membership = self.membership
-        waits = self.book.transfer is not None and not self.incoming.receiving
-        return waits and bool(membership.peers) and membership.all_heard() and membership.in_step()
+        waits = self.metadata.transfer is not None and not self.incoming.receiving
+        return waits and bool(membership.peers) and membership.all_peers_in_view() and membership.in_sync()
 
     # -- introspection
 
@@ -691,7 +700,7 @@ class GossipCore(RegisterCore):
     def is_stable(self, token: bytes) -> bool:
         """Return True if all writes in a session token are causally stable."""
         seen = decode_token(token)
-        return seen is not None and self.membership.ready and covers(self.book.stable, seen)
+        return seen is not None and self.membership.ready and covers(self.metadata.stable, seen)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
         """Merge two session tokens. An invalid token counts as empty."""
@@ -699,12 +708,12 @@ class GossipCore(RegisterCore):
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's state and counters for status output and the dashboard."""
-        book = self.book
+        book = self.metadata
         peers = self.membership.peers.values()
         return {
             **self.membership.status(),
             **self.logs.status(),
-            **{name: self.report.counts.get(name, 0) for name in COUNTED},
+            **{name: self.report.counts.get(name, 0) for name in STATUS_COUNTERS},
             "origin": book.origin,
             "vector": {str(node): count for node, count in sorted(self.vector.items())},
             "stable": {str(node): count for node, count in sorted(book.stable.items())},
@@ -715,7 +724,7 @@ class GossipCore(RegisterCore):
             "waiting": len(self.waiting),
             "discarded": book.discarded,
             "peers": {str(peer.node): self.lag_of(peer) for peer in peers},
-            "holding_up": [peer.node for peer in peers if self.logs.waits_for(peer.counted or {})],
+            "holding_up": [peer.node for peer in peers if self.logs.is_held_up_by(peer.counted or {})],
             "dropped": dict(sorted(self.report.dropped.items())),
         }
 
@@ -728,12 +737,14 @@ class GossipCore(RegisterCore):
             "ready": peer.ready,
             "lag_deltas": writes,
             "lag_ms": 0 if since_ns == NEVER else (self.now_ns - since_ns) // MILLISECOND_NS,
-            "heard_ms_ago": -1 if peer.heard_ns < 0 else (self.now_ns - peer.heard_ns) // MILLISECOND_NS,
+            "heard_ms_ago": -1
+            if peer.last_contact_ns < 0
+            else (self.now_ns - peer.last_contact_ns) // MILLISECOND_NS,
         }
 
     def flaw(self) -> str:
         """Describe a violated invariant of this replica or its components, or return "" if all hold."""
-        book = self.book
+        book = self.metadata
         published = self.vector.get(book.origin, 0)
         if published > book.counter or (book.joined and not self.deltas and published != book.counter):
             return f"dots up to {book.counter} were given out, and {published} is published"
@@ -746,4 +757,9 @@ class GossipCore(RegisterCore):
         for batch in self.buffer.all():
             if batch.previous < self.vector.get(batch.origin, 0) or self.may_deliver(batch):
                 return f"the batch of {batch.origin} after {batch.previous} should not wait any more"
-        return self.membership.flaw() or self.logs.flaw() or self.buffer.flaw() or self.turns.flaw()
+        return (
+            self.membership.find_violation()
+            or self.logs.find_violation()
+            or self.buffer.find_violation()
+            or self.pending_acks.find_violation()
+        )

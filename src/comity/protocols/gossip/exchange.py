@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from comity.protocols.gossip.buffer import Buffer
+from comity.protocols.gossip.buffer import CausalBuffer
 from comity.protocols.gossip.log import DeltaLogs
 from comity.protocols.gossip.membership import Membership, Peer
 from comity.protocols.gossip.messages import Batch, Cells, Gossip
@@ -28,118 +28,130 @@ class Exchange:
         random: SeededRng,
         membership: Membership,
         logs: DeltaLogs,
-        buffer: Buffer,
+        buffer: CausalBuffer,
         incoming: IncomingState,
     ) -> None:
         self.options = options
         self.random = random
         self.membership = membership
-        self.book = membership.book
+        self.metadata = membership.metadata
         self.logs = logs
         self.states = logs.states
         self.buffer = buffer
         self.incoming = incoming
-        self.round_due_ns = NEVER
+        self.round_deadline_ns = NEVER
         self.sending_until_ns = 0
         """Until this time a peer may be receiving our full state, so the delta logs may grow larger."""
-        self.told: list[tuple[int, int]] = []
+        self.advertised_vector: list[tuple[int, int]] = []
         """The version vector in this turn's messages. Empty while our membership is unconfirmed."""
 
     # -- rounds
 
-    def ask_everyone(self, now_ns: int) -> None:
+    def pull_from_all(self, now_ns: int) -> None:
         """Pull from every peer at the end of this turn."""
         for peer in self.membership.peers.values():
-            peer.ask = True
+            peer.send_pull = True
         self.schedule_round(now_ns)
 
-    def ask_some(self, now_ns: int) -> None:
+    def pull_from_some(self, now_ns: int) -> None:
         """Pull from `fanout` random peers, preferring those known to be ahead."""
-        ahead = self.random.shuffled(self.membership.ahead())
+        ahead = self.random.shuffled(self.membership.peers_ahead())
         # No peer has the buffered batches' dependencies; they may have been lost with a removed node.
         if not ahead:
             self.buffer.clear()
         others = [peer for peer in self.membership.peers.values() if peer not in ahead]
         for peer in [*ahead, *self.random.shuffled(others)][: self.options.fanout]:
-            peer.ask = True
+            peer.send_pull = True
         self.schedule_round(now_ns)
 
     def schedule_round(self, now_ns: int) -> None:
         """Schedule the next round, less often when idle, and with jitter to desynchronize the nodes."""
         if not self.membership.peers:
-            self.round_due_ns = NEVER
+            self.round_deadline_ns = NEVER
             return
-        interval_ns = self.options.idle_ns if self.idle() else self.options.round_ns
-        self.round_due_ns = now_ns + interval_ns * 3 // 4 + self.random.below(interval_ns // 2 + 1)
+        interval_ns = self.options.idle_ns if self.is_idle() else self.options.round_ns
+        self.round_deadline_ns = now_ns + interval_ns * 3 // 4 + self.random.below(interval_ns // 2 + 1)
 
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Return True if all peers are known to be in sync and no background work is pending."""
         return (
             not self.buffer.count
             and not self.states.collectable
             and self.states.scan_at < 0
             and self.membership.ready
-            and self.membership.in_step()
+            and self.membership.in_sync()
             and all(peer.counted is not None for peer in self.membership.peers.values())
         )
 
-    def hurry(self, now_ns: int) -> None:
+    def expedite_round(self, now_ns: int) -> None:
         """Bring the next round forward to within `round_ns`, because replicas now differ."""
         if self.membership.peers:
-            self.round_due_ns = min(self.round_due_ns, now_ns + self.options.round_ns)
+            self.round_deadline_ns = min(self.round_deadline_ns, now_ns + self.options.round_ns)
 
     # -- messages
 
     def messages(self, now_ns: int, published: Batch | None) -> Iterator[tuple[NodeId, Gossip]]:
         """Yield this turn's (peer, message) pairs. `published` is the batch of this turn's writes, if any."""
         confirmed = self.membership.confirmed
-        self.told = pairs(self.book.vector) if confirmed else []
+        self.advertised_vector = pairs(self.metadata.vector) if confirmed else []
         pushed: Gossip | None = None
         for peer in self.membership.peers.values():
             news = [published] if published is not None and self.may_push(peer, published) else []
-            if peer.asks or peer.ask or peer.tell or peer.wants >= 0:
-                yield peer.node, self.conversation(now_ns, peer, news)
+            if peer.pull_received or peer.send_pull or peer.send_status or peer.chunk_requested >= 0:
+                yield peer.node, self.message_for(now_ns, peer, news)
             elif news and confirmed:
                 pushed = pushed or self.message(news)
-                peer.unheard_bytes += news[0].size_bytes
+                peer.unacked_bytes += news[0].size_bytes
                 yield peer.node, pushed
 
     def may_push(self, peer: Peer, batch: Batch) -> bool:
         """Return True if `batch` fits the push window of `peer`, which limits the data sent to a
         silent peer.
         """
-        most = self.options.max_unheard_bytes
-        return not peer.unheard_bytes or peer.unheard_bytes + batch.size_bytes <= most
+        limit = self.options.max_unheard_bytes
+        return not peer.unacked_bytes or peer.unacked_bytes + batch.size_bytes <= limit
 
-    def conversation(self, now_ns: int, peer: Peer, batches: list[Batch]) -> Gossip:
+    def message_for(self, now_ns: int, peer: Peer, batches: list[Batch]) -> Gossip:
         """Build a message that answers a peer's pending requests and carries ours, and clear those flags."""
         more = behind = False
         part: Cells | None = None
         if self.membership.confirmed:
-            if peer.wants >= 0 and self.book.joined:
-                part = self.read_cells(now_ns, peer.wants)
-            if peer.asks:
-                batches, more, behind = self.logs.lacking(peer.reported, self.options.max_message_bytes)
-        peer.unheard_bytes += sum(batch.size_bytes for batch in batches)
-        wanted = self.incoming.wanted(peer.node) if peer.tell else -1
-        message = self.message(batches, more=more, pull=peer.ask, behind=behind, wanted=wanted, part=part)
-        peer.asks = peer.ask = peer.tell = False
-        peer.wants = -1
+            if peer.chunk_requested >= 0 and self.metadata.joined:
+                part = self.read_chunk(now_ns, peer.chunk_requested)
+            if peer.pull_received:
+                batches, more, behind = self.logs.missing_batches(
+                    peer.reported, self.options.max_message_bytes
+                )
+        peer.unacked_bytes += sum(batch.size_bytes for batch in batches)
+        wanted = self.incoming.cursor_for(peer.node) if peer.send_status else -1
+        message = self.message(
+            batches, more=more, pull=peer.send_pull, behind=behind, wanted=wanted, part=part
+        )
+        peer.pull_received = peer.send_pull = peer.send_status = False
+        peer.chunk_requested = -1
         return message
 
     def message(self, batches: list[Batch], **more: Any) -> Gossip:
         """Build a message with `batches` and this replica's current status."""
-        book = self.book
+        book = self.metadata
         admitted = pairs(book.admitted)
         return Gossip(
-            book.view.epoch, book.joined, self.membership.ready, self.told, admitted, batches, **more
+            book.view.epoch,
+            book.joined,
+            self.membership.ready,
+            self.advertised_vector,
+            admitted,
+            batches,
+            **more,
         )
 
-    def read_cells(self, now_ns: int, start: int) -> Cells:
+    def read_chunk(self, now_ns: int, start: int) -> Cells:
         """Read one message's worth of the full state, starting at key hash `start`."""
         self.sending_until_ns = now_ns + 20 * self.options.round_ns
-        transfer = self.book.transfer
+        transfer = self.metadata.transfer
         # If we are in a transfer ourselves, our keys may reflect writes beyond our own vector.
-        horizon = pairs(merged(self.book.vector, transfer.horizon)) if transfer else self.told
-        end, cells = self.states.part(start, self.options.max_message_bytes)
-        return Cells(start, end, self.told, horizon, cells)
+        horizon = (
+            pairs(merged(self.metadata.vector, transfer.horizon)) if transfer else self.advertised_vector
+        )
+        end, cells = self.states.read_chunk(start, self.options.max_message_bytes)
+        return Cells(start, end, self.advertised_vector, horizon, cells)

@@ -14,7 +14,7 @@ from comity.replica import NEVER, NodeId
 from comity.replica.registers import DurabilityTracker
 
 
-class Held:
+class LogEntry:
     """A batch in a delta log."""
 
     __slots__ = ("batch", "position", "since_ns", "size_bytes")
@@ -30,36 +30,36 @@ class Held:
 class DeltaLog:
     """The latest batches of one origin, oldest first and without gaps."""
 
-    __slots__ = ("floor", "held", "size_bytes")
+    __slots__ = ("entries", "floor", "size_bytes")
 
     def __init__(self, floor: int) -> None:
         self.floor = floor
         """The last counter before the oldest batch. A replica that is behind it needs a full state
         transfer.
         """
-        self.held: deque[Held] = deque()
+        self.entries: deque[LogEntry] = deque()
         self.size_bytes = 0
 
     @property
     def last(self) -> int:
         """The last counter in the log, or `floor` if the log is empty."""
-        return self.held[-1].batch.last if self.held else self.floor
+        return self.entries[-1].batch.last if self.entries else self.floor
 
-    def append(self, held: Held) -> None:
-        self.held.append(held)
-        self.size_bytes += held.size_bytes
+    def append(self, entry: LogEntry) -> None:
+        self.entries.append(entry)
+        self.size_bytes += entry.size_bytes
 
     def pop(self) -> Batch:
         """Remove and return the oldest batch."""
-        held = self.held.popleft()
+        held = self.entries.popleft()
         self.size_bytes -= held.size_bytes
         self.floor = held.batch.last
         return held.batch
 
-    def after(self, counter: int) -> list[Held]:
+    def after(self, counter: int) -> list[LogEntry]:
         """Return the entries that end after `counter`, oldest first."""
-        found: list[Held] = []
-        for held in reversed(self.held):
+        found: list[LogEntry] = []
+        for held in reversed(self.entries):
             if held.batch.last <= counter:
                 break
             found.append(held)
@@ -71,39 +71,39 @@ class DeltaLogs:
     """The delta logs of all origins. Each log ends at its origin's entry in the version vector."""
 
     def __init__(self, book: Bookkeeping, disk: DurabilityTracker, states: States) -> None:
-        self.book = book
+        self.metadata = book
         self.disk = disk
         self.states = states
-        self.of: dict[int, DeltaLog] = {}
+        self.by_origin: dict[int, DeltaLog] = {}
         for origin in sorted(book.vector):
             self.recover(origin)
 
     def recover(self, origin: NodeId) -> None:
         """Load an origin's log from storage, following `Batch.previous` back from the newest batch."""
         found: list[Logged] = []
-        last = self.book.vector[origin]
+        last = self.metadata.vector[origin]
         while last and (logged := self.disk.recovered(delta_key(origin, last), decode_logged, None)):
             found.append(logged)
             last = logged.batch.previous
-        log = self.of[origin] = DeltaLog(last)
+        log = self.by_origin[origin] = DeltaLog(last)
         for logged in reversed(found):
-            log.append(Held(logged.position, logged.batch, 0))
-            self.states.touch(logged.batch)
+            log.append(LogEntry(logged.position, logged.batch, 0))
+            self.states.retain(logged.batch)
 
-    def keep(self, now_ns: int, batch: Batch, most_bytes: int) -> None:
+    def append(self, now_ns: int, batch: Batch, max_bytes: int) -> None:
         """Log an applied batch and advance the version vector. Evict the oldest batches beyond
         `max_bytes`.
         """
-        book, origin = self.book, batch.origin
-        log = self.of.get(origin)
+        book, origin = self.metadata, batch.origin
+        log = self.by_origin.get(origin)
         if log is None:
-            log = self.of[origin] = DeltaLog(batch.previous)
+            log = self.by_origin[origin] = DeltaLog(batch.previous)
         book.position += 1
-        log.append(Held(book.position, batch, now_ns))
-        self.states.touch(batch)
+        log.append(LogEntry(book.position, batch, now_ns))
+        self.states.retain(batch)
         self.disk.put(delta_key(origin, batch.last), encode(Logged(book.position, batch)))
         book.vector[origin] = batch.last
-        while log.size_bytes > most_bytes and len(log.held) > 1:
+        while log.size_bytes > max_bytes and len(log.entries) > 1:
             self.forget_oldest(log)
 
     def forget_oldest(self, log: DeltaLog) -> None:
@@ -114,43 +114,43 @@ class DeltaLogs:
 
     def forget_all(self) -> None:
         """Remove all logs from memory and storage."""
-        for log in self.of.values():
-            while log.held:
+        for log in self.by_origin.values():
+            while log.entries:
                 self.forget_oldest(log)
-        self.of.clear()
+        self.by_origin.clear()
 
     def forget_stable(self) -> None:
         """Remove the causally stable batches, which every replica has."""
-        for origin in sorted(self.of):
-            log = self.of[origin]
-            limit = self.book.stable.get(origin, 0)
-            while log.held and log.held[0].batch.last <= limit:
+        for origin in sorted(self.by_origin):
+            log = self.by_origin[origin]
+            limit = self.metadata.stable.get(origin, 0)
+            while log.entries and log.entries[0].batch.last <= limit:
                 self.forget_oldest(log)
 
-    def all_else_stable(self) -> bool:
+    def evicted_are_stable(self) -> bool:
         """Return True if every write that is no longer logged is stable, and so is every key in no logged
         batch.
         """
-        return all(self.book.stable.get(origin, 0) >= log.floor for origin, log in self.of.items())
+        return all(self.metadata.stable.get(origin, 0) >= log.floor for origin, log in self.by_origin.items())
 
-    def jump(self) -> None:
+    def skip_to_vector(self) -> None:
         """Restart the logs that end before the version vector, after a state transfer has advanced it."""
-        for origin, count in sorted(self.book.vector.items()):
-            log = self.of.setdefault(origin, DeltaLog(count))
+        for origin, count in sorted(self.metadata.vector.items()):
+            log = self.by_origin.setdefault(origin, DeltaLog(count))
             if log.last < count:
-                while log.held:
+                while log.entries:
                     self.forget_oldest(log)
                 log.floor = count
 
-    def lacking(self, reported: Counts, most_bytes: int) -> tuple[list[Batch], bool, bool]:
+    def missing_batches(self, reported: Counts, max_bytes: int) -> tuple[list[Batch], bool, bool]:
         """Return (batches, more, behind) for a peer whose version vector is `reported`.
 
         The batches are in a valid delivery order. `more` means that `max_bytes` cut the list short, and
         `behind` that the peer needs batches that are no longer logged.
         """
-        found: list[list[Held]] = []
-        for origin in sorted(self.of):
-            log = self.of[origin]
+        found: list[list[LogEntry]] = []
+        for origin in sorted(self.by_origin):
+            log = self.by_origin[origin]
             have = reported.get(origin, 0)
             if have < log.floor:
                 return [], False, True
@@ -159,7 +159,7 @@ class DeltaLogs:
         batches: list[Batch] = []
         size_bytes = 0
         for held in merge(*found, key=lambda held: held.position):
-            if batches and size_bytes + held.size_bytes > most_bytes:
+            if batches and size_bytes + held.size_bytes > max_bytes:
                 return batches, True, False
             batches.append(held.batch)
             size_bytes += held.size_bytes
@@ -171,34 +171,37 @@ class DeltaLogs:
         """Return how many writes `reported` lacks, and when the oldest logged one was delivered (or
         `NEVER`).
         """
-        vector = self.book.vector
-        writes = sum(max(vector.get(origin, 0) - reported.get(origin, 0), 0) for origin in self.of)
-        missing = [log.after(reported.get(origin, 0)) for origin, log in self.of.items()]
+        vector = self.metadata.vector
+        writes = sum(max(vector.get(origin, 0) - reported.get(origin, 0), 0) for origin in self.by_origin)
+        missing = [log.after(reported.get(origin, 0)) for origin, log in self.by_origin.items()]
         return writes, min((held[0].since_ns for held in missing if held), default=NEVER)
 
     def status(self) -> dict[str, Any]:
         """Return the total size and length of the logs, for status output."""
         return {
-            "log_bytes": sum(log.size_bytes for log in self.of.values()),
-            "unstable_deltas": sum(len(log.held) for log in self.of.values()),
+            "log_bytes": sum(log.size_bytes for log in self.by_origin.values()),
+            "unstable_deltas": sum(len(log.entries) for log in self.by_origin.values()),
         }
 
-    def waits_for(self, counted: Counts) -> bool:
+    def is_held_up_by(self, counted: Counts) -> bool:
         """Return True if a peer with the vector `counted` lacks the oldest batch of some log."""
         return any(
-            log.held and counted.get(origin, 0) < log.held[0].batch.last for origin, log in self.of.items()
+            log.entries and counted.get(origin, 0) < log.entries[0].batch.last
+            for origin, log in self.by_origin.items()
         )
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
-        vector = self.book.vector
-        if vector.keys() - self.of.keys():
-            return f"of {sorted(vector)} were delivered, and there are logs of {sorted(self.of)}"
-        for origin, log in self.of.items():
+        vector = self.metadata.vector
+        if vector.keys() - self.by_origin.keys():
+            return f"of {sorted(vector)} were delivered, and there are logs of {sorted(self.by_origin)}"
+        for origin, log in self.by_origin.items():
             if log.last != vector.get(origin, 0):
                 return f"the log of {origin} ends at {log.last}, not at {vector.get(origin, 0)}"
-            if log.held and log.held[0].batch.previous != log.floor:
-                return f"the log of {origin} begins after {log.held[0].batch.previous}, not after {log.floor}"
-            if bool(log.held) != (log.size_bytes > 0):
+            if log.entries and log.entries[0].batch.previous != log.floor:
+                return (
+                    f"the log of {origin} begins after {log.entries[0].batch.previous}, not after {log.floor}"
+                )
+            if bool(log.entries) != (log.size_bytes > 0):
                 return f"the log of {origin} counts {log.size_bytes} bytes"
         return ""

@@ -27,7 +27,7 @@ class Peer:
         self.ready = False
         self.reported: dict[int, int] = {}
         """The version vector in the peer's last message."""
-        self.heard_ns = -1
+        self.last_contact_ns = -1
         """Arrival time of the peer's last message, or -1 if there was none."""
         self.counted: Counts | None = None
         """The peer's newest vector in the current view whose writes have all been delivered here too."""
@@ -36,21 +36,21 @@ class Peer:
         advances even if this replica always lags.
         """
         self.latest: Counts | None = None
-        self.asks = False
+        self.pull_received = False
         """Whether the peer has asked for the batches that it lacks."""
-        self.wants = -1
+        self.chunk_requested = -1
         """The key hash from which the peer has requested our full state, or -1."""
-        self.ask = False
+        self.send_pull = False
         """Whether to ask the peer for the batches that we lack."""
-        self.tell = False
+        self.send_status = False
         """Whether to send the peer a message even if there is nothing to push or pull."""
-        self.unheard_bytes = 0
+        self.unacked_bytes = 0
         """Bytes of batches sent to the peer since its last message."""
 
-    def hear(self, now_ns: int, message: Gossip) -> None:
+    def on_message(self, now_ns: int, message: Gossip) -> None:
         """Record the status in a message from this peer, and reopen its push window."""
-        self.epoch, self.joined, self.heard_ns = message.epoch, message.joined, now_ns
-        self.unheard_bytes = 0
+        self.epoch, self.joined, self.last_contact_ns = message.epoch, message.joined, now_ns
+        self.unacked_bytes = 0
 
 
 class Membership:
@@ -58,32 +58,32 @@ class Membership:
 
     def __init__(self, node: NodeId, book: Bookkeeping) -> None:
         self.node = node
-        self.book = book
+        self.metadata = book
         self.confirmed = True
         """False after skipping an epoch, until peers confirm that this replica was not removed in between."""
         self.peers: dict[NodeId, Peer] = {}
         """The other nodes of the view, in order of node ID. Empty if this node is not in the view."""
-        self.gather()
+        self.reset_peers()
 
     def adopt(self, view: View) -> None:
         """Switch to a newer view, and record its new nodes as admitted in its epoch."""
-        before = self.book.view
+        before = self.metadata.view
         if before.epoch:
             came = [node for node in view.everyone() if node not in before.everyone()]
-            self.book.admitted.update(dict.fromkeys(came, view.epoch))
-        self.book.view = view
-        self.gather()
+            self.metadata.admitted.update(dict.fromkeys(came, view.epoch))
+        self.metadata.view = view
+        self.reset_peers()
 
-    def gather(self) -> None:
+    def reset_peers(self) -> None:
         """Rebuild `peers` from the view, and discard their earlier stability reports."""
-        others = [node for node in self.book.view.everyone() if node != self.node and self.belongs]
+        others = [node for node in self.metadata.view.everyone() if node != self.node and self.is_member]
         self.peers = {node: self.peers.get(node) or Peer(node) for node in others}
         for peer in self.peers.values():
             peer.counted = peer.pending = peer.latest = None
 
-    def learn(self, admitted: Iterable[tuple[NodeId, int]]) -> bool:
+    def merge_admissions(self, admitted: Iterable[tuple[NodeId, int]]) -> bool:
         """Merge a peer's (node, admission epoch) pairs. Return True if any was new."""
-        view, known = self.book.view, self.book.admitted
+        view, known = self.metadata.view, self.metadata.admitted
         news = {
             node: epoch
             for node, epoch in admitted
@@ -93,39 +93,39 @@ class Membership:
         return bool(news)
 
     @property
-    def belongs(self) -> bool:
+    def is_member(self) -> bool:
         """Whether this replica is in the view, as a member, joining or outgoing."""
-        return self.node in self.book.view.everyone()
+        return self.node in self.metadata.view.everyone()
 
     @property
     def ready(self) -> bool:
         """Whether this replica may serve: it has joined, is confirmed, and has no state transfer in
         progress.
         """
-        return self.book.joined > 0 and self.book.transfer is None and self.confirmed
+        return self.metadata.joined > 0 and self.metadata.transfer is None and self.confirmed
 
-    def must_start_over(self) -> bool:
+    def must_reset(self) -> bool:
         """Return True if this replica was removed and readmitted since it joined."""
-        return 0 < self.book.joined < self.book.admitted.get(self.node, 0)
+        return 0 < self.metadata.joined < self.metadata.admitted.get(self.node, 0)
 
-    def fenced(self, peer: Peer) -> bool:
+    def is_fenced(self, peer: Peer) -> bool:
         """Return True if `peer` was removed and readmitted but has not reset its state, so its data is
         unsafe.
         """
-        return 0 < peer.joined < self.book.admitted.get(peer.node, 0)
+        return 0 < peer.joined < self.metadata.admitted.get(peer.node, 0)
 
-    def all_heard(self) -> bool:
+    def all_peers_in_view(self) -> bool:
         """Return True if every peer has sent a message with the current epoch."""
-        epoch = self.book.view.epoch
-        return all(peer.heard_ns >= 0 and peer.epoch == epoch for peer in self.peers.values())
+        epoch = self.metadata.view.epoch
+        return all(peer.last_contact_ns >= 0 and peer.epoch == epoch for peer in self.peers.values())
 
-    def in_step(self) -> bool:
+    def in_sync(self) -> bool:
         """Return True if every peer last reported the same version vector as ours."""
-        return all(peer.reported == self.book.vector for peer in self.peers.values())
+        return all(peer.reported == self.metadata.vector for peer in self.peers.values())
 
-    def ahead(self) -> list[Peer]:
+    def peers_ahead(self) -> list[Peer]:
         """Return the peers that reported writes that we lack."""
-        return [peer for peer in self.peers.values() if not covers(self.book.vector, peer.reported)]
+        return [peer for peer in self.peers.values() if not covers(self.metadata.vector, peer.reported)]
 
     def sources(self, last: NodeId) -> list[Peer]:
         """Return the candidates to send the full state, preferring ready peers and avoiding the `last`
@@ -133,8 +133,8 @@ class Membership:
 
         A source need not be ready: two replicas that each need the other's state would otherwise deadlock.
         """
-        epoch = self.book.view.epoch
-        able = [p for p in self.peers.values() if p.joined and p.epoch >= epoch and not self.fenced(p)]
+        epoch = self.metadata.view.epoch
+        able = [p for p in self.peers.values() if p.joined and p.epoch >= epoch and not self.is_fenced(p)]
         able = [peer for peer in able if peer.ready] or able
         return [peer for peer in able if peer.node != last] or able
 
@@ -143,9 +143,9 @@ class Membership:
 
         Otherwise return the previous epoch.
         """
-        view = self.book.view
+        view = self.metadata.view
         before = max(view.epoch - 1, 0)
-        if not self.belongs or not self.ready:
+        if not self.is_member or not self.ready:
             return before
         staying = [peer for node, peer in self.peers.items() if node in view.nodes or node in view.joining]
         if any(peer.epoch != view.epoch or not peer.ready or peer.counted is None for peer in staying):
@@ -159,10 +159,10 @@ class Membership:
 
     def status(self) -> dict[str, Any]:
         """Return this replica's role and view, for status output."""
-        view = self.book.view
+        view = self.metadata.view
         role = "member" if self.node in view.nodes else "joining" if self.node in view.joining else "leaving"
         return {
-            "role": "none" if not self.belongs else role if self.ready else "catching-up",
+            "role": "none" if not self.is_member else role if self.ready else "catching-up",
             "epoch": view.epoch,
             "nodes": list(view.nodes),
             "joining": list(view.joining),
@@ -170,12 +170,12 @@ class Membership:
             "ready": self.ready,
         }
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
-        view = self.book.view
-        if self.book.joined > view.epoch:
-            return f"joined in {self.book.joined}, but the view is {view.epoch}"
-        if self.must_start_over():
+        view = self.metadata.view
+        if self.metadata.joined > view.epoch:
+            return f"joined in {self.metadata.joined}, but the view is {view.epoch}"
+        if self.must_reset():
             return "it was out of a view, and goes on as if it had not been"
         if self.peers and list(self.peers) != [node for node in view.everyone() if node != self.node]:
             return f"peers {list(self.peers)} are not those of the view"

@@ -8,11 +8,11 @@ from comity.protocols.gossip.vectors import Counts, covers, encode_token, merged
 from comity.replica import Answered, RequestId
 from comity.replica.registers import DurabilityTracker
 
-Answer = tuple[RequestId, bytes, Counts]
+PendingReply = tuple[RequestId, bytes, Counts]
 """A held reply: (request, reply, version vector from the request's session token)."""
 
 
-class Turn:
+class UnsyncedTurn:
     """The keys written in one turn and the replies waiting for it, kept until the turn is durable."""
 
     __slots__ = ("answers", "keys", "number", "vector")
@@ -21,7 +21,7 @@ class Turn:
         self.number = number
         self.vector: Counts = {}
         self.keys: dict[bytes, None] = {}
-        self.answers: list[Answer] = []
+        self.answers: list[PendingReply] = []
 
 
 class PendingAcks:
@@ -29,11 +29,11 @@ class PendingAcks:
 
     def __init__(self, disk: DurabilityTracker, vector: Counts) -> None:
         self.disk = disk
-        self.open = Turn(1)
-        self.unsynced: deque[Turn] = deque()
+        self.open = UnsyncedTurn(1)
+        self.unsynced: deque[UnsyncedTurn] = deque()
         self.dirty: dict[bytes, int] = {}
         """For each key with a closed but unsynced write, the last turn that wrote it."""
-        self.whole = 0
+        self.transfer_turn = 0
         """The turn in which the last state transfer ended. Reads wait for it: the transferred keys may be
         durable earlier, but the version vector for the readers' tokens is not.
         """
@@ -43,16 +43,18 @@ class PendingAcks:
         """The version vector at the end of the last durable turn."""
         self.token = encode_token(vector)
 
-    def wait(self, turn: Turn, request: RequestId, reply: bytes, seen: Counts, *, writes: bool) -> None:
+    def wait(
+        self, turn: UnsyncedTurn, request: RequestId, reply: bytes, seen: Counts, *, writes: bool
+    ) -> None:
         """Hold a reply until `turn` is durable."""
         turn.answers.append((request, reply, seen))
         self.unanswered[request] = writes
 
-    def before_reading(self, key: bytes) -> Turn | None:
+    def read_barrier(self, key: bytes) -> UnsyncedTurn | None:
         """Return the turn that must be durable before a read of `key` is answered, or None."""
-        if key in self.open.keys or self.whole == self.open.number:
+        if key in self.open.keys or self.transfer_turn == self.open.number:
             return self.open
-        number = max(self.dirty.get(key, 0), self.whole)
+        number = max(self.dirty.get(key, 0), self.transfer_turn)
         return self.unsynced[number - self.unsynced[0].number] if number > self.disk.synced else None
 
     def close(self, vector: Counts) -> None:
@@ -63,12 +65,12 @@ class PendingAcks:
         turn.vector = dict(vector)
         self.dirty.update(dict.fromkeys(turn.keys, turn.number))
         self.unsynced.append(turn)
-        self.open = Turn(turn.number + 1)
+        self.open = UnsyncedTurn(turn.number + 1)
 
-    def persisted(self, writes: int) -> list[Answer]:
+    def persisted(self, writes: int) -> list[PendingReply]:
         """Record that the first `writes` turns are durable, and return the replies that waited for them."""
         self.disk.persisted(writes)
-        answers: list[Answer] = []
+        answers: list[PendingReply] = []
         while self.unsynced and self.unsynced[0].number <= writes:
             turn = self.unsynced.popleft()
             self.vector = turn.vector
@@ -79,13 +81,13 @@ class PendingAcks:
         self.token = encode_token(self.vector)
         return answers
 
-    def answered(self, reply: bytes, seen: Counts) -> Answered:
+    def build_reply(self, reply: bytes, seen: Counts) -> Answered:
         """Build a reply whose session token covers both `seen` and everything that is durable here."""
         if covers(self.vector, seen):
             return Answered(reply, self.token)
         return Answered(reply, encode_token(merged(self.vector, seen)))
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
         synced, written = self.disk.synced, self.disk.written
         if [turn.number for turn in self.unsynced] != list(range(synced + 1, written + 1)):

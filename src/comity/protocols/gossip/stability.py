@@ -18,29 +18,29 @@ class Stability:
     """Computes the stable version vector from the vectors that peers report."""
 
     def __init__(self, book: Bookkeeping, membership: Membership, logs: DeltaLogs) -> None:
-        self.book = book
+        self.metadata = book
         self.membership = membership
         self.logs = logs
 
-    def note(self, peer: Peer, report: Counts) -> None:
+    def on_report(self, peer: Peer, report: Counts) -> None:
         """Record a peer's durable version vector, and advance stability if possible."""
         peer.latest = report
         if peer.pending is None:
             peer.pending = report
         self.count_reports()
 
-    def counts(self, report: Counts) -> bool:
+    def is_delivered(self, report: Counts) -> bool:
         """Return True if every write in a peer's `report` has been delivered here."""
-        return covers(self.book.vector, report)
+        return covers(self.metadata.vector, report)
 
     def count_reports(self) -> None:
         """Count each peer's newest fully delivered report, and advance the stable vector."""
         changed = False
         for peer in self.membership.peers.values():
-            if peer.latest is not None and self.counts(peer.latest):
+            if peer.latest is not None and self.is_delivered(peer.latest):
                 peer.counted, peer.pending, peer.latest = peer.latest, None, None
                 changed = True
-            elif peer.pending is not None and self.counts(peer.pending):
+            elif peer.pending is not None and self.is_delivered(peer.pending):
                 peer.counted, peer.pending = peer.pending, peer.latest
                 changed = True
         if changed or not self.membership.peers:
@@ -48,7 +48,7 @@ class Stability:
 
     def delivered_everywhere(self) -> Counts | None:
         """Return the pointwise minimum of our vector and all counted reports, or None if a peer has none."""
-        result = dict(self.book.vector)
+        result = dict(self.metadata.vector)
         for peer in self.membership.peers.values():
             counted = peer.counted
             if counted is None:
@@ -63,13 +63,13 @@ class Stability:
         """Raise the stable vector, and drop the logged batches that it covers."""
         stable = self.delivered_everywhere()
         if stable is not None:
-            self.book.stable = merged(self.book.stable, stable)
+            self.metadata.stable = merged(self.metadata.stable, stable)
             self.logs.forget_stable()
 
-    def collect(self, most: int) -> int:
+    def collect(self, limit: int) -> int:
         """Collect the tombstones of up to `limit` keys whose writes are all stable. Return the number of
         keys.
         """
-        if not self.membership.ready or not self.logs.all_else_stable():
+        if not self.membership.ready or not self.logs.evicted_are_stable():
             return 0
-        return self.logs.states.collect(most)
+        return self.logs.states.collect(limit)

@@ -21,9 +21,9 @@ class States:
     def __init__(self, disk: DurabilityTracker, turns: PendingAcks, semantics: LatticeSemantics) -> None:
         self.disk = disk
         self.cells = disk.cells
-        self.turns = turns
+        self.pending_acks = turns
         self.semantics = semantics
-        self.touched: dict[bytes, int] = {}
+        self.log_refs: dict[bytes, int] = {}
         """For each key, the number of logged batches that contain it. Never 0."""
         self.tombstones: dict[bytes, None] = {}
         """Keys known to have tombstones worth collecting. Incomplete until the scan after a restart ends."""
@@ -42,7 +42,7 @@ class States:
     def store(self, key: bytes, state: bytes) -> None:
         """Write a key's new state, and update the tombstone index."""
         self.disk.put(CLIENT + key, state)
-        self.turns.open.keys[key] = None
+        self.pending_acks.open.keys[key] = None
         if self.semantics.worth_collecting(state):
             self.tombstones[key] = None
         else:
@@ -51,55 +51,55 @@ class States:
     def remove(self, key: bytes) -> None:
         """Erase a key without leaving a tombstone."""
         self.disk.put(CLIENT + key, None)
-        self.turns.open.keys[key] = None
+        self.pending_acks.open.keys[key] = None
         self.tombstones.pop(key, None)
 
     # -- tombstones
 
-    def touch(self, batch: Batch) -> None:
+    def retain(self, batch: Batch) -> None:
         """Count a newly logged batch as a reference to each of its keys."""
         for key, _ in batch.deltas:
-            self.touched[key] = self.touched.get(key, 0) + 1
+            self.log_refs[key] = self.log_refs.get(key, 0) + 1
 
     def release(self, batch: Batch) -> None:
         """Drop an evicted batch's references, and queue the keys that have become collectable."""
         for key, _ in batch.deltas:
-            self.touched[key] -= 1
-            if not self.touched[key]:
-                del self.touched[key]
-                self.consider(key)
+            self.log_refs[key] -= 1
+            if not self.log_refs[key]:
+                del self.log_refs[key]
+                self.queue_if_collectable(key)
 
-    def consider(self, key: bytes) -> None:
+    def queue_if_collectable(self, key: bytes) -> None:
         """Queue `key` for collection if it has tombstones and is in no logged batch."""
-        if key in self.tombstones and key not in self.touched:
+        if key in self.tombstones and key not in self.log_refs:
             self.collectable.append(key)
 
-    def collect(self, most: int) -> int:
+    def collect(self, limit: int) -> int:
         """Strip the tombstones from up to `limit` queued keys. Return the number of keys collected."""
         collected = 0
-        for _ in range(min(most, len(self.collectable))):
+        for _ in range(min(limit, len(self.collectable))):
             key = self.collectable.popleft()
             # Check again: the key may have been written since it was queued.
-            if key in self.tombstones and key not in self.touched:
+            if key in self.tombstones and key not in self.log_refs:
                 state = self.get(key)
                 self.disk.put(CLIENT + key, None if state is None else self.semantics.collect(state))
-                self.turns.open.keys[key] = None
+                self.pending_acks.open.keys[key] = None
                 del self.tombstones[key]
                 collected += 1
         return collected
 
-    def scan(self, most: int) -> None:
+    def scan(self, limit: int) -> None:
         """Scan about `limit` more records to rebuild the tombstone index after a restart."""
         if self.scan_at < 0:
             return
         for seen, (position, stored, state) in enumerate(self.cells.walk(self.scan_at)):
-            if (seen >= most or (seen and self.cells.full)) and position > self.scan_at:
+            if (seen >= limit or (seen and self.cells.full)) and position > self.scan_at:
                 self.scan_at = position
                 return
             key = stored[1:]
             if stored[:1] == CLIENT and key not in self.tombstones and self.semantics.worth_collecting(state):
                 self.tombstones[key] = None
-                self.consider(key)
+                self.queue_if_collectable(key)
         self.scan_at = -1
 
     # -- state transfer
@@ -114,7 +114,7 @@ class States:
                 found.append(stored[1:])
         return found
 
-    def part(self, start: int, most_bytes: int) -> tuple[int, list[tuple[bytes, bytes]]]:
+    def read_chunk(self, start: int, max_bytes: int) -> tuple[int, list[tuple[bytes, bytes]]]:
         """Return the next chunk's start (0 at the end) and about `max_bytes` of states from hash `start`.
 
         Keys with equal hashes stay in one chunk.
@@ -122,7 +122,7 @@ class States:
         found: list[tuple[bytes, bytes]] = []
         size_bytes, last = 0, -1
         for seen, (position, stored, state) in enumerate(self.cells.walk(start)):
-            if position != last and (size_bytes >= most_bytes or seen >= SCAN_LIMIT):
+            if position != last and (size_bytes >= max_bytes or seen >= SCAN_LIMIT):
                 return position, found
             last = position
             if stored[:1] == CLIENT:

@@ -17,55 +17,55 @@ from comity.protocols.gossip.states import States
 from comity.protocols.gossip.vectors import common, covers, merged
 from comity.replica import NEVER, NodeId
 
-HASHES = 1 << 64
+HASH_SPACE_SIZE = 1 << 64
 
 
 class IncomingState:
     """Applies the chunks of an incoming state transfer, and tracks its source and retry timer."""
 
     def __init__(self, book: Bookkeeping, states: States, clock: Clock, retry_ns: int) -> None:
-        self.book = book
+        self.metadata = book
         self.clock = clock
         self.states = states
         self.retry_ns = retry_ns
         self.source: NodeId = 0
         """The peer from which the next chunk was requested, or 0."""
-        self.due_ns = NEVER
+        self.deadline_ns = NEVER
         """When to request the chunk again, possibly from another peer."""
 
     @property
     def receiving(self) -> bool:
         """Whether chunks are still outstanding. No deltas are delivered meanwhile."""
-        transfer = self.book.transfer
+        transfer = self.metadata.transfer
         return transfer is not None and transfer.cursor >= 0
 
     def begin(self, now_ns: int, *, wipe: bool) -> None:
         """Start or restart the transfer at the first key. With `wipe` it replaces the local state."""
-        before = self.book.transfer
+        before = self.metadata.transfer
         # Chunks of an unfinished transfer remain in the state, so its horizon still applies.
         horizon = {} if wipe or before is None else before.horizon
-        self.book.transfer = Transfer(0, None, horizon, wipe or (before is not None and before.wipe))
+        self.metadata.transfer = Transfer(0, None, horizon, wipe or (before is not None and before.wipe))
         self.source = 0
-        self.due_ns = now_ns
+        self.deadline_ns = now_ns
 
     def expect(self, now_ns: int, source: NodeId) -> None:
         """Record that the next chunk is requested from `source`, and start the retry timer."""
         self.source = source
-        self.due_ns = now_ns + self.retry_ns
+        self.deadline_ns = now_ns + self.retry_ns
 
-    def wanted(self, peer: NodeId) -> int:
+    def cursor_for(self, peer: NodeId) -> int:
         """Return the key hash to request from `peer`, or -1 if no chunk is wanted from it."""
-        transfer = self.book.transfer
+        transfer = self.metadata.transfer
         return transfer.cursor if transfer is not None and peer == self.source else -1
 
-    def take(self, part: Cells) -> str:
+    def apply_chunk(self, part: Cells) -> str:
         """Merge a chunk and advance the cursor. Return why the chunk is invalid, or "" on success."""
-        transfer, states = self.book.transfer, self.states
+        transfer, states = self.metadata.transfer, self.states
         vector = dict(part.vector)
         horizon = merged(vector, dict(part.horizon))
         if transfer is None or 0 < part.end <= part.start:
             return "malformed cells"
-        if not self.clock.conceivable(horizon, self.book.vector):
+        if not self.clock.is_plausible(horizon, self.metadata.vector):
             return "writes ahead of time"
         try:
             for _, state in part.cells:
@@ -74,12 +74,12 @@ class IncomingState:
         except ValueError:
             return "illegible cell"
         if transfer.wipe:
-            for key in states.keys_between(part.start, part.end or HASHES):
+            for key in states.keys_between(part.start, part.end or HASH_SPACE_SIZE):
                 if key not in cells:
                     states.remove(key)
         for key, state in cells.items():
             states.store(key, state if transfer.wipe else states.merge(states.get(key), state))
-            states.consider(key)
+            states.queue_if_collectable(key)
         transfer.start = vector if transfer.start is None else common(transfer.start, vector)
         transfer.horizon = merged(transfer.horizon, horizon)
         transfer.cursor = part.end or -1
@@ -87,5 +87,5 @@ class IncomingState:
 
     def complete(self) -> bool:
         """Return True if all chunks have arrived and the version vector covers their horizon."""
-        transfer = self.book.transfer
-        return transfer is not None and transfer.cursor < 0 and covers(self.book.vector, transfer.horizon)
+        transfer = self.metadata.transfer
+        return transfer is not None and transfer.cursor < 0 and covers(self.metadata.vector, transfer.horizon)

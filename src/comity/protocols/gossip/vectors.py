@@ -14,7 +14,7 @@ import msgspec
 Counts = Mapping[int, int]
 
 MAX_TOKEN_NODES = 4096
-REMEMBERED_TOKENS = 256
+TOKEN_CACHE_SIZE = 256
 """A small cache suffices, because the replies of one turn share a token."""
 
 _encoder = msgspec.msgpack.Encoder()
@@ -53,7 +53,7 @@ def encode_token(counts: Counts) -> bytes:
     return _encoder.encode(pairs(counts))
 
 
-@lru_cache(REMEMBERED_TOKENS)
+@lru_cache(TOKEN_CACHE_SIZE)
 def decode_token(token: bytes) -> Counts | None:
     """Decode a session token. Return {} for an empty token and None for an invalid one."""
     if not token:
@@ -67,7 +67,7 @@ def decode_token(token: bytes) -> Counts | None:
     return dict(found)
 
 
-@lru_cache(REMEMBERED_TOKENS)
+@lru_cache(TOKEN_CACHE_SIZE)
 def joined_tokens(first: bytes, second: bytes) -> bytes:
     """Return a session token that covers both tokens. An invalid token counts as empty."""
     left, right = decode_token(first), decode_token(second)

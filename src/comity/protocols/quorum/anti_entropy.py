@@ -23,7 +23,7 @@ import msgspec
 from comity.protocols.quorum.handoff import Handoff
 from comity.protocols.quorum.local_store import LocalStore
 from comity.protocols.quorum.messages import Agreed, Compare, Differ, Listing, Missing, Push, Pushed
-from comity.protocols.quorum.outbox import Mail
+from comity.protocols.quorum.outbox import MessageOutbox
 from comity.protocols.quorum.versions import decode_copy
 from comity.replica import NEVER, NodeId, SeededRng
 from comity.replica.registers import CLIENT
@@ -49,7 +49,7 @@ class Round(msgspec.Struct):
     attempts: int = 0
     wanted: list[bytes] = []
     """Keys that the peer asked for and that are still to be pushed."""
-    proof: int = 0
+    nonce: int = 0
     """The peer's nonce for this round, echoed in `Agreed`."""
 
     def awaits(self, sender: NodeId, answer: Differ | Missing | Pushed, kind: type) -> bool:
@@ -61,23 +61,23 @@ class Round(msgspec.Struct):
 class AntiEntropy:
     """Initiates and answers anti-entropy rounds, and tracks when each peer was last in sync."""
 
-    def __init__(self, random: SeededRng, copies: LocalStore, handoff: Handoff, mail: Mail) -> None:
+    def __init__(self, random: SeededRng, copies: LocalStore, handoff: Handoff, mail: MessageOutbox) -> None:
         self.random = random
         self.copies = copies
         self.handoff = handoff
-        self.mail = mail
+        self.outbox = mail
         self.options = copies.options
         self.placement = copies.placement
         self.report = copies.report
         self.current: Round | None = None
-        self.due_ns = NEVER
+        self.next_round_ns = NEVER
         self.retry_ns = NEVER
-        self.turn_of = 0
-        self.agreed: dict[NodeId, int] = {}
+        self.next_peer_index = 0
+        self.synced_ns: dict[NodeId, int] = {}
         """Start time of the last completed round with each peer, since this process started and in
         this view.
         """
-        self.heard: dict[NodeId, tuple[int, int, int]] = {}
+        self.inbound_rounds: dict[NodeId, tuple[int, int, int]] = {}
         """Rounds initiated by peers: (round number, arrival time of its first message, our nonce). The nonce
         exposes a delayed `Agreed` from an earlier round or from before a restart.
         """
@@ -89,27 +89,27 @@ class AntiEntropy:
     # -- rebalancing after a view change
 
     @property
-    def moving(self) -> bool:
+    def rebalancing(self) -> bool:
         """Whether this node is still copying the keys of the previous view to their new replicas."""
         return bool(self.placement.view.outgoing) and self.settled < self.placement.view.epoch
 
-    def start_anew(self) -> None:
+    def on_view_change(self) -> None:
         """Abort the current round and forget completed ones, which say nothing about the new view."""
         self.end()
-        self.agreed.clear()
-        self.heard.clear()
+        self.synced_ns.clear()
+        self.inbound_rounds.clear()
 
-    def has_moved(self) -> bool:
+    def rebalance_complete(self) -> bool:
         """Return True if every key held when the view was adopted has reached its new replicas."""
         if not self.copies.trees_built or self.copies.strays:
             return False
         view, own = self.placement.view, self.copies.node
-        return not view.outgoing or all(node == own or node in self.agreed for node in view.nodes)
+        return not view.outgoing or all(node == own or node in self.synced_ns for node in view.nodes)
 
     def check_settled(self, now_ns: int) -> None:
         """Mark the current epoch as settled if rebalancing is complete."""
         epoch = self.placement.view.epoch
-        if self.settled < epoch and self.has_moved():
+        if self.settled < epoch and self.rebalance_complete():
             self.settled = epoch
             self.report.remember("settled", now_ns, epoch)
 
@@ -120,8 +120,8 @@ class AntiEntropy:
         the nodes.
         """
         pause_ns = self.options.anti_entropy_ns
-        pause_ns += 0 if self.moving else self.random.below(pause_ns // 4 + 1)
-        self.due_ns = now_ns + (self.options.settle_ns if self.moving else pause_ns)
+        pause_ns += 0 if self.rebalancing else self.random.below(pause_ns // 4 + 1)
+        self.next_round_ns = now_ns + (self.options.settle_ns if self.rebalancing else pause_ns)
 
     def begin(self, now_ns: int) -> None:
         """Start a round with the next unsuspected peer, round-robin. While rebalancing, prefer unsynced
@@ -131,27 +131,27 @@ class AntiEntropy:
         if self.current is not None:
             return
         partners = [node for node in self.placement.nodes if node != self.copies.node]
-        if self.moving:
-            partners = [node for node in partners if node not in self.agreed] or partners
+        if self.rebalancing:
+            partners = [node for node in partners if node not in self.synced_ns] or partners
         if not self.copies.trees_built or not partners or self.copies.node not in self.placement.nodes:
             return
         # If every peer is suspected, the last one tried is used anyway.
         for _ in partners:
-            peer = partners[self.turn_of % len(partners)]
-            self.turn_of += 1
+            peer = partners[self.next_peer_index % len(partners)]
+            self.next_peer_index += 1
             if peer not in self.handoff.suspected:
                 break
         self.current = Round(self.copies.stamps.next_number(), peer, now_ns)
         self.report.count("rounds_begun")
         self.compare(now_ns, self.current, [ROOT])
 
-    def tell(self, now_ns: int, current: Round, kind: type, *fields: Any) -> None:
+    def send_step(self, now_ns: int, current: Round, kind: type, *fields: Any) -> None:
         """Send the round's next request and start its retransmission timer."""
         current.step += 1
         current.message = kind(self.placement.view.epoch, current.number, current.step, *fields)
         current.attempts = 0
         self.retry_ns = now_ns + self.options.retry_ns
-        self.mail.acknowledge(current.peer, current.message)
+        self.outbox.send_durable(current.peer, current.message)
 
     def retry(self, now_ns: int) -> None:
         """Retransmit the request in flight. After `round_attempts`, abort the round and suspect the peer."""
@@ -164,7 +164,7 @@ class AntiEntropy:
             self.end()
             return
         self.retry_ns = now_ns + self.options.retry_ns
-        self.mail.acknowledge(current.peer, current.message)
+        self.outbox.send_durable(current.peer, current.message)
 
     def end(self) -> None:
         self.current = None
@@ -172,37 +172,37 @@ class AntiEntropy:
 
     def compare(self, now_ns: int, current: Round, nodes: list[int]) -> None:
         """Send the peer our hashes of the given tree nodes."""
-        self.tell(now_ns, current, Compare, nodes, self.copies.forest.hashes(current.peer, nodes))
+        self.send_step(now_ns, current, Compare, nodes, self.copies.forest.hashes(current.peer, nodes))
 
     def on_differ(self, now_ns: int, sender: NodeId, differ: Differ) -> None:
         """Queue the tree nodes that the peer reports as different, and continue the round."""
         current, forest = self.current, self.copies.forest
         if current is None or not current.awaits(sender, differ, Compare):
             return
-        current.proof = current.proof or differ.proof
+        current.nonce = current.nonce or differ.proof
         if not set(differ.nodes) <= set(current.message.nodes):
             self.report.drop(sender, differ, "a node that was not asked about")
             return
         for node in differ.nodes:
-            if forest.leaf(node):
+            if forest.is_leaf(node):
                 current.ranges.append(forest.bounds(node))
             else:
                 current.nodes.append(node)
-        self.go_on(now_ns, current)
+        self.advance(now_ns, current)
 
-    def go_on(self, now_ns: int, current: Round) -> None:
+    def advance(self, now_ns: int, current: Round) -> None:
         """Send the round's next request, or complete the round. Leaves go first, to keep the queues short."""
         if current.ranges:
             self.list_range(now_ns, current)
             return
         nodes: list[int] = []
         while current.nodes and len(nodes) + (1 << STRIDE) <= self.options.compare_nodes:
-            nodes.extend(self.copies.forest.below(current.nodes.pop(), STRIDE))
+            nodes.extend(self.copies.forest.descendants(current.nodes.pop(), STRIDE))
         if nodes:
             self.compare(now_ns, current, nodes)
             return
-        agreed = Agreed(self.placement.view.epoch, current.number, current.proof)
-        self.mail.acknowledge(current.peer, agreed)
+        agreed = Agreed(self.placement.view.epoch, current.number, current.nonce)
+        self.outbox.send_durable(current.peer, agreed)
         self.end()
         self.complete(current.peer, current.began_ns)
 
@@ -221,7 +221,7 @@ class AntiEntropy:
             keys.append(key)
             digests.append(decode_copy(cell).digest(key))
             before = position
-        self.tell(now_ns, current, Listing, first, end, keys, digests)
+        self.send_step(now_ns, current, Listing, first, end, keys, digests)
 
     def on_missing(self, now_ns: int, sender: NodeId, missing: Missing) -> None:
         """Merge the copies that the peer sent, and start pushing those that it asked for."""
@@ -233,7 +233,7 @@ class AntiEntropy:
         if not first <= missing.last <= listed.last or len(missing.keys) != len(missing.cells):
             self.report.drop(sender, missing, "not the range that was listed")
             return
-        self.take_all(now_ns, sender, missing)
+        self.merge_copies(now_ns, sender, missing)
         if missing.last >= last:
             current.ranges.pop()
         else:
@@ -245,7 +245,7 @@ class AntiEntropy:
     def push(self, now_ns: int, current: Round) -> None:
         """Send the next batch of copies that the peer asked for, or advance if none is left."""
         if not current.wanted:
-            self.go_on(now_ns, current)
+            self.advance(now_ns, current)
             return
         keys: list[bytes] = []
         cells: list[bytes] = []
@@ -258,7 +258,7 @@ class AntiEntropy:
                 cells.append(cell)
                 size += len(key) + len(cell)
         self.report.count("keys_pushed", len(keys))
-        self.tell(now_ns, current, Push, keys, cells)
+        self.send_step(now_ns, current, Push, keys, cells)
 
     def on_pushed(self, now_ns: int, sender: NodeId, pushed: Pushed) -> None:
         """Continue the round now that the peer has persisted the pushed copies."""
@@ -277,16 +277,16 @@ class AntiEntropy:
         elif any(not 0 < node < bottom for node in nodes):
             self.report.drop(sender, compare, "a node outside of the tree")
         elif self.copies.trees_built:
-            heard = self.heard.get(sender)
+            heard = self.inbound_rounds.get(sender)
             if heard is None or heard[0] != compare.round:
                 name = self.copies.stamps.next_number()
-                heard = self.heard[sender] = (compare.round, now_ns, name)
+                heard = self.inbound_rounds[sender] = (compare.round, now_ns, name)
             mine = self.copies.forest.hashes(sender, nodes)
             differing = [
                 node for node, ours, theirs in zip(nodes, mine, compare.hashes, strict=True) if ours != theirs
             ]
             answer = Differ(compare.epoch, compare.round, compare.step, differing, heard[2])
-            self.mail.acknowledge(sender, answer)
+            self.outbox.send_durable(sender, answer)
 
     def on_listing(self, now_ns: int, sender: NodeId, listing: Listing) -> None:
         """Reply with our copies that are missing or different in the listing, and with the keys
@@ -297,7 +297,7 @@ class AntiEntropy:
             return
         options, copies = self.options, self.copies
         theirs = dict(zip(listing.keys, listing.digests, strict=True))
-        wanted = dict.fromkeys(key for key in theirs if copies.node in self.placement.holders(key))
+        wanted = dict.fromkeys(key for key in theirs if copies.node in self.placement.replicas(key))
         keys: list[bytes] = []
         cells: list[bytes] = []
         size, before, end = 0, -1, listing.last
@@ -316,24 +316,24 @@ class AntiEntropy:
         self.report.count("keys_pushed", len(keys))
         wants = [key for key in wanted if listing.low <= copies.position_of(key) <= end]
         answer = Missing(listing.epoch, listing.round, listing.step, end, keys, cells, wants)
-        self.mail.acknowledge(sender, answer)
+        self.outbox.send_durable(sender, answer)
 
     def on_push(self, now_ns: int, sender: NodeId, push: Push) -> None:
         """Merge the pushed copies, and acknowledge them after fsync."""
         if len(push.keys) != len(push.cells):
             self.report.drop(sender, push, "keys without copies")
             return
-        self.take_all(now_ns, sender, push)
-        self.mail.acknowledge(sender, Pushed(push.epoch, push.round, push.step))
+        self.merge_copies(now_ns, sender, push)
+        self.outbox.send_durable(sender, Pushed(push.epoch, push.round, push.step))
 
     def on_agreed(self, now_ns: int, sender: NodeId, agreed: Agreed) -> None:
         """Record the completion of a round that the peer initiated."""
-        number, began_ns, proof = self.heard.get(sender, (0, 0, 0))
-        if number == agreed.round and self.proves(proof, agreed):
-            del self.heard[sender]
+        number, began_ns, proof = self.inbound_rounds.get(sender, (0, 0, 0))
+        if number == agreed.round and self.nonce_matches(proof, agreed):
+            del self.inbound_rounds[sender]
             self.complete(sender, began_ns)
 
-    def proves(self, proof: int, agreed: Agreed) -> bool:
+    def nonce_matches(self, proof: int, agreed: Agreed) -> bool:
         """Return True if `agreed` echoes our nonce, so its round compared this incarnation's data."""
         return proof == agreed.proof
 
@@ -342,15 +342,15 @@ class AntiEntropy:
     def complete(self, peer: NodeId, began_ns: int) -> None:
         """Record that this node and `peer` have exchanged everything they held at `began_ns`."""
         self.report.count("rounds")
-        self.agreed[peer] = max(began_ns, self.agreed.get(peer, began_ns))
+        self.synced_ns[peer] = max(began_ns, self.synced_ns.get(peer, began_ns))
 
-    def agreed_since(self, key: bytes, since_ns: int) -> bool:
+    def synced_since(self, key: bytes, since_ns: int) -> bool:
         """Return True if every other replica of `key` completed a round with us that began after
         `since_ns`.
         """
         own = self.copies.node
         return not self.placement.view.outgoing and all(
-            node == own or self.agreed.get(node, -1) > since_ns for node in self.placement.holders(key)
+            node == own or self.synced_ns.get(node, -1) > since_ns for node in self.placement.replicas(key)
         )
 
     def shared_cells(self, peer: NodeId, first: int, last: int) -> Iterator[tuple[int, bytes, bytes]]:
@@ -362,14 +362,14 @@ class AntiEntropy:
                 return
             if cell_key[:1] == CLIENT:
                 key = cell_key[1:]
-                holders = self.placement.holders(key)
+                holders = self.placement.replicas(key)
                 if peer in holders and self.copies.node in holders:
                     yield position, key, cell
 
-    def take_all(self, now_ns: int, sender: NodeId, message: Missing | Push) -> None:
+    def merge_copies(self, now_ns: int, sender: NodeId, message: Missing | Push) -> None:
         """Validate the copies in an anti-entropy message and merge them into the local store."""
         for key, cell in zip(message.keys, message.cells, strict=True):
-            copy = self.copies.legal(sender, message, cell)
+            copy = self.copies.decode_for_store(sender, message, cell)
             if copy is not None and self.copies.accept(now_ns, sender, message, key, copy):
                 self.report.count("keys_moved")
 
@@ -381,11 +381,11 @@ class AntiEntropy:
         The bound is the age of the oldest among the latest completed rounds with each peer.
         """
         others = [node for node in self.placement.nodes if node != self.copies.node]
-        if any(node not in self.agreed for node in others):
+        if any(node not in self.synced_ns for node in others):
             return -1
-        return now_ns - min((self.agreed[node] for node in others), default=now_ns)
+        return now_ns - min((self.synced_ns[node] for node in others), default=now_ns)
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
         current = self.current
         if (current is None) != (self.retry_ns == NEVER):

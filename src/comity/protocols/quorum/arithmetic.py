@@ -23,12 +23,12 @@ class Quorums(msgspec.Struct, frozen=True):
     w: int
 
     @property
-    def meet(self) -> bool:
+    def overlap(self) -> bool:
         """Whether every read quorum intersects every write quorum."""
         return self.r + self.w > self.n
 
     @property
-    def meeting_read(self) -> int:
+    def min_overlapping_read(self) -> int:
         """The smallest read quorum that intersects every write quorum."""
         return self.n - self.w + 1
 
@@ -67,14 +67,14 @@ def quorum_promise(n: int, r: int, w: int, sloppy: bool, conflicts: str) -> Prom
     r, w = quorums.r, quorums.w
     reasons: list[str] = []
     level = LINEARIZABLE
-    if quorums.meet:
+    if quorums.overlap:
         reasons.append(f"R+W = {r + w} > N = {n}: a read sees every write acknowledged before it")
     else:
         level = EVENTUAL
         reasons.append(
             f"R+W = {r + w} <= N = {n}: a read may miss an acknowledged write until read repair or "
             f"anti-entropy has replicated it; raise R+W to {n + 1} (a {SESSION} read contacts "
-            f"{quorums.meeting_read} replicas)"
+            f"{quorums.min_overlapping_read} replicas)"
         )
     if 2 * w <= n:
         reasons.append(
@@ -107,7 +107,7 @@ def quorum_promise(n: int, r: int, w: int, sloppy: bool, conflicts: str) -> Prom
     return Promise(level, tuple(reasons))
 
 
-def lowered(quorums: Quorums, level: str, read_quorum: int, write_quorum: int) -> str:
+def override_error(quorums: Quorums, level: str, read_quorum: int, write_quorum: int) -> str:
     """Return why a request's quorum overrides (0 for none) are invalid at `level`, or "" if they are valid.
 
     Session and linearizable reads assume that every write has W acknowledgements. So at those levels a write
@@ -124,10 +124,10 @@ def lowered(quorums: Quorums, level: str, read_quorum: int, write_quorum: int) -
             f"{level} reads require {quorums.w} acknowledgements of every write, not {write_quorum}: use "
             f"the keyspace's write quorum, or request {EVENTUAL}"
         )
-    if 0 < read_quorum < quorums.meeting_read:
+    if 0 < read_quorum < quorums.min_overlapping_read:
         return (
             f"a read quorum of {read_quorum} and the keyspace's write quorum of {quorums.w} may not overlap "
-            f"among {quorums.n} replicas: use a read quorum of {quorums.meeting_read} for {level}, or "
-            f"request {EVENTUAL}"
+            f"among {quorums.n} replicas: use a read quorum of {quorums.min_overlapping_read} for "
+            f"{level}, or request {EVENTUAL}"
         )
     return ""

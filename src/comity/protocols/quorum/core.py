@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 
 from comity.protocols.quorum.anti_entropy import AntiEntropy
-from comity.protocols.quorum.arithmetic import SIBLINGS, Quorums, lowered, quorum_promise
+from comity.protocols.quorum.arithmetic import SIBLINGS, Quorums, override_error, quorum_promise
 from comity.protocols.quorum.handoff import Handoff
 from comity.protocols.quorum.hints import Hints
 from comity.protocols.quorum.local_store import LocalStore
@@ -42,8 +42,8 @@ from comity.protocols.quorum.messages import (
     Turn,
 )
 from comity.protocols.quorum.options import QuorumOptions
-from comity.protocols.quorum.outbox import Mail
-from comity.protocols.quorum.phases import NOT_BEGUN, Part, Pending, Phase, Phases
+from comity.protocols.quorum.outbox import MessageOutbox
+from comity.protocols.quorum.phases import NOT_STARTED, PendingOperation, Phase, Phases, RequiredQuorum
 from comity.protocols.quorum.placement import Placement
 from comity.protocols.quorum.repairs import Repair, Repairs
 from comity.protocols.quorum.timestamps import TimestampAllocator
@@ -73,12 +73,12 @@ from comity.replica.registers import CLIENT, Handler, RegisterCore
 
 VIEW_CELL = b"q-view"
 TOKEN_BYTES = 8
-REMEMBERED_REFUSALS = 256
+MAX_CACHED_REJECTIONS = 256
 BACKLOG_KEYS, BACKLOG_SPEEDUP = 250, 100
 """A pass that collects at least `BACKLOG_KEYS` tombstones makes the next come `BACKLOG_SPEEDUP`
 times sooner.
 """
-LEFT_IN_BYTES = 512
+STRIP_VALUES_ABOVE_BYTES = 512
 """A tags-only query gets a copy up to this size unchanged: stripping its values costs more than
 sending them.
 """
@@ -106,28 +106,30 @@ class QuorumCore(RegisterCore):
         self.placement = Placement(self.recovered_view(), options.n, options.r, options.w)
         self.stamps = TimestampAllocator(context.wall_ms, self.disk)
         self.copies = LocalStore(self.node, options, self.disk, self.placement, self.stamps, self.report)
-        self.mail = Mail(self.effects, self.placement, self.stamps, options.sync_bytes)
+        self.outbox = MessageOutbox(self.effects, self.placement, self.stamps, options.sync_bytes)
         self.hints = Hints(self.copies)
-        self.handoff = Handoff(self.copies, self.hints, self.mail)
-        self.rounds = AntiEntropy(context.stream("quorum rounds"), self.copies, self.handoff, self.mail)
+        self.handoff = Handoff(self.copies, self.hints, self.outbox)
+        self.anti_entropy = AntiEntropy(
+            context.stream("quorum rounds"), self.copies, self.handoff, self.outbox
+        )
         self.phases = Phases(options, self.report)
         self.repairs = Repairs(self.copies)
-        self.own: deque[tuple[int, int, bytes | None, bool]] = deque()
+        self.local_replies: deque[tuple[int, int, bytes | None, bool]] = deque()
         """This node's responses to its own phases: (turn, phase number, copy, is a query response). Like a
         peer's response, each counts toward a quorum only after its turn is durable.
         """
-        self.taken_ns = 0
+        self.last_turn_ns = 0
         self.handlers: dict[type, Handler] = {
             Turn: self.on_turn,
             Ping: self.on_ping,
             Pong: self.on_pong,
-            Compare: self.rounds.on_compare,
-            Differ: self.rounds.on_differ,
-            Listing: self.rounds.on_listing,
-            Missing: self.rounds.on_missing,
-            Push: self.rounds.on_push,
-            Pushed: self.rounds.on_pushed,
-            Agreed: self.rounds.on_agreed,
+            Compare: self.anti_entropy.on_compare,
+            Differ: self.anti_entropy.on_differ,
+            Listing: self.anti_entropy.on_listing,
+            Missing: self.anti_entropy.on_missing,
+            Push: self.anti_entropy.on_push,
+            Pushed: self.anti_entropy.on_pushed,
+            Agreed: self.anti_entropy.on_agreed,
         }
 
     # -- lifecycle
@@ -142,8 +144,8 @@ class QuorumCore(RegisterCore):
         self.report.remember("start", now_ns, self.placement.view)
         self.stamps.begin_numbering()
         self.copies.begin_building(now_ns)
-        self.rounds.check_settled(now_ns)
-        self.rounds.schedule(now_ns)
+        self.anti_entropy.check_settled(now_ns)
+        self.anti_entropy.schedule(now_ns)
         self.handoff.arm_heartbeat(now_ns)
 
     def view(self, now_ns: int, view: View) -> None:
@@ -156,66 +158,69 @@ class QuorumCore(RegisterCore):
         self.report.remember("view", now_ns, view)
         self.disk.put(VIEW_CELL, msgspec.msgpack.encode(view))
         self.placement.adopt(view)
-        self.rounds.start_anew()
-        self.handoff.start_anew()
+        self.anti_entropy.on_view_change()
+        self.handoff.on_view_change()
         self.repairs.finished.clear()
         self.copies.begin_building(now_ns)
-        self.rounds.check_settled(now_ns)
+        self.anti_entropy.check_settled(now_ns)
         for pending in list(self.phases.pending.values()):
             if pending.phase.store is None:
-                self.begin_asking(now_ns, pending, pending.phase.values)
+                self.begin_query(now_ns, pending, pending.phase.values)
             else:
                 # Keep the tag: the write may already be visible, and a new tag would apply it twice.
-                self.begin_storing(now_ns, pending, decode_copy(pending.phase.store), [])
-        self.rounds.schedule(now_ns)
+                self.begin_store(now_ns, pending, decode_copy(pending.phase.store), [])
+        self.anti_entropy.schedule(now_ns)
         self.handoff.arm_heartbeat(now_ns)
         self.hear_early(now_ns, view.epoch)
 
     def wake(self, now_ns: int) -> None:
         """Run the timers that have expired."""
-        if now_ns >= self.copies.build_due_ns:
+        if now_ns >= self.copies.build_deadline_ns:
             self.copies.build(now_ns)
-            self.rounds.check_settled(now_ns)
+            self.anti_entropy.check_settled(now_ns)
             self.handoff.arm_heartbeat(now_ns)
         for pending in self.phases.overdue(now_ns):
-            self.ask_again(now_ns, pending)
-        if now_ns >= self.handoff.heartbeat_due_ns:
+            self.retransmit(now_ns, pending)
+        if now_ns >= self.handoff.heartbeat_deadline_ns:
             self.handoff.heartbeat(now_ns)
-        if now_ns >= self.rounds.retry_ns:
-            self.rounds.retry(now_ns)
-        if now_ns >= self.rounds.due_ns:
-            self.rounds.begin(now_ns)
-        if now_ns >= self.copies.collect_due_ns:
-            self.collect(now_ns)
+        if now_ns >= self.anti_entropy.retry_ns:
+            self.anti_entropy.retry(now_ns)
+        if now_ns >= self.anti_entropy.next_round_ns:
+            self.anti_entropy.begin(now_ns)
+        if now_ns >= self.copies.collect_deadline_ns:
+            self.collect_tombstones(now_ns)
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
         """The earliest timer deadline of any component."""
-        copies, rounds = self.copies, self.rounds
+        copies, rounds = self.copies, self.anti_entropy
         return min(
-            copies.build_due_ns,
-            self.phases.due_ns,
-            self.handoff.heartbeat_due_ns,
+            copies.build_deadline_ns,
+            self.phases.deadline_ns,
+            self.handoff.heartbeat_deadline_ns,
             rounds.retry_ns,
-            rounds.due_ns,
-            copies.collect_due_ns,
+            rounds.next_round_ns,
+            copies.collect_deadline_ns,
         )
 
     def take(self, now_ns: int) -> Effects:
         """End the turn: flush the outbox, close the write batch and return the effects."""
-        self.taken_ns = now_ns
-        self.count_own(now_ns)
-        if self.mail.boxes:
-            self.mail.flush()
+        self.last_turn_ns = now_ns
+        self.deliver_local_replies(now_ns)
+        if self.outbox.batches:
+            self.outbox.flush()
         self.disk.close_turn()
         return super().take(now_ns)
 
     @property
     def busy(self) -> bool:
         """Whether this replica has buffered writes, messages or replies, and so needs its turn ended."""
-        own = self.own
+        own = self.local_replies
         return bool(
-            self.disk.dirty or self.mail.boxes or self.effects or (own and self.own_counts(own[0][0]))
+            self.disk.dirty
+            or self.outbox.batches
+            or self.effects
+            or (own and self.is_turn_durable(own[0][0]))
         )
 
     def persisted(self, now_ns: int, writes: int) -> None:
@@ -223,7 +228,7 @@ class QuorumCore(RegisterCore):
         them.
         """
         self.disk.persisted(writes)
-        self.count_own(now_ns)
+        self.deliver_local_replies(now_ns)
 
     # -- peers
 
@@ -240,19 +245,19 @@ class QuorumCore(RegisterCore):
             self.report.count("told_of_a_later_view")
         elif handler is None:
             self.report.drop(sender, message, "not a message of quorum")
-        elif not self.fenced(message.epoch):
-            self.handoff.heard(now_ns, sender)
+        elif not self.is_fenced(message.epoch):
+            self.handoff.on_contact(now_ns, sender)
             handler(now_ns, sender, message)
-            if self.rounds.settled < epoch:
-                self.rounds.check_settled(now_ns)
+            if self.anti_entropy.settled < epoch:
+                self.anti_entropy.check_settled(now_ns)
         elif message.epoch > epoch:
             self.report.count("too_new")
             self.early.keep(sender, message)
         else:
             self.report.drop(sender, message, "an older view")
-            self.mail.send(sender, Stale(epoch))
+            self.outbox.send(sender, Stale(epoch))
 
-    def fenced(self, epoch: int) -> bool:
+    def is_fenced(self, epoch: int) -> bool:
         """Return True if `epoch` is not the current view's.
 
         Quorums of different views need not overlap, so the epoch is a fencing token (Vertical Paxos).
@@ -267,7 +272,7 @@ class QuorumCore(RegisterCore):
             self.handoff.suspect(now_ns, peer)
 
     def on_ping(self, now_ns: int, sender: NodeId, ping: Ping) -> None:
-        self.mail.send(sender, Pong(ping.epoch))
+        self.outbox.send(sender, Pong(ping.epoch))
 
     def on_pong(self, now_ns: int, sender: NodeId, pong: Pong) -> None:
         """Do nothing: any message from a peer clears its suspicion on receipt."""
@@ -282,27 +287,27 @@ class QuorumCore(RegisterCore):
         for number in turn.stored:
             # Handoffs and phases draw their numbers from one sequence, so the number tells them apart.
             if number in self.handoff.handovers:
-                self.handoff.given(now_ns, sender, number)
+                self.handoff.on_acknowledged(now_ns, sender, number)
             else:
-                self.stored(now_ns, sender, number)
+                self.on_stored(now_ns, sender, number)
         for answer in turn.answers:
-            self.answered(now_ns, sender, answer.number, answer.cell)
+            self.on_answer(now_ns, sender, answer.number, answer.cell)
         stored: list[int] = []
         for store in turn.stores:
-            if self.put_off():
+            if self.turn_budget_spent():
                 break
             if self.accept(now_ns, sender, store) and store.number:
                 stored.append(store.number)
         if stored:
-            self.mail.to(sender).stored += stored
+            self.outbox.batch_for(sender).stored += stored
         if turn.asks:
-            answers = self.mail.to(sender).answers
+            answers = self.outbox.batch_for(sender).answers
             for ask in turn.asks:
-                if self.put_off():
+                if self.turn_budget_spent():
                     break
-                answers.append(Answer(ask.number, self.held(ask.key, ask.values)))
+                answers.append(Answer(ask.number, self.read_copy(ask.key, ask.values)))
 
-    def put_off(self) -> bool:
+    def turn_budget_spent(self) -> bool:
         """Return True if this turn's storage budget is spent. Coordinators retransmit the skipped
         requests.
         """
@@ -315,12 +320,12 @@ class QuorumCore(RegisterCore):
         """Merge a `Store` into the local copy, or keep it as a hint. Return True if it may be
         acknowledged.
         """
-        copy = self.copies.legal(sender, store, store.cell)
+        copy = self.copies.decode_for_store(sender, store, store.cell)
         if copy is None:
             return False
         if not store.hint:
             return self.copies.accept(now_ns, sender, store, store.key, copy) is not None
-        holders = self.placement.holders(store.key)
+        holders = self.placement.replicas(store.key)
         if not self.options.sloppy or self.node in holders or store.hint not in holders:
             self.report.drop(sender, store, "a hint for the wrong node")
             return False
@@ -328,48 +333,52 @@ class QuorumCore(RegisterCore):
         self.handoff.arm_heartbeat(now_ns)
         return held
 
-    def held(self, key: bytes, values: bool) -> bytes | None:
+    def read_copy(self, key: bytes, values: bool) -> bytes | None:
         """Return the encoded local copy of `key`, merged with any hints. Unless `values`, only its tags are
         needed.
         """
         cell = self.disk.cells.get(CLIENT + key)
-        hinted = self.hints.of_anybody(key) if self.hints.to else NOTHING
-        if not hinted.entries and (values or cell is None or len(cell) <= LEFT_IN_BYTES):
+        hinted = self.hints.merged_for_key(key) if self.hints.by_target else NOTHING
+        if not hinted.entries and (values or cell is None or len(cell) <= STRIP_VALUES_ABOVE_BYTES):
             return cell
         copy = self.copies.merge(decode_copy(cell), hinted)
         return encode_copy(copy if values else copy.without_values())
 
-    def request(self, now_ns: int, peer: NodeId, item: Ask | Store) -> None:
+    def send_request(self, now_ns: int, peer: NodeId, item: Ask | Store) -> None:
         """Queue a query or store for `peer`, or execute it directly if `peer` is this node."""
         if peer != self.node:
-            box = self.mail.to(peer)
+            box = self.outbox.batch_for(peer)
             if isinstance(item, Ask):
                 box.asks.append(item)
             else:
                 box.stores.append(item)
         elif isinstance(item, Ask):
-            self.own.append((self.disk.turn, item.number, self.held(item.key, item.values), True))
+            self.local_replies.append(
+                (self.disk.turn, item.number, self.read_copy(item.key, item.values), True)
+            )
         elif self.accept(now_ns, peer, item) and item.number:
-            self.own.append((self.disk.turn, item.number, None, False))
+            self.local_replies.append((self.disk.turn, item.number, None, False))
 
-    def own_counts(self, turn: int) -> bool:
+    def is_turn_durable(self, turn: int) -> bool:
         return turn <= self.disk.synced
 
-    def count_own(self, now_ns: int) -> None:
+    def deliver_local_replies(self, now_ns: int) -> None:
         """Count this node's own responses toward their quorums, as far as their turns are durable."""
-        while self.own and self.own_counts(self.own[0][0]):
-            _, number, cell, answer = self.own.popleft()
+        while self.local_replies and self.is_turn_durable(self.local_replies[0][0]):
+            _, number, cell, answer = self.local_replies.popleft()
             if answer:
-                self.answered(now_ns, self.node, number, cell)
+                self.on_answer(now_ns, self.node, number, cell)
             else:
-                self.stored(now_ns, self.node, number)
+                self.on_stored(now_ns, self.node, number)
 
     # -- coordinator role
 
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
         """Start coordinating a client operation, or reject it."""
-        refusal = self.refusal(operation)
-        pending = Pending(request, operation, int.from_bytes(operation.token, "big"), now_ns, NOT_BEGUN)
+        refusal = self.validate(operation)
+        pending = PendingOperation(
+            request, operation, int.from_bytes(operation.token, "big"), now_ns, NOT_STARTED
+        )
         if refusal is None and operation.writes:
             # Evaluate the write against an absent key. A write that depends on the old value cannot be atomic
             # here, so it is allowed only if it creates nothing, as with DEL.
@@ -381,13 +390,13 @@ class QuorumCore(RegisterCore):
         if refusal is not None:
             self.report.count("refused")
             self.reply(request, refusal)
-        elif not operation.writes or self.asks_before_writing(pending):
+        elif not operation.writes or self.needs_query_phase(pending):
             values = not operation.writes or pending.removes or self.options.conflicts == SIBLINGS
-            self.begin_asking(now_ns, pending, values)
+            self.begin_query(now_ns, pending, values)
         else:
-            self.begin_writing(now_ns, pending, self.copies.of(operation.key))
+            self.begin_write(now_ns, pending, self.copies.get(operation.key))
 
-    def refusal(self, operation: KeyOperation) -> Refused | None:
+    def validate(self, operation: KeyOperation) -> Refused | None:
         """Return the rejection for an operation that is invalid or cannot be admitted now, or None."""
         level, most = operation.level, self.options.max_pending
         if not self.placement.view.nodes:
@@ -410,18 +419,18 @@ class QuorumCore(RegisterCore):
                 f"request {LINEARIZABLE} (stronger) or {SESSION} (weaker), or use raft for sequential or "
                 "gossip for causal",
             )
-        if not self.placement.everywhere:
-            return self.beyond_promise(operation)
+        if not self.placement.fully_replicated:
+            return self.validate_quorums(operation)
         # With full replication the result does not depend on the key, so it can be cached.
         asked = (level, operation.read_quorum, operation.write_quorum)
-        refusals = self.placement.refusals
+        refusals = self.placement.rejection_cache
         if asked not in refusals:
-            if len(refusals) >= REMEMBERED_REFUSALS:
+            if len(refusals) >= MAX_CACHED_REJECTIONS:
                 refusals.clear()
-            refusals[asked] = self.beyond_promise(operation)
+            refusals[asked] = self.validate_quorums(operation)
         return refusals[asked]
 
-    def beyond_promise(self, operation: KeyOperation) -> Refused | None:
+    def validate_quorums(self, operation: KeyOperation) -> Refused | None:
         """Return a rejection if the key's quorums cannot provide the requested consistency level, or None."""
         options, level = self.options, operation.level
         for nodes, quorums in self.placement.lists(operation.key):
@@ -433,27 +442,27 @@ class QuorumCore(RegisterCore):
                 promise = quorum_promise(quorums.n, quorums.r, quorums.w, options.sloppy, options.conflicts)
                 if promise.level != LINEARIZABLE:
                     return Refused(REASON_INVALID, f"not {level}: {'; '.join(promise.reasons)}")
-            reason = lowered(quorums, level, operation.read_quorum, operation.write_quorum)
+            reason = override_error(quorums, level, operation.read_quorum, operation.write_quorum)
             if reason:
                 return Refused(REASON_INVALID, f"{reason} (replicas {', '.join(map(str, nodes))})")
         return None
 
-    def read_need(self, quorums: Quorums, operation: KeyOperation) -> int:
+    def required_reads(self, quorums: Quorums, operation: KeyOperation) -> int:
         """Return the read quorum of an operation. Above the eventual level it always overlaps every write
         quorum.
         """
         need = operation.read_quorum or quorums.r
-        return need if operation.level == EVENTUAL else max(need, quorums.meeting_read)
+        return need if operation.level == EVENTUAL else max(need, quorums.min_overlapping_read)
 
-    def write_need(self, quorums: Quorums, operation: KeyOperation) -> int:
+    def required_acks(self, quorums: Quorums, operation: KeyOperation) -> int:
         """Return the write quorum of an operation: its own override, or the keyspace's W."""
         return operation.write_quorum or quorums.w
 
-    def lists_of(self, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
+    def preference_lists(self, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
         """Return the replicas and quorums of `key`, one entry for each membership (two during a change)."""
         return self.placement.lists(key)
 
-    def asks_before_writing(self, pending: Pending) -> bool:
+    def needs_query_phase(self, pending: PendingOperation) -> bool:
         """Return True if a write must query a read quorum first.
 
         A linearizable write needs the highest tag (ABD), a delete needs the old value for its reply, and a
@@ -462,62 +471,70 @@ class QuorumCore(RegisterCore):
         operation = pending.operation
         if operation.level == LINEARIZABLE or pending.removes:
             return True
-        return self.options.conflicts == SIBLINGS and self.node not in self.placement.holders(operation.key)
+        return self.options.conflicts == SIBLINGS and self.node not in self.placement.replicas(operation.key)
 
-    def begin_asking(self, now_ns: int, pending: Pending, values: bool) -> None:
+    def begin_query(self, now_ns: int, pending: PendingOperation, values: bool) -> None:
         """Start a query phase: send to all replicas of the key and wait for a read quorum."""
         operation = pending.operation
-        parts = [Part(nodes, self.read_need(q, operation)) for nodes, q in self.lists_of(operation.key)]
+        parts = [
+            RequiredQuorum(nodes, self.required_reads(q, operation))
+            for nodes, q in self.preference_lists(operation.key)
+        ]
         self.begin(now_ns, pending, Phase(self.stamps.next_number(), parts, None, values))
 
-    def begin_writing(self, now_ns: int, pending: Pending, seen: Copy) -> None:
+    def begin_write(self, now_ns: int, pending: PendingOperation, seen: Copy) -> None:
         """Tag the new value and start storing it. From here on, a timeout leaves the outcome unknown."""
         stamp = self.stamp_after(pending, seen)
         pending.writing = True
         pending.token = max(pending.token, stamp)
         copy = self.copies.resolver.write(seen, self.node, stamp, pending.value)
-        self.begin_storing(now_ns, pending, copy, [])
+        self.begin_store(now_ns, pending, copy, [])
 
-    def stamp_after(self, pending: Pending, seen: Copy) -> int:
+    def stamp_after(self, pending: PendingOperation, seen: Copy) -> int:
         """Allocate a timestamp above the tag of `seen` and above everything the session has seen."""
         return self.stamps.next(max(seen.tag[0], self.session_time(pending)))
 
-    def session_time(self, pending: Pending) -> int:
+    def session_time(self, pending: PendingOperation) -> int:
         """Return the timestamp that a write must exceed (monotonic writes, writes follow reads)."""
         return pending.token
 
-    def begin_storing(self, now_ns: int, pending: Pending, copy: Copy, holding: Iterable[NodeId]) -> None:
+    def begin_store(
+        self, now_ns: int, pending: PendingOperation, copy: Copy, holding: Iterable[NodeId]
+    ) -> None:
         """Start a store phase and wait for a write quorum. Replicas in `holding` count as acknowledged."""
         operation = pending.operation
-        parts = [Part(nodes, self.write_need(q, operation)) for nodes, q in self.lists_of(operation.key)]
+        parts = [
+            RequiredQuorum(nodes, self.required_acks(q, operation))
+            for nodes, q in self.preference_lists(operation.key)
+        ]
         phase = Phase(self.stamps.next_number(), parts, encode_copy(copy), False, dict.fromkeys(holding))
         self.begin(now_ns, pending, phase)
 
-    def begin(self, now_ns: int, pending: Pending, phase: Phase) -> None:
+    def begin(self, now_ns: int, pending: PendingOperation, phase: Phase) -> None:
         """Register `phase` as the operation's current phase and send its requests."""
         self.phases.begin(now_ns, pending, phase)
-        self.ask_members(now_ns, pending, phase)
+        self.send_phase(now_ns, pending, phase)
 
-    def ask_members(self, now_ns: int, pending: Pending, phase: Phase) -> None:
+    def send_phase(self, now_ns: int, pending: PendingOperation, phase: Phase) -> None:
         """Send a phase's request to each replica that has not responded.
 
         With sloppy quorums, a suspected replica's request also goes to a fallback node (Dynamo 4.6).
         """
         key, suspected = pending.operation.key, self.handoff.suspected
-        item = self.item(phase, key, 0)
+        item = self.phase_request(phase, key, 0)
         for node in phase.members():
             if node not in phase.answers:
-                self.request(now_ns, node, item)
-                if self.options.sloppy and node in suspected and node not in phase.stands_for.values():
-                    for other in self.placement.beyond(key):
-                        if other not in suspected and other not in phase.stands_for:
-                            phase.stands_for[other] = node
+                self.send_request(now_ns, node, item)
+                if self.options.sloppy and node in suspected and node not in phase.fallbacks.values():
+                    for other in self.placement.fallback_nodes(key):
+                        if other not in suspected and other not in phase.fallbacks:
+                            phase.fallbacks[other] = node
                             break
-        for other, node in phase.stands_for.items():
+        for other, node in phase.fallbacks.items():
             if node not in phase.answers:
-                self.request(now_ns, other, self.item(phase, key, node))
+                self.send_request(now_ns, other, self.phase_request(phase, key, node))
 
-    def item(self, phase: Phase, key: bytes, hint: NodeId) -> Ask | Store:
+    def phase_request(self, phase: Phase, key: bytes, hint: NodeId) -> Ask | Store:
         """Build a phase's query or store. A nonzero `hint` names the replica that the receiver substitutes
         for.
         """
@@ -525,33 +542,33 @@ class QuorumCore(RegisterCore):
             return Ask(phase.number, key, phase.values)
         return Store(phase.number, key, phase.store, hint)
 
-    def ask_again(self, now_ns: int, pending: Pending) -> None:
+    def retransmit(self, now_ns: int, pending: PendingOperation) -> None:
         """Suspect the replicas that have not responded in time, and resend the phase to them."""
         for node in pending.phase.members():
             if node not in pending.phase.answers:
                 self.handoff.suspect(now_ns, node)
         self.report.count("resends")
-        self.ask_members(now_ns, pending, pending.phase)
+        self.send_phase(now_ns, pending, pending.phase)
 
-    def answered(self, now_ns: int, node: NodeId, number: int, cell: bytes | None) -> None:
+    def on_answer(self, now_ns: int, node: NodeId, number: int, cell: bytes | None) -> None:
         """Count a replica's query response. One that arrives after its phase ended goes to read repair."""
-        pending = self.phases.of.get(number)
+        pending = self.phases.by_number.get(number)
         if pending is None:
-            self.repair(now_ns, self.repairs.late(node, number, cell))
+            self.repair(now_ns, self.repairs.on_late_answer(node, number, cell))
             return
         phase = pending.phase
-        place = phase.place_of(node)
+        place = phase.replica_for(node)
         if phase.store is not None or not place:
             self.report.drop(node, None, "an answer to no question")
             return
-        copy = self.copies.read(node, None, cell)
+        copy = self.copies.decode_peer_copy(node, None, cell)
         if copy is None:
             return
         phase.answers[place] = copy
         if phase.complete():
-            self.asked(now_ns, pending, phase)
+            self.on_query_complete(now_ns, pending, phase)
 
-    def asked(self, now_ns: int, pending: Pending, phase: Phase) -> None:
+    def on_query_complete(self, now_ns: int, pending: PendingOperation, phase: Phase) -> None:
         """Merge the copies from a read quorum, then finish the read or start the write."""
         copy = NOTHING
         for held in phase.answers.values():
@@ -572,25 +589,25 @@ class QuorumCore(RegisterCore):
             self.report.count("refused")
             self.reply(pending.request, NOT_ATOMIC)
         else:
-            self.begin_writing(now_ns, pending, copy)
+            self.begin_write(now_ns, pending, copy)
 
-    def finish_read(self, now_ns: int, pending: Pending, phase: Phase, copy: Copy) -> None:
+    def finish_read(self, now_ns: int, pending: PendingOperation, phase: Phase, copy: Copy) -> None:
         """Complete a read, first writing its result back if the consistency level requires that."""
         pending.token = max(pending.token, copy.tag[0])
         if self.must_write_back(pending, phase, copy):
             self.report.count("write_backs")
-            self.begin_storing(now_ns, pending, copy, phase.holding(copy))
+            self.begin_store(now_ns, pending, copy, phase.holding(copy))
         else:
             self.succeed(pending)
-            self.repair(now_ns, self.repairs.after(pending.operation.key, phase, copy))
+            self.repair(now_ns, self.repairs.on_read(pending.operation.key, phase, copy))
 
-    def must_write_back(self, pending: Pending, phase: Phase, copy: Copy) -> bool:
+    def must_write_back(self, pending: PendingOperation, phase: Phase, copy: Copy) -> bool:
         """Return True if `copy` must be stored on a write quorum so that no later read returns older data
         (ABD).
         """
         return pending.operation.level != EVENTUAL and not self.at_write_quorum(pending, phase, copy)
 
-    def at_write_quorum(self, pending: Pending, phase: Phase, copy: Copy) -> bool:
+    def at_write_quorum(self, pending: PendingOperation, phase: Phase, copy: Copy) -> bool:
         """Return True if a write quorum of each membership reported holding `copy` durably.
 
         A unanimous read quorum is not enough if R < W.
@@ -599,8 +616,8 @@ class QuorumCore(RegisterCore):
             return True
         holding = phase.holding(copy)
         return all(
-            sum(1 for node in nodes if node in holding) >= self.write_need(quorums, pending.operation)
-            for nodes, quorums in self.lists_of(pending.operation.key)
+            sum(1 for node in nodes if node in holding) >= self.required_acks(quorums, pending.operation)
+            for nodes, quorums in self.preference_lists(pending.operation.key)
         )
 
     def repair(self, now_ns: int, repairs: Iterable[Repair]) -> None:
@@ -608,15 +625,15 @@ class QuorumCore(RegisterCore):
         for node, key, copy in repairs:
             if copy.entries:
                 self.report.count("repairs")
-                self.request(now_ns, node, Store(0, key, encode_copy(copy)))
+                self.send_request(now_ns, node, Store(0, key, encode_copy(copy)))
 
-    def stored(self, now_ns: int, node: NodeId, number: int) -> None:
+    def on_stored(self, now_ns: int, node: NodeId, number: int) -> None:
         """Count a replica's acknowledgement of a store phase, and reply to the client at a write quorum."""
-        pending = self.phases.of.get(number)
+        pending = self.phases.by_number.get(number)
         if pending is None:
             return
         phase = pending.phase
-        place = phase.place_of(node)
+        place = phase.replica_for(node)
         if phase.store is None or not place:
             self.report.drop(node, None, "an acknowledgement of nothing")
             return
@@ -624,7 +641,7 @@ class QuorumCore(RegisterCore):
         if phase.complete():
             self.succeed(pending)
 
-    def succeed(self, pending: Pending) -> None:
+    def succeed(self, pending: PendingOperation) -> None:
         """Send the client its result and updated session token."""
         self.phases.end(pending)
         self.report.count("writes" if pending.writing else "reads")
@@ -649,7 +666,7 @@ class QuorumCore(RegisterCore):
 
     # -- tombstone collection
 
-    def collect(self, now_ns: int) -> None:
+    def collect_tombstones(self, now_ns: int) -> None:
         """Examine up to `collect_keys` tombstones, oldest first, and drop those that are no longer needed.
 
         A tombstone hides older copies of its key, so it must stay while any could exist. It is dropped when
@@ -658,14 +675,14 @@ class QuorumCore(RegisterCore):
         replica that is down therefore blocks collection.
         """
         copies = self.copies
-        copies.collect_due_ns = NEVER
+        copies.collect_deadline_ns = NEVER
         before = len(copies.tombstones)
         for key, since_ns in list(islice(copies.tombstones.items(), self.options.collect_keys)):
-            copy = copies.of(key)
+            copy = copies.get(key)
             young = copies.within_grace(copy)
             if not copy.entries or not copy.removed:
                 del copies.tombstones[key]
-            elif key not in copies.strays and not young and self.rounds.agreed_since(key, since_ns):
+            elif key not in copies.strays and not young and self.anti_entropy.synced_since(key, since_ns):
                 copies.remove(key)
                 self.report.count("tombstones_collected")
             else:
@@ -673,7 +690,9 @@ class QuorumCore(RegisterCore):
                 copies.tombstones[key] = copies.tombstones.pop(key)
         if copies.tombstones:
             backlog = before - len(copies.tombstones) >= BACKLOG_KEYS
-            copies.collect_due_ns = now_ns + self.options.collect_ns // (BACKLOG_SPEEDUP if backlog else 1)
+            copies.collect_deadline_ns = now_ns + self.options.collect_ns // (
+                BACKLOG_SPEEDUP if backlog else 1
+            )
 
     # -- introspection
 
@@ -685,7 +704,7 @@ class QuorumCore(RegisterCore):
     @property
     def settled(self) -> int:
         """Highest view epoch for which this replica has finished rebalancing."""
-        return self.rounds.settled
+        return self.anti_entropy.settled
 
     def client_value(self, cell: bytes) -> bytes | None:
         """Decode a stored copy and return its newest value, or None for a tombstone."""
@@ -705,7 +724,7 @@ class QuorumCore(RegisterCore):
 
     def covers(self, nodes: Collection[NodeId]) -> bool:
         """Whether these nodes intersect every write quorum of every key, in each membership."""
-        sizes = self.placement.sizes
+        sizes = self.placement.memberships
         return bool(sizes) and all(
             sum(node not in nodes for node in members) < quorums.w for members, quorums in sizes
         )
@@ -724,28 +743,36 @@ class QuorumCore(RegisterCore):
 
     def siblings(self, key: bytes) -> tuple[tuple[bytes, ...], Any]:
         """Return the local concurrent values of `key`, newest first, and their causal context."""
-        copy = self.copies.of(key)
+        copy = self.copies.get(key)
         return tuple(value for value in copy.values if value is not None), copy.context()
 
     def flaw(self) -> str:
         """Describe a violated invariant of this replica or its components, or return "" if all hold."""
         if len(self.phases.pending) > self.options.max_pending:
             return f"{len(self.phases.pending)} operations are pending"
-        if self.own and self.own[-1][0] > self.disk.turn:
+        if self.local_replies and self.local_replies[-1][0] > self.disk.turn:
             return "an own part waits for a turn that is not there"
-        parts = (self.stamps, self.phases, self.repairs, self.hints, self.handoff, self.rounds, self.copies)
-        return next((flaw for part in parts if (flaw := part.flaw())), "")
+        parts = (
+            self.stamps,
+            self.phases,
+            self.repairs,
+            self.hints,
+            self.handoff,
+            self.anti_entropy,
+            self.copies,
+        )
+        return next((flaw for part in parts if (flaw := part.find_violation())), "")
 
     def deep_check(self) -> None:
         """Check the invariants, then scan the store to verify the Merkle trees and in-memory indexes."""
         self.check()
-        if flaw := self.copies.flaw_within() or self.hints.flaw_within():
+        if flaw := self.copies.find_storage_violation() or self.hints.find_storage_violation():
             raise self.report.broken(flaw)
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's state and counters for status output and the dashboard."""
         view, options, resolver = self.placement.view, self.options, self.copies.resolver
-        now_ns, current = self.taken_ns, self.rounds.current
+        now_ns, current = self.last_turn_ns, self.anti_entropy.current
         status: dict[str, Any] = {
             "role": "replica" if self.node in self.placement.nodes else "outside",
             "term": view.epoch,
@@ -762,13 +789,15 @@ class QuorumCore(RegisterCore):
             "tombstones": len(self.copies.tombstones),
             "round_with": current.peer if current is not None else 0,
             "trees_built": self.copies.trees_built,
-            "synced_ns_ago": {str(node): now_ns - at for node, at in sorted(self.rounds.agreed.items())},
-            "staleness_ns": self.rounds.staleness_ns(now_ns),
+            "synced_ns_ago": {
+                str(node): now_ns - at for node, at in sorted(self.anti_entropy.synced_ns.items())
+            },
+            "staleness_ns": self.anti_entropy.staleness_ns(now_ns),
             "siblings_dropped": resolver.trimmed if isinstance(resolver, Siblings) else 0,
             "counts": dict(sorted(self.report.counts.items())),
             "dropped": dict(sorted(self.report.dropped.items())),
         }
-        for nodes, quorums in self.placement.sizes[:1]:
+        for nodes, quorums in self.placement.memberships[:1]:
             n, r, w = quorums.n, quorums.r, quorums.w
             status["quorums"] = {"n": n, "r": r, "w": w, "of": len(nodes)}
             status["promise"] = quorum_promise(n, r, w, options.sloppy, options.conflicts).level

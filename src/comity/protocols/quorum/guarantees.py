@@ -64,7 +64,7 @@ def promise(options: QuorumOptions, replicas: int) -> Guarantees:
 # -- costs
 
 
-def _phase(need: int, quorums: Quorums, replicas: int) -> RoundTrips:
+def _phase_round_trips(need: int, quorums: Quorums, replicas: int) -> RoundTrips:
     """Return the (min, max) round trips of a phase that needs `need` responses.
 
     Replicas are contacted in parallel. A quorum of one needs none if the coordinator is a replica of the key.
@@ -74,26 +74,26 @@ def _phase(need: int, quorums: Quorums, replicas: int) -> RoundTrips:
     return (0, 0 if quorums.n == replicas else 1)
 
 
-def _meeting(quorums: Quorums) -> int:
+def _overlapping_read(quorums: Quorums) -> int:
     """Return the size of a read quorum that cannot miss an acknowledged write."""
-    return max(quorums.r, quorums.meeting_read)
+    return max(quorums.r, quorums.min_overlapping_read)
 
 
-def _written_back(quorums: Quorums, replicas: int) -> RoundTrips:
+def _read_with_write_back(quorums: Quorums, replicas: int) -> RoundTrips:
     """Return the round trips of a read that writes back unless W replicas reported the same copy."""
-    need = _meeting(quorums)
-    ask, store = _phase(need, quorums, replicas), _phase(quorums.w, quorums, replicas)
+    need = _overlapping_read(quorums)
+    ask, store = _phase_round_trips(need, quorums, replicas), _phase_round_trips(quorums.w, quorums, replicas)
     return (ask[0] + (store[0] if need < quorums.w else 0), ask[1] + store[1])
 
 
 def _linearizable(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelGuarantees:
     """Describe the linearizable level (ABD), at which a write first queries for the highest tag."""
-    ask = _phase(_meeting(quorums), quorums, replicas)
-    store = _phase(quorums.w, quorums, replicas)
+    ask = _phase_round_trips(_overlapping_read(quorums), quorums, replicas)
+    store = _phase_round_trips(quorums.w, quorums, replicas)
     return LevelGuarantees(
-        read_quorum=_meeting(quorums),
+        read_quorum=_overlapping_read(quorums),
         write_quorum=quorums.w,
-        read_round_trips=_written_back(quorums, replicas),
+        read_round_trips=_read_with_write_back(quorums, replicas),
         write_round_trips=(ask[0] + store[0], ask[1] + store[1]),
         reads=QUORUM,
         writes=QUORUM,
@@ -103,7 +103,7 @@ def _linearizable(options: QuorumOptions, quorums: Quorums, replicas: int) -> Le
 
 def _blind_write(options: QuorumOptions, quorums: Quorums, replicas: int, need: int) -> RoundTrips:
     """Return the round trips of a write below linearizable: one phase, or two for a delete."""
-    ask, store = _phase(need, quorums, replicas), _phase(quorums.w, quorums, replicas)
+    ask, store = _phase_round_trips(need, quorums, replicas), _phase_round_trips(quorums.w, quorums, replicas)
     return (store[0], ask[1] + store[1])
 
 
@@ -112,10 +112,10 @@ def _session(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelGu
     by a slow clock can lose to an older one.
     """
     return LevelGuarantees(
-        read_quorum=_meeting(quorums),
+        read_quorum=_overlapping_read(quorums),
         write_quorum=quorums.w,
-        read_round_trips=_written_back(quorums, replicas),
-        write_round_trips=_blind_write(options, quorums, replicas, _meeting(quorums)),
+        read_round_trips=_read_with_write_back(quorums, replicas),
+        write_round_trips=_blind_write(options, quorums, replicas, _overlapping_read(quorums)),
         reads=QUORUM,
         writes=QUORUM,
         stale=options.conflicts != SIBLINGS,
@@ -128,11 +128,11 @@ def _eventual(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelG
     return LevelGuarantees(
         read_quorum=quorums.r,
         write_quorum=quorums.w,
-        read_round_trips=_phase(quorums.r, quorums, replicas),
+        read_round_trips=_phase_round_trips(quorums.r, quorums, replicas),
         write_round_trips=_blind_write(options, quorums, replicas, quorums.r),
         reads=place,
         writes=place,
-        stale=options.sloppy or not quorums.meet or options.conflicts != SIBLINGS,
+        stale=options.sloppy or not quorums.overlap or options.conflicts != SIBLINGS,
     )
 
 
@@ -148,10 +148,10 @@ def _refusals(options: QuorumOptions, quorums: Quorums, strongest: str) -> dict[
         + (", or request linearizable, which is stronger" if strongest == LINEARIZABLE else ""),
     }
     if strongest == EVENTUAL:
-        refusals[SESSION] = _weak(options, quorums)
+        refusals[SESSION] = _why_only_eventual(options, quorums)
     if strongest != LINEARIZABLE:
         refusals[LINEARIZABLE] = (
-            _weak(options, quorums)
+            _why_only_eventual(options, quorums)
             if strongest == EVENTUAL
             else "conflicts=siblings keeps concurrent writes as multiple values. Set "
             f"conflicts=last-writer-wins, or use {ATOMIC_ELSEWHERE}"
@@ -159,9 +159,9 @@ def _refusals(options: QuorumOptions, quorums: Quorums, strongest: str) -> dict[
     return refusals
 
 
-def _weak(options: QuorumOptions, quorums: Quorums) -> str:
+def _why_only_eventual(options: QuorumOptions, quorums: Quorums) -> str:
     reasons = []
-    if not quorums.meet:
+    if not quorums.overlap:
         reasons.append(
             f"R+W = {quorums.r + quorums.w} <= N = {quorums.n}, so a read may miss an acknowledged write; "
             f"raise R+W to {quorums.n + 1}"
@@ -174,7 +174,7 @@ def _weak(options: QuorumOptions, quorums: Quorums) -> str:
 
 
 def _reason(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
-    sums = f"R+W = {quorums.r + quorums.w} {'>' if quorums.meet else '<='} N = {quorums.n}"
+    sums = f"R+W = {quorums.r + quorums.w} {'>' if quorums.overlap else '<='} N = {quorums.n}"
     if strongest == LINEARIZABLE:
         return (
             f"{sums}, so read and write quorums overlap. Every request waits for its quorum, and a side of "
@@ -185,7 +185,7 @@ def _reason(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
             f"{sums}, so read and write quorums overlap, and a side of a partition without a quorum returns "
             "errors. A write does not read the current version first, so concurrent writes become siblings"
         )
-    words = f"{sums}, so a read may miss a write" if not quorums.meet else sums
+    words = f"{sums}, so a read may miss a write" if not quorums.overlap else sums
     if options.sloppy:
         words += (
             ". Sloppy quorums use fallback nodes in place of unreachable replicas, so read and write "

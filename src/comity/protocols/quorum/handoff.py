@@ -14,7 +14,7 @@ import msgspec
 from comity.protocols.quorum.hints import Hints
 from comity.protocols.quorum.local_store import LocalStore
 from comity.protocols.quorum.messages import Ping, Store
-from comity.protocols.quorum.outbox import Mail
+from comity.protocols.quorum.outbox import MessageOutbox
 from comity.protocols.quorum.versions import encode_copy
 from comity.replica import NEVER, NodeId
 
@@ -33,19 +33,19 @@ class Handover(msgspec.Struct, frozen=True, gc=False):
 class Handoff:
     """Tracks suspected peers, and delivers hints and stray keys to their replicas."""
 
-    def __init__(self, copies: LocalStore, hints: Hints, mail: Mail) -> None:
+    def __init__(self, copies: LocalStore, hints: Hints, mail: MessageOutbox) -> None:
         self.copies = copies
         self.hints = hints
-        self.mail = mail
+        self.outbox = mail
         self.options = copies.options
         self.placement = copies.placement
         self.report = copies.report
         self.suspected: dict[NodeId, int] = {}
         """Suspected peers, each with the time when the suspicion began."""
         self.handovers: dict[int, Handover] = {}
-        self.on_their_way: dict[tuple[NodeId, bytes], int] = {}
+        self.in_flight: dict[tuple[NodeId, bytes], int] = {}
         """Request number of each entry in `handovers`, by (target, key). Both have the same size."""
-        self.heartbeat_due_ns = NEVER
+        self.heartbeat_deadline_ns = NEVER
 
     # -- failure detection
 
@@ -56,31 +56,33 @@ class Handoff:
             self.report.count("suspicions")
             self.arm_heartbeat(now_ns)
 
-    def heard(self, now_ns: int, peer: NodeId) -> None:
+    def on_contact(self, now_ns: int, peer: NodeId) -> None:
         """Clear a peer's suspicion and, if it was suspected, start delivering its hints."""
-        if self.suspected.pop(peer, None) is not None and peer in self.hints.to:
+        if self.suspected.pop(peer, None) is not None and peer in self.hints.by_target:
             self.hand_over(now_ns, peer)
 
     def arm_heartbeat(self, now_ns: int) -> None:
         """Start the heartbeat timer if there are suspected peers, hints or strays."""
-        if self.heartbeat_due_ns == NEVER and (self.suspected or self.hints.to or self.copies.strays):
-            self.heartbeat_due_ns = now_ns + self.options.heartbeat_ns
+        if self.heartbeat_deadline_ns == NEVER and (
+            self.suspected or self.hints.by_target or self.copies.strays
+        ):
+            self.heartbeat_deadline_ns = now_ns + self.options.heartbeat_ns
 
     def heartbeat(self, now_ns: int) -> None:
         """Expire hints and unacknowledged handoffs, ping suspected peers, and hand off to the others."""
-        self.heartbeat_due_ns = NEVER
+        self.heartbeat_deadline_ns = NEVER
         self.hints.expire()
-        self.give_up(now_ns)
-        self.forget_strangers()
+        self.expire_in_flight(now_ns)
+        self.forget_non_members()
         for peer in self.suspected:
-            self.mail.send(peer, Ping(self.placement.view.epoch))
-        for peer in list(self.hints.to):
+            self.outbox.send(peer, Ping(self.placement.view.epoch))
+        for peer in list(self.hints.by_target):
             if peer not in self.suspected:
                 self.hand_over(now_ns, peer)
         self.hand_over_strays(now_ns)
         self.arm_heartbeat(now_ns)
 
-    def forget_strangers(self) -> None:
+    def forget_non_members(self) -> None:
         """Stop suspecting nodes that have left the view."""
         everyone = self.placement.view.everyone()
         self.suspected = {peer: since for peer, since in self.suspected.items() if peer in everyone}
@@ -91,17 +93,17 @@ class Handoff:
         """Send `target` a window of its hints. Each acknowledgement refills the window."""
         room = self.options.handoff_batch
         room -= sum(1 for handover in self.handovers.values() if handover.target == target)
-        room_bytes = self.room_bytes()
-        for key in list(islice(self.hints.to.get(target, ()), 2 * self.options.handoff_batch)):
+        room_bytes = self.available_bytes()
+        for key in list(islice(self.hints.by_target.get(target, ()), 2 * self.options.handoff_batch)):
             if room <= 0 or room_bytes <= 0:
                 return
-            if target not in self.placement.holders(key):
+            if target not in self.placement.replicas(key):
                 self.rehome(now_ns, target, key)
                 continue
-            copy = self.hints.of(target, key)
+            copy = self.hints.get(target, key)
             if copy.entries:
                 cell = encode_copy(copy)
-                if self.give(Handover(now_ns, target, key, cell, True)):
+                if self.send_copy(Handover(now_ns, target, key, cell, True)):
                     room -= 1
                     room_bytes -= len(cell)
 
@@ -109,13 +111,13 @@ class Handoff:
         """Reassign a hint whose target no longer replicates `key`: merge it locally, or keep it for a new
         replica.
         """
-        holders = self.placement.holders(key)
+        holders = self.placement.replicas(key)
         if not holders:
             return
-        copy = self.hints.of(target, key)
+        copy = self.hints.get(target, key)
         self.hints.drop(target, key)
         if self.copies.node in holders:
-            self.copies.take_in(now_ns, key, copy)
+            self.copies.merge_in(now_ns, key, copy)
         else:
             self.hints.hold(holders[0], key, copy)
 
@@ -123,74 +125,76 @@ class Handoff:
         """Send a window of stray keys to the new replicas that have not acknowledged them."""
         strays = self.copies.strays
         room = self.options.handoff_batch - len(self.handovers)
-        room_bytes = self.room_bytes()
+        room_bytes = self.available_bytes()
         for key in list(islice(strays, 2 * self.options.handoff_batch)):
             if room <= 0 or room_bytes <= 0:
                 return
             waiting = strays[key] = strays.pop(key)  # Requeue, so that it does not starve the rest.
-            cell = encode_copy(self.copies.of(key))
+            cell = encode_copy(self.copies.get(key))
             for target in waiting:
-                if target not in self.suspected and self.give(Handover(now_ns, target, key, cell, False)):
+                if target not in self.suspected and self.send_copy(
+                    Handover(now_ns, target, key, cell, False)
+                ):
                     room -= 1
                     room_bytes -= len(cell)
 
-    def room_bytes(self) -> int:
+    def available_bytes(self) -> int:
         """Return how many more bytes of copies may be in flight."""
         return self.options.sync_bytes - sum([len(handover.cell) for handover in self.handovers.values()])
 
-    def give(self, handover: Handover) -> bool:
+    def send_copy(self, handover: Handover) -> bool:
         """Send a copy to its target. Return False if that key is already in flight to it."""
         place = (handover.target, handover.key)
-        if place in self.on_their_way:
+        if place in self.in_flight:
             return False
         number = self.copies.stamps.next_number()
         self.handovers[number] = handover
-        self.on_their_way[place] = number
-        self.mail.to(handover.target).stores.append(Store(number, handover.key, handover.cell))
+        self.in_flight[place] = number
+        self.outbox.batch_for(handover.target).stores.append(Store(number, handover.key, handover.cell))
         return True
 
-    def given(self, now_ns: int, target: NodeId, number: int) -> None:
+    def on_acknowledged(self, now_ns: int, target: NodeId, number: int) -> None:
         """Handle the acknowledgement of a handoff, and delete the local copy once all its targets have it."""
         handover = self.handovers[number]
         if handover.target != target:
             return
         del self.handovers[number]
-        self.on_their_way.pop((target, handover.key), None)
+        self.in_flight.pop((target, handover.key), None)
         self.report.count("handed_over")
         if handover.hint:
-            held = self.hints.of(target, handover.key)
+            held = self.hints.get(target, handover.key)
             # A hint that changed in the meantime has to be sent again.
             if held.entries and encode_copy(held) == handover.cell:
                 self.hints.drop(target, handover.key)
-            if target in self.hints.to:
+            if target in self.hints.by_target:
                 self.hand_over(now_ns, target)
             return
         waiting = self.copies.strays.get(handover.key)
-        if waiting is not None and encode_copy(self.copies.of(handover.key)) == handover.cell:
+        if waiting is not None and encode_copy(self.copies.get(handover.key)) == handover.cell:
             waiting.pop(target, None)
             if not waiting:  # Every new replica has the key.
                 del self.copies.strays[handover.key]
                 self.copies.remove(handover.key)
             self.hand_over_strays(now_ns)
 
-    def give_up(self, now_ns: int) -> None:
+    def expire_in_flight(self, now_ns: int) -> None:
         """Time out handoffs unacknowledged for two heartbeats and suspect their targets. They are resent
         later.
         """
         for number, handover in list(self.handovers.items()):
             if handover.sent_ns + 2 * self.options.heartbeat_ns <= now_ns:
                 del self.handovers[number]
-                del self.on_their_way[handover.target, handover.key]
+                del self.in_flight[handover.target, handover.key]
                 self.suspect(now_ns, handover.target)
 
-    def start_anew(self) -> None:
+    def on_view_change(self) -> None:
         """Forget the handoffs in flight: their acknowledgements carry the old epoch and will be rejected."""
         self.handovers.clear()
-        self.on_their_way.clear()
-        self.forget_strangers()
+        self.in_flight.clear()
+        self.forget_non_members()
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
-        if len(self.on_their_way) != len(self.handovers):
-            return f"{len(self.handovers)} handovers, {len(self.on_their_way)} places"
+        if len(self.in_flight) != len(self.handovers):
+            return f"{len(self.handovers)} handovers, {len(self.in_flight)} places"
         return ""

@@ -11,7 +11,7 @@ from comity.protocols.quorum.versions import NOTHING, Copy, decode_copy, encode_
 from comity.replica import NodeId
 
 HINT = b"h"
-EXPIRED_AT_A_TIME = 1000
+MAX_EXPIRED_PER_PASS = 1000
 
 
 class Hint(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -39,7 +39,7 @@ class Hints:
         self.options = copies.options
         self.disk = copies.disk
         self.report = copies.report
-        self.to: dict[NodeId, dict[bytes, tuple[int, int]]] = {}
+        self.by_target: dict[NodeId, dict[bytes, tuple[int, int]]] = {}
         """Index of the stored hints: target -> key -> (expiry in ms, size in bytes). No inner dict
         is empty.
         """
@@ -51,44 +51,44 @@ class Hints:
                     hint = _decode(value)
                 except msgspec.DecodeError:
                     continue
-                self.book(int.from_bytes(cell_key[1:9], "big"), cell_key[9:], hint)
+                self.index(int.from_bytes(cell_key[1:9], "big"), cell_key[9:], hint)
 
-    def book(self, target: NodeId, key: bytes, hint: Hint) -> None:
+    def index(self, target: NodeId, key: bytes, hint: Hint) -> None:
         """Add a stored hint to the index and the totals, replacing any earlier entry."""
-        self.unbook(target, key)
-        self.to.setdefault(target, {})[key] = (hint.expires_ms, len(hint.cell))
+        self.unindex(target, key)
+        self.by_target.setdefault(target, {})[key] = (hint.expires_ms, len(hint.cell))
         self.count += 1
         self.size_bytes += len(hint.cell) + len(key)
 
-    def unbook(self, target: NodeId, key: bytes) -> None:
+    def unindex(self, target: NodeId, key: bytes) -> None:
         """Remove a hint from the index and the totals, if present."""
-        held = self.to.get(target, {})
+        held = self.by_target.get(target, {})
         booked = held.pop(key, None)
         if booked is not None:
             self.count -= 1
             self.size_bytes -= booked[1] + len(key)
             if not held:
-                del self.to[target]
+                del self.by_target[target]
 
-    def of(self, target: NodeId, key: bytes) -> Copy:
+    def get(self, target: NodeId, key: bytes) -> Copy:
         """Return the copy of `key` kept for `target`, or `NOTHING`."""
-        if key not in self.to.get(target, ()):
+        if key not in self.by_target.get(target, ()):
             return NOTHING
         cell = self.disk.cells.get(hint_key(target, key))
         return decode_copy(_decode(cell).cell) if cell is not None else NOTHING
 
-    def of_anybody(self, key: bytes) -> Copy:
+    def merged_for_key(self, key: bytes) -> Copy:
         """Return the merge of the hints for `key` across all targets."""
         copy = NOTHING
-        for target in self.to:
-            copy = self.copies.merge(copy, self.of(target, key))
+        for target in self.by_target:
+            copy = self.copies.merge(copy, self.get(target, key))
         return copy
 
     def hold(self, target: NodeId, key: bytes, copy: Copy) -> bool:
         """Store a hint for `target`, merged with any existing one. Return False if the hint limits are
         reached.
         """
-        held = self.of(target, key)
+        held = self.get(target, key)
         merged = self.copies.merge(held, copy)
         if held.entries and merged.entries == held.entries:
             return True
@@ -100,32 +100,32 @@ class Hints:
             return False
         hint = Hint(self.copies.stamps.wall_ms() + options.hint_expiry_ns // 1_000_000, cell)
         self.disk.put(hint_key(target, key), _encode(hint))
-        self.book(target, key, hint)
+        self.index(target, key, hint)
         self.report.count("hints_held")
         return True
 
     def drop(self, target: NodeId, key: bytes) -> None:
         self.disk.put(hint_key(target, key), None)
-        self.unbook(target, key)
+        self.unindex(target, key)
 
     def expire(self) -> None:
         """Drop expired hints. Anti-entropy delivers their writes instead."""
         now_ms = self.copies.stamps.wall_ms()
-        for target in list(self.to):
-            for key, (expires_ms, _) in list(islice(self.to[target].items(), EXPIRED_AT_A_TIME)):
+        for target in list(self.by_target):
+            for key, (expires_ms, _) in list(islice(self.by_target[target].items(), MAX_EXPIRED_PER_PASS)):
                 if expires_ms > now_ms:
                     break  # Hints are indexed in order of arrival, so the rest are newer.
                 self.drop(target, key)
                 self.report.count("hints_expired")
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
-        held = sum(map(len, self.to.values()))
+        held = sum(map(len, self.by_target.values()))
         if held != self.count or self.size_bytes < 0 or bool(self.size_bytes) != bool(held):
             return f"{self.count} hints of {self.size_bytes} bytes are counted, {held} are held"
         return "" if held <= self.options.hint_entries else f"{held} hints are held"
 
-    def flaw_within(self) -> str:
+    def find_storage_violation(self) -> str:
         """Scan the store and describe any mismatch with the hint count, or return ""."""
         stored = sum(cell_key[:1] == HINT for _, cell_key, _ in self.disk.cells.walk())
         return "" if stored == self.count else f"{self.count} hints are counted, {stored} are stored"

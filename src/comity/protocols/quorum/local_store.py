@@ -41,22 +41,22 @@ class LocalStore:
         self.report = report
         self.resolver = resolver_of(options.conflicts, options.max_siblings)
         self.forest = Forest(options.merkle_depth)
-        self.built = 0
+        self.build_cursor = 0
         """Keys that hash below this value are in the Merkle trees. Above `LAST_POSITION` once the build is
         done.
         """
-        self.build_due_ns = NEVER
+        self.build_deadline_ns = NEVER
         self.strays: dict[bytes, dict[NodeId, None]] = {}
         """Local keys that now belong to other nodes, each with the new replicas that have not acknowledged
         it.
         """
         self.tombstones: dict[bytes, int] = {}
         """Deleted keys, each with the time when this process first had its tombstone."""
-        self.collect_due_ns = NEVER
+        self.collect_deadline_ns = NEVER
 
     # -- single keys
 
-    def of(self, key: bytes) -> Copy:
+    def get(self, key: bytes) -> Copy:
         """Return the local copy of a client key, or `NOTHING`."""
         return decode_copy(self.cells.get(CLIENT + key))
 
@@ -64,21 +64,21 @@ class LocalStore:
         """Merge two copies with the keyspace's conflict resolver. The result is never older than `ours`."""
         return self.resolver.merge(ours, theirs)
 
-    def take_in(self, now_ns: int, key: bytes, copy: Copy) -> bool:
+    def merge_in(self, now_ns: int, key: bytes, copy: Copy) -> bool:
         """Merge `copy` into the stored copy of `key`. Return True if that changed it."""
-        held = self.of(key)
+        held = self.get(key)
         merged = self.merge(held, copy)
         if merged.entries == held.entries:
             return False
         self.disk.put(CLIENT + key, encode_copy(merged))
         self.update_trees(key, held, merged)
-        self.index(now_ns, key, merged)
+        self.track_tombstone(now_ns, key, merged)
         return True
 
     def trim(self, now_ns: int, key: bytes, remainder: Callable[[bytes], bytes | None]) -> None:
         """Replace each value by its unexpired remainder, None being a tombstone. The tags stay, so the hash
         trees do not change, and the copy wins and loses against the same writes as before."""
-        held = self.of(key)
+        held = self.get(key)
         trimmed = Copy(
             tuple(
                 (node, stamp, tuple(value and remainder(value) for value in values))
@@ -87,28 +87,28 @@ class LocalStore:
         )
         if trimmed.entries != held.entries:
             self.disk.put(CLIENT + key, encode_copy(trimmed))
-            self.index(now_ns, key, trimmed)
+            self.track_tombstone(now_ns, key, trimmed)
 
     def remove(self, key: bytes) -> None:
         """Erase a key from storage and the Merkle trees, leaving no tombstone."""
-        held = self.of(key)
+        held = self.get(key)
         self.disk.put(CLIENT + key, None)
         self.update_trees(key, held, NOTHING)
         self.tombstones.pop(key, None)
 
-    def index(self, now_ns: int, key: bytes, copy: Copy) -> None:
+    def track_tombstone(self, now_ns: int, key: bytes, copy: Copy) -> None:
         """Update the tombstone index for a new copy of `key`, and schedule collection if it is a
         tombstone.
         """
         self.tombstones.pop(key, None)
         if copy.removed:
             self.tombstones[key] = now_ns
-            if self.collect_due_ns == NEVER:
-                self.collect_due_ns = now_ns + self.options.collect_ns
+            if self.collect_deadline_ns == NEVER:
+                self.collect_deadline_ns = now_ns + self.options.collect_ns
 
     # -- copies from peers
 
-    def read(self, sender: NodeId, message: Any, cell: bytes | None) -> Copy | None:
+    def decode_peer_copy(self, sender: NodeId, message: Any, cell: bytes | None) -> Copy | None:
         """Decode a copy from `sender`. Return None, and count the drop, if it is malformed or far in the
         future.
 
@@ -130,12 +130,12 @@ class LocalStore:
                 counts["clock_ahead_ns"] = ahead_ns
         return copy
 
-    def legal(self, sender: NodeId, message: Any, cell: bytes) -> Copy | None:
+    def decode_for_store(self, sender: NodeId, message: Any, cell: bytes) -> Copy | None:
         """Decode a copy to be stored, like `decode_peer_copy`, and also check that it fits the conflict
         policy.
         """
-        copy = self.read(sender, message, cell)
-        if copy is not None and not self.resolver.legal(copy):
+        copy = self.decode_peer_copy(sender, message, cell)
+        if copy is not None and not self.resolver.is_valid(copy):
             self.report.drop(sender, message, "a copy of another kind")
             return None
         return copy
@@ -144,13 +144,13 @@ class LocalStore:
         """Merge a peer's copy. Return whether the local copy changed, or None if we are not a replica of
         `key`.
         """
-        if self.node not in self.placement.holders(key):
+        if self.node not in self.placement.replicas(key):
             self.report.drop(sender, message, "not a key of this replica")
             return None
         # We may have collected this tombstone already. Storing it again would bounce it between replicas.
         if copy.removed and not self.within_grace(copy) and self.cells.get(CLIENT + key) is None:
             return False
-        return self.take_in(now_ns, key, copy)
+        return self.merge_in(now_ns, key, copy)
 
     def within_grace(self, copy: Copy) -> bool:
         """Return True if the newest write in `copy` is younger than the tombstone grace period."""
@@ -165,35 +165,35 @@ class LocalStore:
     def update_trees(self, key: bytes, held: Copy, copy: Copy) -> None:
         """Replace the digest of the old copy `held` by that of `copy` in the key's Merkle tree."""
         position = self.position_of(key)
-        if position >= self.built:
+        if position >= self.build_cursor:
             return  # The build in progress will add this key when it gets there.
-        group = self.placement.holders(key)
+        group = self.placement.replicas(key)
         if self.node not in group:
             return
         before = held.digest(key) if held.entries else 0
         after = copy.digest(key) if copy.entries else 0
-        self.forest.change(group, position, before ^ after)
+        self.forest.toggle(group, position, before ^ after)
 
     @property
     def trees_built(self) -> bool:
         """Whether the Merkle trees cover all stored keys."""
-        return self.built > LAST_POSITION
+        return self.build_cursor > LAST_POSITION
 
     def begin_building(self, now_ns: int) -> None:
         """Start rebuilding the Merkle trees and the stray index, after a restart or a view change."""
         self.forest = Forest(self.options.merkle_depth)
-        self.built = 0
+        self.build_cursor = 0
         self.strays = {}
         self.build(now_ns)
 
     def build(self, now_ns: int) -> None:
         """Add the next slice of stored keys to the trees. Keys with equal hashes stay in one slice."""
-        self.build_due_ns = NEVER
+        self.build_deadline_ns = NEVER
         before = -1
-        for count, (position, cell_key, cell) in enumerate(self.cells.walk(self.built)):
+        for count, (position, cell_key, cell) in enumerate(self.cells.walk(self.build_cursor)):
             if (count >= self.options.build_keys or (count and self.cells.full)) and position > before:
-                self.built = position
-                self.build_due_ns = now_ns + BUILD_PAUSE_NS
+                self.build_cursor = position
+                self.build_deadline_ns = now_ns + BUILD_PAUSE_NS
                 return
             before = position
             if cell_key[:1] == CLIENT:
@@ -202,35 +202,35 @@ class LocalStore:
                     raise self.report.broken(
                         f"cells are walked in another order than that of xxh3_64: {position}"
                     )
-                holders = self.placement.holders(key)
+                holders = self.placement.replicas(key)
                 if self.node in holders:
-                    self.forest.change(holders, position, copy.digest(key))
+                    self.forest.toggle(holders, position, copy.digest(key))
                     if copy.removed and key not in self.tombstones:
-                        self.index(now_ns, key, copy)
+                        self.track_tombstone(now_ns, key, copy)
                 elif holders:
                     self.strays[key] = dict.fromkeys(holders)
-        self.built = LAST_POSITION + 1
+        self.build_cursor = LAST_POSITION + 1
 
     # -- introspection
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
-        if self.tombstones and self.collect_due_ns == NEVER:
+        if self.tombstones and self.collect_deadline_ns == NEVER:
             return "nobody looks at the tombstones"
         return ""
 
-    def flaw_within(self) -> str:
+    def find_storage_violation(self) -> str:
         """Scan the store and describe any mismatch with the Merkle trees or indexes, or return ""."""
         forest = Forest(self.options.merkle_depth)
         for position, cell_key, cell in self.cells.walk():
-            if cell_key[:1] != CLIENT or position >= self.built:
+            if cell_key[:1] != CLIENT or position >= self.build_cursor:
                 continue
             key, copy = cell_key[1:], decode_copy(cell)
-            holders = self.placement.holders(key)
-            if not self.resolver.legal(copy):
+            holders = self.placement.replicas(key)
+            if not self.resolver.is_valid(copy):
                 return f"an illegal copy is stored at {key!r}"
             if self.node in holders:
-                forest.change(holders, position, copy.digest(key))
+                forest.toggle(holders, position, copy.digest(key))
                 if copy.removed != (key in self.tombstones):
                     return f"the tombstone of {key!r} is not in the books"
             elif holders and key not in self.strays:

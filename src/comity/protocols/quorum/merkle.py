@@ -30,7 +30,7 @@ class MerkleTree:
         self._nodes: dict[int, int] = {}
         self._changes: dict[int, int] = {}
 
-    def change(self, position: int, digest: int) -> None:
+    def toggle(self, position: int, digest: int) -> None:
         """XOR a digest into the leaf for key hash `position`. Toggling it again removes it."""
         leaf = (1 << self.depth) | (position >> (64 - self.depth))
         changes = self._changes
@@ -62,12 +62,12 @@ class Forest:
         self.depth = depth
         self.trees: dict[Group, MerkleTree] = {}
 
-    def change(self, group: Group, position: int, digest: int) -> None:
+    def toggle(self, group: Group, position: int, digest: int) -> None:
         """XOR a key's digest into the tree of the replica set `group`."""
         tree = self.trees.get(group)
         if tree is None:
             tree = self.trees[group] = MerkleTree(self.depth)
-        tree.change(position, digest)
+        tree.toggle(position, digest)
 
     def shared(self, peer: NodeId) -> list[MerkleTree]:
         """Return the trees of the replica sets that include `peer`."""
@@ -84,10 +84,10 @@ class Forest:
             found.append(value)
         return found
 
-    def leaf(self, node: int) -> bool:
+    def is_leaf(self, node: int) -> bool:
         return node >> self.depth == 1
 
-    def below(self, node: int, levels: int) -> list[int]:
+    def descendants(self, node: int, levels: int) -> list[int]:
         """Return the descendants of `node` that are `levels` below it, or its leaves if those come first."""
         levels = min(levels, self.depth + 1 - node.bit_length())
         return list(range(node << levels, (node + 1) << levels))

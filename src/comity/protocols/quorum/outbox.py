@@ -10,7 +10,7 @@ from comity.protocols.quorum.timestamps import TimestampAllocator
 from comity.replica import Effects, NodeId, Send
 
 
-class Outbox:
+class PeerBatch:
     """The requests and responses queued for one peer in the current turn."""
 
     __slots__ = ("answers", "asks", "stored", "stores")
@@ -21,23 +21,23 @@ class Outbox:
         self.answers: list[Answer] = []
         self.stored: list[int] = []
 
-    def parts(self, most_bytes: int) -> list[Outbox]:
+    def split(self, max_bytes: int) -> list[PeerBatch]:
         """Split the batch into parts with at most `max_bytes` of copies. A larger copy gets a part
         to itself.
         """
         size = sum([len(store.cell) for store in self.stores])
         size += sum([len(answer.cell) for answer in self.answers if answer.cell is not None])
-        if size <= most_bytes:
+        if size <= max_bytes:
             return [self]
-        parts = [Outbox()]
+        parts = [PeerBatch()]
         parts[0].asks, parts[0].stored = self.asks, self.stored
         taken = 0
 
-        def part_for(cell: bytes | None) -> Outbox:
+        def part_for(cell: bytes | None) -> PeerBatch:
             nonlocal taken
             length = len(cell or b"")
-            if taken and taken + length > most_bytes:
-                parts.append(Outbox())
+            if taken and taken + length > max_bytes:
+                parts.append(PeerBatch())
                 taken = 0
             taken += length
             return parts[-1]
@@ -49,30 +49,30 @@ class Outbox:
         return parts
 
 
-class Mail:
+class MessageOutbox:
     """The outgoing messages of the current turn."""
 
     def __init__(
-        self, effects: Effects, placement: Placement, stamps: TimestampAllocator, most_bytes: int
+        self, effects: Effects, placement: Placement, stamps: TimestampAllocator, max_bytes: int
     ) -> None:
         self.effects = effects
         self.placement = placement
         self.stamps = stamps
-        self.most_bytes = most_bytes
-        self.boxes: dict[NodeId, Outbox] = {}
+        self.max_bytes = max_bytes
+        self.batches: dict[NodeId, PeerBatch] = {}
 
-    def to(self, peer: NodeId) -> Outbox:
+    def batch_for(self, peer: NodeId) -> PeerBatch:
         """Return the current turn's batch for `peer`, creating it if needed."""
-        box = self.boxes.get(peer)
+        box = self.batches.get(peer)
         if box is None:
-            box = self.boxes[peer] = Outbox()
+            box = self.batches[peer] = PeerBatch()
         return box
 
     def send(self, peer: NodeId, message: Any) -> None:
         """Send a message without waiting for fsync."""
         self.effects.send.append(Send(peer, message))
 
-    def acknowledge(self, peer: NodeId, message: Any) -> None:
+    def send_durable(self, peer: NodeId, message: Any) -> None:
         """Send a message after all writes so far are durable, so that what it reports survives a crash."""
         self.effects.send_durable.append(Send(peer, message))
 
@@ -81,8 +81,8 @@ class Mail:
         need not.
         """
         epoch, times_durable = self.placement.view.epoch, self.stamps.durable()
-        for peer, whole in self.boxes.items():
-            for box in whole.parts(self.most_bytes):
+        for peer, whole in self.batches.items():
+            for box in whole.split(self.max_bytes):
                 asks, stores = box.asks, box.stores
                 # Requests carry timestamps and phase numbers. Until the clock ceiling is durable, a restart
                 # could reuse those, so the requests wait for fsync too.
@@ -90,5 +90,5 @@ class Mail:
                     self.send(peer, Turn(epoch, asks, stores))
                     asks, stores = [], []
                 if asks or stores or box.answers or box.stored:
-                    self.acknowledge(peer, Turn(epoch, asks, stores, box.answers, box.stored))
-        self.boxes = {}
+                    self.send_durable(peer, Turn(epoch, asks, stores, box.answers, box.stored))
+        self.batches = {}

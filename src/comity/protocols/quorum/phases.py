@@ -12,11 +12,11 @@ from comity.protocols.quorum.versions import Copy
 from comity.replica import NEVER, KeyOperation, NodeId, RequestId
 from comity.replica.registers import Report
 
-PATIENT_BYTES = 4 << 20
+BYTES_PER_EXTRA_TIMEOUT = 4 << 20
 """A store phase waits one more `retry_ns` before retransmitting for each multiple of this size."""
 
 
-class Part(msgspec.Struct):
+class RequiredQuorum(msgspec.Struct):
     """The quorum that a phase needs from one membership."""
 
     nodes: tuple[NodeId, ...]
@@ -30,16 +30,16 @@ class Phase(msgspec.Struct):
 
     number: int
     """ID that matches responses to this phase."""
-    parts: list[Part]
+    parts: list[RequiredQuorum]
     store: bytes | None = None
     """The encoded copy to store, or None in a query phase."""
     values: bool = False
     """Whether a query needs the values as well as the tags."""
     answers: dict[NodeId, Copy | None] = {}
     """Responses by replica, so that duplicates count once: a copy for a query, None for a store."""
-    stands_for: dict[NodeId, NodeId] = {}
+    fallbacks: dict[NodeId, NodeId] = {}
     """Sloppy quorums: fallback node -> the replica that it substitutes for."""
-    waits: int = 0
+    timeouts: int = 0
     """Number of retry intervals that have passed since the last transmission."""
 
     def members(self) -> list[NodeId]:
@@ -48,14 +48,14 @@ class Phase(msgspec.Struct):
             return [*self.parts[0].nodes]
         return list(dict.fromkeys(node for part in self.parts for node in part.nodes))
 
-    def place_of(self, node: NodeId) -> NodeId:
+    def replica_for(self, node: NodeId) -> NodeId:
         """Return the replica that a response from `node` counts for: itself, the one it substitutes for, or
         0.
         """
         for part in self.parts:
             if node in part.nodes:
                 return node
-        return self.stands_for.get(node, 0)
+        return self.fallbacks.get(node, 0)
 
     def complete(self) -> bool:
         """Return True if a quorum of each membership has responded."""
@@ -85,10 +85,10 @@ class Phase(msgspec.Struct):
         )
 
 
-NOT_BEGUN = Phase(0, [])
+NOT_STARTED = Phase(0, [])
 
 
-class Pending(msgspec.Struct):
+class PendingOperation(msgspec.Struct):
     """A client operation that this node is coordinating."""
 
     request: RequestId
@@ -113,30 +113,30 @@ class Phases:
     def __init__(self, options: QuorumOptions, report: Report) -> None:
         self.options = options
         self.report = report
-        self.pending: dict[RequestId, Pending] = {}
-        self.of: dict[int, Pending] = {}
+        self.pending: dict[RequestId, PendingOperation] = {}
+        self.by_number: dict[int, PendingOperation] = {}
         """The operations in `pending`, by the number of their current phase."""
         self.resends: deque[tuple[int, int]] = deque()
         """Retransmission timers as (deadline, phase number), earliest first. Stale entries are skipped
         lazily.
         """
 
-    def begin(self, now_ns: int, pending: Pending, phase: Phase) -> None:
+    def begin(self, now_ns: int, pending: PendingOperation, phase: Phase) -> None:
         """Move an operation to a new phase and start its retransmission timer."""
-        self.of.pop(pending.phase.number, None)
+        self.by_number.pop(pending.phase.number, None)
         pending.phase = phase
-        self.of[phase.number] = self.pending[pending.request] = pending
+        self.by_number[phase.number] = self.pending[pending.request] = pending
         self.resends.append((now_ns + self.options.retry_ns, phase.number))
 
-    def end(self, pending: Pending) -> None:
-        self.of.pop(pending.phase.number, None)
+    def end(self, pending: PendingOperation) -> None:
+        self.by_number.pop(pending.phase.number, None)
         self.pending.pop(pending.request, None)
 
-    def overdue(self, now_ns: int) -> Iterator[Pending]:
+    def overdue(self, now_ns: int) -> Iterator[PendingOperation]:
         """Yield the operations whose phase needs retransmitting. Large copies get a longer timeout."""
         while self.resends and self.resends[0][0] <= now_ns:
             _, number = self.resends.popleft()
-            pending = self.of.get(number)
+            pending = self.by_number.get(number)
             if pending is None:
                 continue
             if now_ns - pending.begun_ns > self.options.tombstone_grace_ns // 2:
@@ -145,24 +145,24 @@ class Phases:
                 continue
             self.resends.append((now_ns + self.options.retry_ns, number))
             phase = pending.phase
-            phase.waits += 1
-            if phase.waits > len(phase.store or b"") // PATIENT_BYTES:
-                phase.waits = 0
+            phase.timeouts += 1
+            if phase.timeouts > len(phase.store or b"") // BYTES_PER_EXTRA_TIMEOUT:
+                phase.timeouts = 0
                 yield pending
 
     @property
-    def due_ns(self) -> int:
+    def deadline_ns(self) -> int:
         """The earliest retransmission deadline, or `NEVER`."""
         resends = self.resends
-        while resends and resends[0][1] not in self.of:
+        while resends and resends[0][1] not in self.by_number:
             resends.popleft()
         return resends[0][0] if resends else NEVER
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
-        if len(self.of) != len(self.pending):
-            return f"{len(self.of)} phases of {len(self.pending)} operations"
-        for number, pending in self.of.items():
+        if len(self.by_number) != len(self.pending):
+            return f"{len(self.by_number)} phases of {len(self.pending)} operations"
+        for number, pending in self.by_number.items():
             phase = pending.phase
             if phase.number != number:
                 return f"phase {number} is not that of its operation"

@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 from comity.protocols.quorum.arithmetic import Quorums, quorums_of
 from comity.replica import NodeId, Refused, View
 
-CACHED_KEYS = 50_000
+MAX_CACHED_KEYS = 50_000
 
 
 def preference(key: bytes, nodes: Sequence[NodeId]) -> tuple[NodeId, ...]:
@@ -32,42 +32,44 @@ class Placement:
     """
 
     def __init__(self, view: View, n: int, r: int, w: int) -> None:
-        self.wanted = (n, r, w)
+        self.configured = (n, r, w)
         self.adopt(view)
 
     def adopt(self, view: View) -> None:
         """Switch to `view` and clear the caches."""
         self.view = view
-        self.sizes: list[tuple[tuple[NodeId, ...], Quorums]] = [
-            (nodes, quorums_of(len(nodes), *self.wanted)) for nodes in (view.nodes, view.outgoing) if nodes
+        self.memberships: list[tuple[tuple[NodeId, ...], Quorums]] = [
+            (nodes, quorums_of(len(nodes), *self.configured))
+            for nodes in (view.nodes, view.outgoing)
+            if nodes
         ]
         self.nodes = tuple(sorted({*view.nodes, *view.outgoing}))
-        self.everywhere = all(quorums.n >= len(nodes) for nodes, quorums in self.sizes)
-        self.all_lists = [(tuple(sorted(nodes)), quorums) for nodes, quorums in self.sizes]
+        self.fully_replicated = all(quorums.n >= len(nodes) for nodes, quorums in self.memberships)
+        self.all_lists = [(tuple(sorted(nodes)), quorums) for nodes, quorums in self.memberships]
         self.cache: dict[bytes, tuple[NodeId, ...]] = {}
-        self.refusals: dict[tuple[str, int, int], Refused | None] = {}
+        self.rejection_cache: dict[tuple[str, int, int], Refused | None] = {}
         """Validation results by (level, read quorum, write quorum). Used only when `fully_replicated`."""
 
     def lists(self, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
         """Return the replicas of `key` and their quorum sizes for each membership, the new
         membership first.
         """
-        if self.everywhere:
+        if self.fully_replicated:
             return self.all_lists
-        return [(preference(key, nodes)[: quorums.n], quorums) for nodes, quorums in self.sizes]
+        return [(preference(key, nodes)[: quorums.n], quorums) for nodes, quorums in self.memberships]
 
-    def holders(self, key: bytes) -> tuple[NodeId, ...]:
+    def replicas(self, key: bytes) -> tuple[NodeId, ...]:
         """Return the sorted replicas of `key` in both memberships."""
-        if self.everywhere:
+        if self.fully_replicated:
             return self.nodes
         found = self.cache.get(key)
         if found is None:
-            if len(self.cache) >= CACHED_KEYS:
+            if len(self.cache) >= MAX_CACHED_KEYS:
                 self.cache.clear()
             found = self.cache[key] = tuple(sorted({node for nodes, _ in self.lists(key) for node in nodes}))
         return found
 
-    def beyond(self, key: bytes) -> tuple[NodeId, ...]:
+    def fallback_nodes(self, key: bytes) -> tuple[NodeId, ...]:
         """Return the nodes that may substitute for a replica of `key`, in order of preference."""
-        holders = self.holders(key)
+        holders = self.replicas(key)
         return tuple(node for node in preference(key, self.view.nodes) if node not in holders)

@@ -12,14 +12,14 @@ from comity.protocols.quorum.phases import Phase
 from comity.protocols.quorum.versions import Copy
 from comity.replica import NodeId
 
-LATE_BYTES = 16 << 10
+MAX_RETAINED_BYTES = 16 << 10
 """A larger copy is not kept in memory for late responses. Anti-entropy repairs those replicas instead."""
 
 Repair = tuple[NodeId, bytes, Copy]
 """A copy to send to a stale replica: (node, key, copy)."""
 
 
-class Finished(msgspec.Struct):
+class FinishedRead(msgspec.Struct):
     """A completed read whose late responses may still reveal a stale replica or a newer copy."""
 
     key: bytes
@@ -27,7 +27,7 @@ class Finished(msgspec.Struct):
     """The merge of all responses so far."""
     waiting: list[NodeId]
     """Replicas that have not responded yet."""
-    level: list[NodeId]
+    up_to_date: list[NodeId]
     """Replicas that have `copy` or have been sent it."""
 
 
@@ -37,9 +37,9 @@ class Repairs:
     def __init__(self, copies: LocalStore) -> None:
         self.copies = copies
         self.options = copies.options
-        self.finished: OrderedDict[int, Finished] = OrderedDict()
+        self.finished: OrderedDict[int, FinishedRead] = OrderedDict()
 
-    def after(self, key: bytes, phase: Phase, copy: Copy) -> Iterator[Repair]:
+    def on_read(self, key: bytes, phase: Phase, copy: Copy) -> Iterator[Repair]:
         """Yield repairs for the replicas that returned a stale copy, and remember the read for late
         responses.
         """
@@ -47,17 +47,17 @@ class Repairs:
             return
         members = phase.members()
         waiting = [node for node in members if node not in phase.answers]
-        level = [node for node in members if node in phase.answers]
-        for node in level:
+        responded = [node for node in members if node in phase.answers]
+        for node in responded:
             held = phase.answers[node]
             if held is None or held.entries != copy.entries:
                 yield node, key, copy
-        if waiting and copy.size_bytes <= LATE_BYTES:
+        if waiting and copy.size_bytes <= MAX_RETAINED_BYTES:
             if len(self.finished) >= self.options.max_repairs:
                 self.finished.popitem(last=False)
-            self.finished[phase.number] = Finished(key, copy, waiting, level)
+            self.finished[phase.number] = FinishedRead(key, copy, waiting, responded)
 
-    def late(self, node: NodeId, number: int, cell: bytes | None) -> Iterator[Repair]:
+    def on_late_answer(self, node: NodeId, number: int, cell: bytes | None) -> Iterator[Repair]:
         """Yield repairs after a late response: for its sender if it is stale, and for the others if it is
         newer.
         """
@@ -67,7 +67,7 @@ class Repairs:
         finished.waiting.remove(node)
         if not finished.waiting:
             del self.finished[number]
-        held = self.copies.read(node, None, cell)
+        held = self.copies.decode_peer_copy(node, None, cell)
         if held is None:
             return
         merged = self.copies.merge(finished.copy, held)
@@ -75,11 +75,11 @@ class Repairs:
             yield node, finished.key, merged
         if merged.entries != finished.copy.entries:
             finished.copy = merged
-            for other in finished.level:
+            for other in finished.up_to_date:
                 yield other, finished.key, merged
-        finished.level.append(node)
+        finished.up_to_date.append(node)
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
         count = len(self.finished)
         return "" if count <= self.options.max_repairs else f"{count} reads wait for late answers"

@@ -15,7 +15,7 @@ from comity.replica.registers import DurabilityTracker
 
 RESERVE_NS = 1_000_000_000
 MILLISECOND_NS = 1_000_000
-CLOCKS_APART_NS = 7 * 86_400 * 1_000_000_000
+MAX_CLOCK_SKEW_NS = 7 * 86_400 * 1_000_000_000
 """One week, so that a clock set to the wrong time zone or day does not get its writes rejected."""
 CLOCK_CELL = b"q-clock"
 
@@ -26,11 +26,11 @@ class TimestampAllocator:
     def __init__(self, wall_ms: Callable[[], int], disk: DurabilityTracker) -> None:
         self.wall_ms = wall_ms
         self.disk = disk
-        self.ceiling = self.recovered()
+        self.ceiling = self.recover_ceiling()
         self.ceiling_turn = 0
         """The turn that wrote the current ceiling."""
         self.last = self.ceiling
-        self.shown = self.ceiling
+        self.max_wall_ns = self.ceiling
         """The highest local wall-clock reading, or the recovered ceiling. Peers' timestamps do not
         raise it.
         """
@@ -39,7 +39,7 @@ class TimestampAllocator:
         restarts.
         """
 
-    def recovered(self) -> int:
+    def recover_ceiling(self) -> int:
         """Read the persisted ceiling, which bounds every timestamp allocated before the restart."""
         return int.from_bytes(self.disk.cells.get(CLOCK_CELL) or b"", "big")
 
@@ -48,7 +48,7 @@ class TimestampAllocator:
         # `HybridTime.tick` on packed values: a full logical counter carries into the wall-clock part.
         stamp = max(self.last, after) + 1
         wall_ns = max(0, self.wall_ms()) * MILLISECOND_NS & -TICK_NS
-        self.shown = max(self.shown, wall_ns)
+        self.max_wall_ns = max(self.max_wall_ns, wall_ns)
         stamp = max(stamp, wall_ns)
         self.last = stamp
         if stamp >= self.ceiling:
@@ -76,9 +76,9 @@ class TimestampAllocator:
 
     def plausible(self, stamp: int) -> bool:
         """Return True if `stamp` is no further ahead of the local clock than skew can explain."""
-        return within_reach(stamp - CLOCKS_APART_NS, self.shown, self.wall_ms(), MILLISECOND_NS)
+        return within_reach(stamp - MAX_CLOCK_SKEW_NS, self.max_wall_ns, self.wall_ms(), MILLISECOND_NS)
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
         if self.last > self.ceiling:
             return f"time {self.last} was given out above the ceiling {self.ceiling}"

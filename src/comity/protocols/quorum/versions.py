@@ -29,7 +29,7 @@ ZERO: Tag = (0, 0)
 MAX_STAMP = 1 << 62
 """Upper bound on timestamps, which a correct clock reaches in 2116."""
 MAX_ENTRIES = 1024
-SIBLING_BYTES = 32 << 20
+MAX_SIBLING_BYTES = 32 << 20
 """Limit on a key's total sibling size, because a copy is sent whole. The newest sibling is always kept."""
 
 _DIGEST = struct.Struct(">QQB")
@@ -138,7 +138,7 @@ class Resolver(abc.ABC):
         in `seen`.
         """
 
-    def legal(self, copy: Copy) -> bool:
+    def is_valid(self, copy: Copy) -> bool:
         """Return True if a copy from a peer has a shape that this policy may store."""
         return bool(copy.entries) and any(values for _, _, values in copy.entries)
 
@@ -154,7 +154,7 @@ class LastWriterWins(Resolver):
     def write(self, seen: Copy, node: int, stamp: int, value: bytes | None) -> Copy:
         return Copy(((node, stamp, (value,)),))
 
-    def legal(self, copy: Copy) -> bool:
+    def is_valid(self, copy: Copy) -> bool:
         """Return True if `copy` has exactly one entry, with one value."""
         return len(copy.entries) == 1 and len(copy.entries[0][2]) == 1
 
@@ -184,7 +184,7 @@ class Siblings(Resolver):
         size = sum(length for _, _, length in tags)
         dropped: set[Tag] = set()
         for stamp, node, length in tags[:-1]:
-            if len(tags) - len(dropped) <= self.limit and size <= SIBLING_BYTES:
+            if len(tags) - len(dropped) <= self.limit and size <= MAX_SIBLING_BYTES:
                 break
             dropped.add((stamp, node))
             size -= length

@@ -28,10 +28,10 @@ from comity.protocols.byzantine.messages import (
 )
 from comity.protocols.byzantine.signatures import digest_of
 from comity.replica import NodeId, SeededRng
-from comity.simulator.byzantine.faulty_node import LIES, REMEMBERED, FaultyNode, falsified
+from comity.simulator.byzantine.faulty_node import LIES, MAX_REMEMBERED, FaultyNode, falsified
 from comity.store.batches import encode_batch, encode_proposal
 
-TREASONS = LIES | {
+PROTOCOL_ATTACKS = LIES | {
     "flatter": "echo each vote or vote nil, and propose blocks that conflict with locks",
     "desert": "stop sending once honest replicas are locked on different blocks",
     "snapshot": "offer a forged snapshot, or send chunks that differ from the signed ones",
@@ -61,14 +61,14 @@ class ProtocolAttacker(FaultyNode):
         self.core = log.core
         self.deserted = False
         self._locks: tuple[int, dict[NodeId, bytes]] = (0, {})
-        self._requests: deque[Request] = deque(maxlen=REMEMBERED)
+        self._requests: deque[Request] = deque(maxlen=MAX_REMEMBERED)
         self._answer = b""
         self._receive, self._chunk = log.core.receive, log.machine.checkpoint_chunk
-        vars(log.core)["receive"] = self._hear
-        vars(log.orders)["_reply"] = self._testify
-        self._makes_up = self.does("snapshot", 0.5)
-        if self._makes_up:
-            vars(log.machine)["checkpoint_chunk"] = self._made_up
+        vars(log.core)["receive"] = self._on_message
+        vars(log.orders)["_reply"] = self._sign_reply
+        self._forges_snapshots = self.should("snapshot", 0.5)
+        if self._forges_snapshots:
+            vars(log.machine)["checkpoint_chunk"] = self._forged_chunk
 
     def _signed(self, vote: Vote) -> Vote:
         secret = self.secrets.get(vote.node, self.core.context.secret)
@@ -84,7 +84,7 @@ class ProtocolAttacker(FaultyNode):
 
     # -- outgoing messages
 
-    def instead(self, peer: NodeId, body: bytes) -> list[bytes]:
+    def rewrite(self, peer: NodeId, body: bytes) -> list[bytes]:
         """Return the messages to send to `peer` in place of `body`."""
         if self.deserted:
             return []
@@ -93,14 +93,14 @@ class ProtocolAttacker(FaultyNode):
             case Proposal() as proposal:
                 said = self._proposals(peer, proposal)
             case Vote() as vote:
-                said = self._forgeries(vote) if self.does("forge", 0.05) else []
-                if self.does("equivocate") and not self.favours(peer):
+                said = self._forged_certificates(vote) if self.should("forge", 0.05) else []
+                if self.should("equivocate") and not self.favours(peer):
                     said.append(self._signed(replace(vote, block=NIL)))
-                elif not self.does("flatter"):
+                elif not self.should("flatter"):
                     said.append(vote)
-            case Certificate() if self.does("flatter"):
+            case Certificate() if self.should("flatter"):
                 said = []
-            case SnapshotPiece() as piece if not self._makes_up and self.does("snapshot"):
+            case SnapshotPiece() as piece if not self._forges_snapshots and self.should("snapshot"):
                 said = [replace(piece, data=_other_state(piece.data))]
             case _:
                 return [body]
@@ -110,23 +110,23 @@ class ProtocolAttacker(FaultyNode):
         block, vote = messages.read_block(proposal.block), proposal.vote
         assert block is not None
         draw = SeededRng(vote.height, f"round {vote.round}")  # The same for all peers.
-        if self.does("replay") and self._requests:
+        if self.should("replay") and self._requests:
             block = replace(block, requests=[self._requests[0], *block.requests[:8]])
-        if self.does("forge") and draw.chance(0.3):
+        if self.should("forge") and draw.chance(0.3):
             ahead = replace(block, stamp_ms=block.stamp_ms + YEAR_MS)
             block = draw.pick(
-                [ahead, *[replace(block, requests=[each]) for each in self._unasked(vote.height)]]
+                [ahead, *[replace(block, requests=[each]) for each in self._forged_requests(vote.height)]]
             )
-        if not self.does("equivocate"):
+        if not self.should("equivocate"):
             return [self._proposal(vote, block)]
         if not self.favours(peer):
             block = Block(block.stamp_ms - 1, block.requests[:0:-1])
-        told = self._proposal(vote, block)
-        if self.does("flatter"):
-            return [told]
-        return [told, *self._votes(told.vote), *self._votes(replace(told.vote, step=PRECOMMIT))]
+        variant = self._proposal(vote, block)
+        if self.should("flatter"):
+            return [variant]
+        return [variant, *self._votes(variant.vote), *self._votes(replace(variant.vote, step=PRECOMMIT))]
 
-    def _unasked(self, height: int) -> list[Request]:
+    def _forged_requests(self, height: int) -> list[Request]:
         """Forge a FLUSHALL in a client's name and in this node's, and a self-signed charter amendment."""
         core, secret, wipe = self.core, self.core.context.secret, [[b"FLUSHALL"]]
         batch = encode_proposal(0, [encode_batch(core.node, height, 1, 0, 2, wipe)])
@@ -141,7 +141,7 @@ class ProtocolAttacker(FaultyNode):
             replace(each, signature=signatures.sign(secret, each.digest(core.identity))) for each in requests
         ]
 
-    def _forgeries(self, vote: Vote) -> list[Any]:
+    def _forged_certificates(self, vote: Vote) -> list[Any]:
         """Return a forged certificate, built from duplicated, mislabelled or replayed signatures."""
         block, ledger = encode(Block(self.stream.below(1000), [])), self.core.ledger
         like = replace(vote, step=PRECOMMIT, block=digest_of(block))
@@ -164,22 +164,22 @@ class ProtocolAttacker(FaultyNode):
 
     # -- incoming messages
 
-    def _hear(self, now_ns: int, sender: NodeId, message: Any) -> None:
+    def _on_message(self, now_ns: int, sender: NodeId, message: Any) -> None:
         match message:
             case Request():
                 self._requests.append(message)
-                if self.does("forge", 0.2):
-                    self.invented.append((sender, self.log.number, encode(replace(message, signature=b"x"))))
+                if self.should("forge", 0.2):
+                    self.injected.append((sender, self.log.number, encode(replace(message, signature=b"x"))))
             case Proposal(vote=vote) | (Vote() as vote) if sender not in self.secrets:
-                self._flatter(sender, vote)
+                self._echo_vote(sender, vote)
         self._receive(now_ns, sender, message)
 
-    def _flatter(self, peer: NodeId, vote: Vote) -> None:
+    def _echo_vote(self, peer: NodeId, vote: Vote) -> None:
         if vote.step == PRECOMMIT and vote.block:
             locks = self._locks[1] if self._locks[0] == vote.height else {}
             self._locks = vote.height, {**locks, peer: vote.block}
-            self.deserted |= len(set(self._locks[1].values())) > 1 and self.does("desert")
-        if self.deserted or not self.does("flatter"):
+            self.deserted |= len(set(self._locks[1].values())) > 1 and self.should("desert")
+        if self.deserted or not self.should("flatter"):
             return
         said: list[Any] = self._votes(vote if self.stream.chance(0.6) else replace(vote, block=NIL))
         following = replace(vote, round=vote.round + 1, node=self.core.node)
@@ -188,19 +188,19 @@ class ProtocolAttacker(FaultyNode):
             and self.core.charter.proposer(vote.height, following.round) == following.node
         ):
             said.append(self._proposal(following, Block(following.round, [])))
-        self.invented += [(peer, self.log.number, encode(each)) for each in said]
+        self.injected += [(peer, self.log.number, encode(each)) for each in said]
         self.host.context.stirred[self.log.key] = None
 
     # -- snapshots and client replies
 
-    def _made_up(self, *asked: Any) -> Any:
+    def _forged_chunk(self, *asked: Any) -> Any:
         chunk = self._chunk(*asked)
         return chunk and replace(chunk, data=_other_state(chunk.data))
 
-    def _testify(self, testimony: SignedReply) -> bytes:
+    def _sign_reply(self, testimony: SignedReply) -> bytes:
         secret = self.core.context.secret
         before, self._answer = self._answer, testimony.signed(secret)
-        if not self.does("answer"):
+        if not self.should("answer"):
             return resp.bulk(self._answer)
         replies = [b":0\r\n" if reply[:1] == b":" else b"$3\r\nlie\r\n" for reply in testimony.replies or ()]
         wrong = replace(testimony, replies=replies)

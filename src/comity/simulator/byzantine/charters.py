@@ -29,12 +29,12 @@ IDEAL = (
 )
 
 
-def secret_of(who: int | str) -> bytes:
+def secret_of(owner: int | str) -> bytes:
     """Return the deterministic signing key of a node, the "client" or the "operator"."""
-    return sha256(f"secret of {who}".encode()).digest()
+    return sha256(f"secret of {owner}".encode()).digest()
 
 
-def liar_of(case: Case, host: Host, control: bool) -> FaultyNode:
+def faulty_node_for(case: Case, host: Host, control: bool) -> FaultyNode:
     """Create the Byzantine wrapper that tampers with the messages of `host`."""
     stream = SeededRng(case.seed, f"liar {host.config.node} {host.incarnation}")
     if not host.chartered:

@@ -13,28 +13,30 @@ from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Client
 from comity.simulator.workloads.clients import MILLISECOND_NS, TIMEOUT_NS, Request, SimulatedClient
 
-AGAIN_NS = 300 * MILLISECOND_NS
+RETRY_NS = 300 * MILLISECOND_NS
 UNKNOWN = b"-INDETERMINATE too few replicas agree\r\n"
 
 
-class Line:
+class ReplicaConnection:
     """A BFT client's connection to one replica, with at most one request in flight."""
 
-    def __init__(self, cluster: Cluster, node: int, hear: Callable[[Line, bytes], None]) -> None:
-        self.cluster, self.node, self.hear = cluster, node, hear
+    def __init__(
+        self, cluster: Cluster, node: int, on_reply: Callable[[ReplicaConnection, bytes], None]
+    ) -> None:
+        self.cluster, self.node, self.on_reply = cluster, node, on_reply
         self.connection = self.life = 0
-        self.given = b""
+        self.last_sent = b""
         self.busy = False
 
-    def give(self, order: bytes) -> None:
+    def send(self, order: bytes) -> None:
         """Send a signed request, unless it was sent already or the previous one is still unanswered."""
         process = self.cluster.processes[self.node]
-        if self.busy or order in (b"", self.given) or process.host is None:
+        if self.busy or order in (b"", self.last_sent) or process.host is None:
             return
         if not self.connection:
             self.connection, self.life = self.cluster.new_connection(self), process.life
             process.stimulus(self.life, process.host.client_input.connected, self.connection, "doubter")
-        self.given, self.busy = order, True
+        self.last_sent, self.busy = order, True
         self.cluster.send_bytes(process, self.life, self.connection, order)
 
     def received(self, connection: int, data: bytes) -> None:
@@ -44,13 +46,13 @@ class Line:
         reader.feed(data)
         while (reply := reader.gets()) is not False:
             if isinstance(reply, bytes):
-                self.hear(self, reply)
+                self.on_reply(self, reply)
             else:
-                self.given = b""
+                self.last_sent = b""
 
     def disconnected(self) -> None:
         """Reset the connection, so that the next request reconnects."""
-        self.connection, self.given, self.busy = 0, b"", False
+        self.connection, self.last_sent, self.busy = 0, b"", False
 
 
 class SimulatedBftClient(SimulatedClient):
@@ -58,8 +60,8 @@ class SimulatedBftClient(SimulatedClient):
 
     def __init__(self, cluster: Cluster, plan: Client) -> None:
         super().__init__(cluster, plan)
-        self.asking = BftClient(charter_of(cluster.case), secret_of("client"), b"%d" % plan.number)
-        self.lines = [Line(cluster, node, self._hear) for node in cluster.processes]
+        self.bft_client = BftClient(charter_of(cluster.case), secret_of("client"), b"%d" % plan.number)
+        self.connections = [ReplicaConnection(cluster, node, self._on_reply) for node in cluster.processes]
         self.order = b""
 
     def connect(self) -> None:
@@ -69,24 +71,24 @@ class SimulatedBftClient(SimulatedClient):
     def send(self, request: Request) -> None:
         """Sign a request and send it to all replicas, retrying until enough replies match or it times out."""
         self.sent.append(request)
-        words = self.asking.order(resp.RequestParser().feed(request.data))
+        words = self.bft_client.order(resp.RequestParser().feed(request.data))
         self.order = resp.array([resp.bulk(word) for word in words])
-        self._give(self.order, self.world.now_ns + TIMEOUT_NS)
+        self._broadcast(self.order, self.world.now_ns + TIMEOUT_NS)
 
-    def _give(self, order: bytes, until_ns: int) -> None:
+    def _broadcast(self, order: bytes, until_ns: int) -> None:
         if order is not self.order:
             return
         if self.world.now_ns >= until_ns:
             self._end(UNKNOWN)
             return
-        for line in self.lines:
-            line.give(order)
-        self.world.after(AGAIN_NS, self._give, order, until_ns)
+        for line in self.connections:
+            line.send(order)
+        self.world.after(RETRY_NS, self._broadcast, order, until_ns)
 
-    def _hear(self, line: Line, data: bytes) -> None:
-        if self.order and (believed := self.asking.hear(data)) is not None:
+    def _on_reply(self, line: ReplicaConnection, data: bytes) -> None:
+        if self.order and (believed := self.bft_client.hear(data)) is not None:
             self._end(b"".join(believed.replies or [UNKNOWN]))
-        line.give(self.order)
+        line.send(self.order)
 
     def _end(self, replies: bytes) -> None:
         self.order = b""

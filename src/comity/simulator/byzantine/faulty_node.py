@@ -26,13 +26,13 @@ LIES = {
     "forge": "send requests that no client issued or signed",
 }
 """The protocol-independent misbehaviors, with their descriptions."""
-SPELL_NS = 400_000_000
+FAVOUR_PERIOD_NS = 400_000_000
 """How long a Byzantine node keeps treating the same peers correctly."""
-REMEMBERED = 256
+MAX_REMEMBERED = 256
 _VALUE = re.compile(rb"(?<![a-z])[sgap](?=\d\d)")
 """Matches the first letter of a value written by a simulated client."""
 
-Said = tuple[NodeId, int, bytes]
+Outgoing = tuple[NodeId, int, bytes]
 """An outgoing message: (peer, group number, encoded message)."""
 
 
@@ -48,61 +48,61 @@ class FaultyNode:
 
     def __init__(self, host: Host, stream: SeededRng, lies: Collection[str], control: bool = False) -> None:
         self.host, self.stream, self.lies, self.control = host, stream, lies, control
-        self.invented: list[Said] = []
+        self.injected: list[Outgoing] = []
         """Extra messages to send with the next turn."""
-        self._old: deque[Said] = deque(maxlen=REMEMBERED)
-        self._late: deque[tuple[int, Said]] = deque(maxlen=REMEMBERED)
-        self._spell = -1
+        self._old: deque[Outgoing] = deque(maxlen=MAX_REMEMBERED)
+        self._late: deque[tuple[int, Outgoing]] = deque(maxlen=MAX_REMEMBERED)
+        self._period = -1
         self._favoured: dict[NodeId, bool] = {}
 
-    def does(self, lie: str, probability: float = 1.0) -> bool:
+    def should(self, lie: str, probability: float = 1.0) -> bool:
         """Return True, with the given probability, if the misbehavior `lie` is enabled."""
         return lie in self.lies and self.stream.chance(probability)
 
     def favours(self, peer: NodeId) -> bool:
         """Return True if `peer` gets correct messages in the current period."""
-        if self._spell != (spell := self.host.context.now_ns // SPELL_NS):
-            self._spell, self._favoured = spell, {}
+        if self._period != (spell := self.host.context.now_ns // FAVOUR_PERIOD_NS):
+            self._period, self._favoured = spell, {}
         if peer not in self._favoured:
             self._favoured[peer] = self.stream.chance(0.5)
         return self._favoured[peer]
 
-    def twist(self, turn: Turn) -> Turn:
+    def tamper(self, turn: Turn) -> Turn:
         """Rewrite the outgoing frames of `turn` in place, and return it."""
         frames: dict[NodeId, list[Any]] = {}
-        said: list[Said] = []
+        said: list[Outgoing] = []
         for peer, envelopes in turn.frames:
             for number, kind, body in envelopes:
                 if kind == KIND_CORE and self.control == (number == 0):
-                    said += [(peer, number, each) for each in self.instead(peer, bytes(body))]
+                    said += [(peer, number, each) for each in self.rewrite(peer, bytes(body))]
                 else:
                     frames.setdefault(peer, []).append((number, kind, body))
-        said, self.invented = self._mistreated(said) + self.invented, []
+        said, self.injected = self._disrupt(said) + self.injected, []
         for peer, number, body in said:
             frames.setdefault(peer, []).append((number, KIND_CORE, body))
         turn.frames = list(frames.items())
         return turn
 
-    def instead(self, peer: NodeId, body: bytes) -> list[bytes]:
+    def rewrite(self, peer: NodeId, body: bytes) -> list[bytes]:
         """Return the messages to send to `peer` in place of `body`."""
-        lied_to = self.does("forge") or (self.does("equivocate") and not self.favours(peer))
+        lied_to = self.should("forge") or (self.should("equivocate") and not self.favours(peer))
         return [falsified(body) if lied_to else body]
 
-    def _mistreated(self, said: list[Said]) -> list[Said]:
+    def _disrupt(self, said: list[Outgoing]) -> list[Outgoing]:
         now_ns, stream = self.host.context.now_ns, self.stream
-        leaving: list[Said] = []
+        leaving: list[Outgoing] = []
         while self._late and self._late[0][0] <= now_ns:
             leaving.append(self._late.popleft()[1])
         for each in said:
             peer, number, body = each
             self._old.append(each)
-            if self.does("replay", 0.1):
+            if self.should("replay", 0.1):
                 leaving.append(self._old[stream.below(len(self._old))])
-            if self.does("mutate", 0.1):
+            if self.should("mutate", 0.1):
                 leaving.append((peer, number, self.mutated(body)))
-            elif self.does("delay", 0.2):
-                self._late.append((now_ns + stream.below(SPELL_NS), each))
-            elif not self.does("withhold") or self.favours(peer):
+            elif self.should("delay", 0.2):
+                self._late.append((now_ns + stream.below(FAVOUR_PERIOD_NS), each))
+            elif not self.should("withhold") or self.favours(peer):
                 leaving.append(each)
         return leaving
 

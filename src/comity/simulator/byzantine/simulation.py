@@ -23,14 +23,14 @@ from comity.simulator.sim_profiles import NAME
 from comity.simulator.simulation import STEP_NS, Simulation
 from comity.simulator.workloads.clients import PLAIN, SimulatedClient
 
-ORDERED = frozenset({*PLAIN, "pair", "both", "ttl"})
+BFT_CLIENT_KINDS = frozenset({*PLAIN, "pair", "both", "ttl"})
 """The operation kinds that BFT clients support."""
-OF_SIEGES = ("amend", "usurp")
+BYZANTINE_FAULTS = ("amend", "usurp")
 """Fault kinds of Byzantine runs (charter amendment, metadata takeover), kept under any fault selection."""
 DAY_MS = 86_400_000
 
 
-def besieged(case: Case, usurped: bool) -> Case:
+def as_byzantine_case(case: Case, usurped: bool) -> Case:
     """Adapt a case to a Byzantine keyspace. Disk corruption is removed, as it would add a faulty replica.
 
     If `usurped`, a Byzantine node takes over the metadata group. It can then lock out ordinary clients, so
@@ -43,7 +43,7 @@ def besieged(case: Case, usurped: bool) -> Case:
     )
 
     def ordered(operation: Operation) -> Operation:
-        if operation.kind not in ORDERED:
+        if operation.kind not in BFT_CLIENT_KINDS:
             operation = replace(operation, kind="get", key=f"{NAME}:register{operation.at_ms % 4}")
         return replace(operation, pipelined=False)
 
@@ -94,7 +94,7 @@ class ByzantineSimulation(Simulation):
         affected.
         """
         honest = [self.cluster.processes[node] for node in self.cluster.honest]
-        self.usurping = not any(map(_obeys, honest))
+        self.usurping = not any(map(_is_affected, honest))
         if not self.usurping:
             return
         self.world.after(STEP_NS, self._usurp, fault)
@@ -108,10 +108,10 @@ class ByzantineSimulation(Simulation):
         elif host.control.ready:
             leader.stimulus(leader.life, ABUSES[fault.amount], host)
 
-    def _restore(self) -> bool:
+    def _restore_members(self) -> bool:
         return False
 
-    def _unsettled(self) -> str | None:
+    def _convergence_blocker(self) -> str | None:
         logs = self._logs()
         for node, log in logs.items():
             if accused := log.core.ledger.double_votes.keys() - set(self.case.liars):
@@ -132,10 +132,10 @@ class ByzantineSimulation(Simulation):
         return None
 
 
-def _obeys(process: Process) -> bool:
+def _is_affected(process: Process) -> bool:
     host = process.host
-    if process.retreated or host is None:
-        return process.retreated
+    if process.byzantine_only or host is None:
+        return process.byzantine_only
     return bool(host.control.catalogue.users) or len(host.control.members.voters) < process.case.nodes
 
 

@@ -10,10 +10,10 @@ from itertools import accumulate, pairwise
 import msgspec
 
 from comity.simulator.diagrams.recording import Frame, Recording
-from comity.simulator.simulation import LAST_READER
+from comity.simulator.simulation import FINAL_READER
 
 MILLISECOND_NS = 1_000_000
-FEW = 24
+MAX_LABELLED_OPERATIONS = 24
 """Client operations are labelled only if there are at most this many."""
 INSTANT_NS = 30_000
 LONG_NS = 10 * MILLISECOND_NS
@@ -45,26 +45,28 @@ def window_of(recording: Recording, length_ms: int = 1_000) -> Window:
         start_ms = max(0.0, (start_ns - recording.began_ns) / MILLISECOND_NS - 1)
         return Window(start_ms, max(start_ms, (end_ns - recording.began_ns) / MILLISECOND_NS) + 1)
 
-    asked = [each for each in recording.asked if each.client != LAST_READER]
+    asked = [each for each in recording.operations if each.client != FINAL_READER]
     starts = [each.start_ns for each in asked]
     starts += [recording.began_ns + round(fault.at_ms * MILLISECOND_NS) for fault in case.faults]
-    small, length_ns = 0 < len(starts) <= FEW, length_ms * MILLISECOND_NS
+    small, length_ns = 0 < len(starts) <= MAX_LABELLED_OPERATIONS, length_ms * MILLISECOND_NS
     if violation is not None:
         guilt, found_ns = violation.guilt, (violation.time_ms + 1) * MILLISECOND_NS
         start_ns, end_ns = (guilt.from_ns, guilt.to_ns) if guilt else (found_ns - length_ns, found_ns)
         return between(min(starts) if small else start_ns, end_ns)
     if small and asked:
         return between(min(starts), max(*starts, *(each.end_ns for each in asked)))
-    later = [each.start_ns for each in recording.reigns if each.start_ns > recording.began_ns + length_ns / 5]
+    later = [
+        each.start_ns for each in recording.leader_spans if each.start_ns > recording.began_ns + length_ns / 5
+    ]
     start_ns = max(recording.began_ns, later[0] - length_ns * 7 // 10 if later else 0)
     return between(start_ns, start_ns + length_ns)
 
 
-def thin(frames: Sequence[Frame], most: int, kinds: Sequence[str]) -> list[Frame]:
+def thin(frames: Sequence[Frame], limit: int, kinds: Sequence[str]) -> list[Frame]:
     """Reduce `frames` to `limit` by evenly dropping frames of the last, least informative, `kinds` first."""
     kept = list(frames)
     for kind in reversed(kinds):
-        excess = len(kept) - most
+        excess = len(kept) - limit
         if excess <= 0:
             break
         count = sum(frame.kind == kind for frame in kept)
@@ -122,7 +124,7 @@ def width_of(words: str) -> float:
     return 7.7 * len(words) + 1.1 * sum(map(str.isupper, words)) + 3.9 * wide - 3.1 * narrow
 
 
-class Room:
+class LabelPlacer:
     """Places labels in a diagram so that they do not overlap."""
 
     LINE = 14
@@ -131,7 +133,7 @@ class Room:
         self._left, self._right = left, right
         self._taken: list[tuple[float, float, float]] = []
 
-    def take(self, width: float, places: Iterable[tuple[float, float]]) -> tuple[float, float] | None:
+    def place(self, width: float, places: Iterable[tuple[float, float]]) -> tuple[float, float] | None:
         """Reserve and return the first free centre among `places`, clamped to the margins, or None."""
         half = width / 2 + 1
         for wanted, y in places:

@@ -11,7 +11,7 @@ from typing import Any
 from comity.simulator.diagrams.layout import Window
 from comity.simulator.diagrams.recording import Recording
 from comity.simulator.diagrams.space_time import OUTCOME_WORDS, Drawing, client_name
-from comity.simulator.runtime.message_names import plain
+from comity.simulator.runtime.message_names import to_display_json
 
 
 def page(recording: Recording, window: Window | None = None, title: str = "") -> str:
@@ -27,7 +27,7 @@ def page(recording: Recording, window: Window | None = None, title: str = "") ->
         "frames": [
             {
                 "nodes": [each.source, each.target],
-                "told": drawing.told(each),
+                "told": drawing.describe(each),
                 "messages": each.messages or [(each.words, {})],
             }
             for each in drawing.frames
@@ -49,7 +49,9 @@ def _steps(drawing: Drawing) -> list[dict[str, Any]]:
     found: list[tuple[int, int, str, str]] = []
     for time_ns, node, what in recording.events:
         found.append((time_ns, node, "", f"node {node}: {what}" if node else what))
-    found += [(each.start_ns, each.node, "", f"node {each.node} {each.words}") for each in recording.reigns]
+    found += [
+        (each.start_ns, each.node, "", f"node {each.node} {each.words}") for each in recording.leader_spans
+    ]
     for number, frame in enumerate(drawing.frames):
         fate = " (lost)" if drawing.lost(frame) else ""
         sends = f"node {frame.source} sends {frame.words} to node {frame.target}{fate}"
@@ -57,12 +59,12 @@ def _steps(drawing: Drawing) -> list[dict[str, Any]]:
         if not fate:
             gets = f"node {frame.target} receives {frame.words} from node {frame.source}"
             found.append((frame.arrival_ns, frame.target, f"m{number}", gets))
-    for number, each in enumerate(drawing.asked):
+    for number, each in enumerate(drawing.operations):
         who, answer = client_name(each.client), each.answer or OUTCOME_WORDS[each.outcome]
         found.append(
             (each.start_ns, each.node, f"o{number}", f"{who} sends to node {each.node}: {each.words}")
         )
-        verdict = ", which violates the consistency model" if each.guilty else ""
+        verdict = ", which violates the consistency model" if each.violates else ""
         found.append((each.end_ns, each.node, f"o{number}", f"{who}: {each.words} → {answer}{verdict}"))
     steps, coming = [], recording.statuses[::-1]
     for time_ns, node, part, words in sorted(found, key=lambda step: step[0]):
@@ -70,7 +72,7 @@ def _steps(drawing: Drawing) -> list[dict[str, Any]]:
             statuses = {}
             while coming and coming[-1][0] <= time_ns:
                 _, of, status = coming.pop()
-                statuses[of] = plain(status)
+                statuses[of] = to_display_json(status)
             when = {"ms": drawing.ms(time_ns), "x": round(drawing.x(time_ns), 1)}
             steps.append({**when, "node": node, "part": part, "words": words, "statuses": statuses})
     return steps

@@ -13,7 +13,13 @@ from comity.node.groups.local import Replica
 from comity.replica.sim_profiles import DiagramStyle
 from comity.simulator.generate import run_case
 from comity.simulator.runtime.cluster import Cluster
-from comity.simulator.runtime.message_names import names_of, opened, plain, shortened, status_of
+from comity.simulator.runtime.message_names import (
+    decode_messages,
+    names_of,
+    shortened,
+    status_of,
+    to_display_json,
+)
 from comity.simulator.schedule_text import command_of
 from comity.simulator.settings import Case, Client
 from comity.simulator.simulation import Result, Simulation
@@ -36,9 +42,9 @@ several messages gets the first style that matches any.
 COLOURS = ("#1098ad", "#ae3ec9", "#74b816", "#f59f00", "#4263eb", "#d6336c", "#868e96")
 """Colours for messages that match no style."""
 
-FRAMES = 500_000
+MAX_RECORDED = 500_000
 """Maximum number of frames recorded, and of status changes."""
-ERAS = ("term", "view", "ballot", "epoch")
+TERM_FIELDS = ("term", "view", "ballot", "epoch")
 """The names that protocols use in their status for a leader's term."""
 
 
@@ -57,7 +63,7 @@ class Frame(msgspec.Struct, frozen=True):
     """The name and fields of each message in the frame."""
 
 
-class Reign(msgspec.Struct):
+class LeaderSpan(msgspec.Struct):
     """A period in which a replica reported itself as leader. `end_ns` is -1 if it had not ended."""
 
     node: int
@@ -67,7 +73,7 @@ class Reign(msgspec.Struct):
     words: str = ""
 
 
-class Absence(msgspec.Struct):
+class Isolation(msgspec.Struct):
     """A period in which all links of a node were cut. `end_ns` is -1 if it had not ended."""
 
     node: int
@@ -75,7 +81,7 @@ class Absence(msgspec.Struct):
     end_ns: int = -1
 
 
-class Asked(msgspec.Struct):
+class RecordedOperation(msgspec.Struct):
     """A client operation as shown in a diagram."""
 
     client: int
@@ -87,7 +93,7 @@ class Asked(msgspec.Struct):
     """"ok", "fail" or "info" (indeterminate), or "" if the operation never completed."""
     answer: str = ""
     key: str = ""
-    guilty: bool = False
+    violates: bool = False
     """Whether the checker found this operation's result impossible."""
 
 
@@ -97,9 +103,9 @@ class Recording(msgspec.Struct, kw_only=True):
     case: Case
     result: Result
     frames: list[Frame]
-    reigns: list[Reign]
-    absences: list[Absence]
-    asked: list[Asked]
+    leader_spans: list[LeaderSpan]
+    isolations: list[Isolation]
+    operations: list[RecordedOperation]
     events: list[tuple[int, int, str]]
     """(time_ns, node, what), as `Cluster.events`."""
     end_ns: int
@@ -117,18 +123,18 @@ class Recording(msgspec.Struct, kw_only=True):
 
 def record(case: Case) -> Recording:
     """Run a case and return its recording."""
-    watch = _Watch()
+    watch = _Recorder()
     result = run_case(case, watch.attach)
     if result.violation is not None and (guilt := result.violation.guilt) is not None:
         for each in watch.asked:
-            each.guilty = each.start_ns in guilt.asked_ns and each.key in ("", guilt.key)
+            each.violates = each.start_ns in guilt.asked_ns and each.key in ("", guilt.key)
     return Recording(
         case=case,
         result=result,
         frames=watch.frames,
-        reigns=watch.reigns,
-        absences=watch.absences,
-        asked=watch.asked,
+        leader_spans=watch.reigns,
+        isolations=watch.absences,
+        operations=watch.asked,
         events=watch.cluster.events,
         end_ns=watch.cluster.world.now_ns,
         history=watch.cluster.history(),
@@ -137,49 +143,49 @@ def record(case: Case) -> Recording:
             for (level, keyspace), recorder in watch.cluster.levels.items()
             if (history := recorder.history()).operations
         },
-        colours={drawn.kind: drawn.colour for drawn in watch.drawn},
+        colours={drawn.kind: drawn.colour for drawn in watch.styles},
         began_ns=watch.simulation.began_ns,
         statuses=watch.statuses,
     )
 
 
-class _Watch:
+class _Recorder:
     cluster: Cluster
 
     def __init__(self) -> None:
         self.frames: list[Frame] = []
-        self.reigns: list[Reign] = []
-        self.absences: list[Absence] = []
-        self.asked: list[Asked] = []
+        self.reigns: list[LeaderSpan] = []
+        self.absences: list[Isolation] = []
+        self.asked: list[RecordedOperation] = []
         self.statuses: list[tuple[int, int, dict[str, Any]]] = []
         self._kinds: dict[str, str] = {}
-        self._reigning: dict[tuple[int, int], Reign] = {}
-        self._under_way: dict[int, tuple[Request, Asked]] = {}
+        self._leading: dict[tuple[int, int], LeaderSpan] = {}
+        self._in_flight: dict[int, tuple[Request, RecordedOperation]] = {}
 
     def attach(self, simulation: Simulation) -> None:
         cluster = self.cluster = simulation.cluster
         self.simulation = simulation
-        self.drawn = [*cluster.trial.drawn, *DRAWN]
+        self.styles = [*cluster.trial.diagram_styles, *DRAWN]
         cluster.network.on_frame = self._frame
         network = cluster.network
         cut, mend, heal = network.cut, network.mend, network.heal
 
         def cut_one(source: int, target: int) -> None:
             cut(source, target)
-            self._note_absences()
+            self._update_isolations()
 
         def mended(source: int, target: int) -> None:
             mend(source, target)
-            self._note_absences()
+            self._update_isolations()
 
         def healed() -> None:
             heal()
-            self._note_absences()
+            self._update_isolations()
 
         network.cut = cut_one  # type: ignore[method-assign]
         network.mend = mended  # type: ignore[method-assign]
         network.heal = healed  # type: ignore[method-assign]
-        cluster.watchers.append(self._follow)
+        cluster.watchers.append(self._watch_replica)
         event = cluster.event
 
         def happened(node: int, what: str) -> None:
@@ -187,15 +193,15 @@ class _Watch:
             if node in cluster.processes and cluster.processes[node].host is None:
                 self.statuses.append((cluster.world.now_ns, node, {"role": "down"}))
                 for number in cluster.codecs:
-                    self._end_reign(node, number)
+                    self._end_leadership(node, number)
 
         cluster.event = happened  # type: ignore[method-assign]
         for client in simulation.clients.values():
-            self._listen(client)
+            self._watch_client(client)
         new_client = simulation.client
 
         def heard_client(plan: Client) -> SimulatedClient:
-            self._listen(client := new_client(plan))
+            self._watch_client(client := new_client(plan))
             return client
 
         simulation.client = heard_client  # type: ignore[method-assign]
@@ -203,28 +209,30 @@ class _Watch:
     def _frame(
         self, source: int, target: int, sent_ns: int, arrival_ns: int, envelopes: Sequence[Envelope]
     ) -> None:
-        for node, number in list(self._reigning):
+        for node, number in list(self._leading):
             host = self.cluster.processes[node].host
             if host is None or number not in host.directory.replicas:
-                self._end_reign(node, number)  # The replica is gone, as after a migration.
-        if len(self.frames) >= FRAMES or not (messages := opened(self.cluster.codecs, envelopes)):
+                self._end_leadership(node, number)  # The replica is gone, as after a migration.
+        if len(self.frames) >= MAX_RECORDED or not (
+            messages := decode_messages(self.cluster.codecs, envelopes)
+        ):
             return
         names = [names_of(message) for message in messages]
         kinds = {self._kind_of(name) for name, *_ in names}
-        kind = next(drawn.kind for drawn in self.drawn if drawn.kind in kinds)
+        kind = next(drawn.kind for drawn in self.styles if drawn.kind in kinds)
         whole = [f"{name}({', '.join(inner)})" if inner else name for name, *inner in names]
-        fields = tuple(zip(whole, map(plain, messages), strict=True))
+        fields = tuple(zip(whole, map(to_display_json, messages), strict=True))
         self.frames.append(
             Frame(source, target, sent_ns, arrival_ns, kind, ", ".join(dict.fromkeys(whole)), fields)
         )
 
-    def _note_absences(self) -> None:
+    def _update_isolations(self) -> None:
         for node in self.cluster.processes:
             links = [link for pair, link in self.cluster.network.links.items() if node in pair]
             away = bool(links) and all(link.cuts for link in links)
             open_one = next((each for each in self.absences if each.node == node and each.end_ns < 0), None)
             if away and open_one is None:
-                self.absences.append(Absence(node, self.cluster.world.now_ns))
+                self.absences.append(Isolation(node, self.cluster.world.now_ns))
             elif not away and open_one is not None:
                 open_one.end_ns = self.cluster.world.now_ns
 
@@ -233,14 +241,14 @@ class _Watch:
         matches.
         """
         if name not in self._kinds:
-            words = {word.lower(): drawn.kind for drawn in reversed(self.drawn) for word in drawn.messages}
+            words = {word.lower(): drawn.kind for drawn in reversed(self.styles) for word in drawn.messages}
             fitting = [word for word in words if word in name.lower()]
             self._kinds[name] = words[max(fitting, key=len)] if fitting else name
             if not fitting:
-                self.drawn.insert(-1, DiagramStyle(name, COLOURS[len(self.drawn) % len(COLOURS)], ()))
+                self.styles.insert(-1, DiagramStyle(name, COLOURS[len(self.styles) % len(COLOURS)], ()))
         return self._kinds[name]
 
-    def _follow(self, node: int, group: Replica) -> None:
+    def _watch_replica(self, node: int, group: Replica) -> None:
         if group.name.startswith("group") and not self.cluster.trial.prefix:
             return  # A second keyspace beside `default`.
         core: Any = group.core
@@ -251,40 +259,42 @@ class _Watch:
             nonlocal last
             effects = take(now_ns)
             status = {name: value for name, value in status_of(core).items() if isinstance(value, int | str)}
-            if status != last and len(self.statuses) < FRAMES:
+            if status != last and len(self.statuses) < MAX_RECORDED:
                 last = status
                 self.statuses.append((self.cluster.world.now_ns, node, status))
-                self._note_reign(node, group.number, status)
+                self._update_leadership(node, group.number, status)
             return effects
 
         core.take = taken
 
-    def _note_reign(self, node: int, number: int, status: dict[str, Any]) -> None:
-        era = next((name for name in ERAS if isinstance(status.get(name), int)), "")
+    def _update_leadership(self, node: int, number: int, status: dict[str, Any]) -> None:
+        era = next((name for name in TERM_FIELDS if isinstance(status.get(name), int)), "")
         term, role = status.get(era, 0), status.get("role", "leader")
-        leads, reign = status.get("leader") == node, self._reigning.get((node, number))
+        leads, reign = status.get("leader") == node, self._leading.get((node, number))
         if leads and reign is not None and reign.term == term:
             return
-        self._end_reign(node, number)
+        self._end_leadership(node, number)
         if leads:
             words = "leads" + (f" {era} {term}" if era else "") + (f" as {role}" if role != "leader" else "")
-            self.reigns.append(Reign(node, term, self.cluster.world.now_ns, -1, words))
-            self._reigning[node, number] = self.reigns[-1]
+            self.reigns.append(LeaderSpan(node, term, self.cluster.world.now_ns, -1, words))
+            self._leading[node, number] = self.reigns[-1]
 
-    def _end_reign(self, node: int, number: int) -> None:
-        reign = self._reigning.pop((node, number), None)
+    def _end_leadership(self, node: int, number: int) -> None:
+        reign = self._leading.pop((node, number), None)
         if reign is not None:
             reign.end_ns = self.cluster.world.now_ns
 
-    def _listen(self, client: SimulatedClient) -> None:
-        send, end, compared = client.send, client.end, client.compare
+    def _watch_client(self, client: SimulatedClient) -> None:
+        send, end, compared = client.send, client.end, client.continue_cas
 
         def sent(request: Request) -> None:
-            if request.process >= 0 and id(request) not in self._under_way:
+            if request.process >= 0 and id(request) not in self._in_flight:
                 words, now_ns = command_of(request.operation), self.cluster.world.now_ns
-                asked = Asked(client.plan.number, client.node, words, now_ns, key=request.operation.key)
+                asked = RecordedOperation(
+                    client.plan.number, client.node, words, now_ns, key=request.operation.key
+                )
                 self.asked.append(asked)
-                self._under_way[id(request)] = (request, asked)
+                self._in_flight[id(request)] = (request, asked)
             send(request)
 
         def ended(request: Request, outcome: str) -> None:
@@ -292,16 +302,16 @@ class _Watch:
             end(request, outcome)
 
         def compared_or_read(request: Request) -> None:
-            failed = request.wanted == 3 and request.replies[2] is None
+            failed = request.expected_replies == 3 and request.replies[2] is None
             self._ended(request, "fail" if failed else "ok")
             compared(request)
 
         client.send = sent  # type: ignore[method-assign]
         client.end = ended  # type: ignore[method-assign]
-        client.compare = compared_or_read  # type: ignore[method-assign]
+        client.continue_cas = compared_or_read  # type: ignore[method-assign]
 
     def _ended(self, request: Request, outcome: str) -> None:
-        under_way = self._under_way.pop(id(request), None)
+        under_way = self._in_flight.pop(id(request), None)
         if under_way is not None:
             asked = under_way[1]
             asked.end_ns = self.cluster.world.now_ns

@@ -6,19 +6,19 @@ import re
 from collections.abc import Iterable
 
 from comity.simulator.diagrams.layout import (
-    FEW,
+    MAX_LABELLED_OPERATIONS,
     Axis,
-    Room,
+    LabelPlacer,
     Window,
     thin,
     width_of,
     window_of,
     without_repeats,
 )
-from comity.simulator.diagrams.recording import Asked, Frame, Recording, Reign
+from comity.simulator.diagrams.recording import Frame, LeaderSpan, RecordedOperation, Recording
 from comity.simulator.runtime.message_names import shortened
-from comity.simulator.schedule_text import told
-from comity.simulator.simulation import LAST_READER
+from comity.simulator.schedule_text import describe_case
+from comity.simulator.simulation import FINAL_READER
 from comity.svg import Markup, circle, document, element, path, rect, text
 
 __all__ = ["OUTCOME_WORDS", "STYLE", "Drawing", "Window", "client_name", "draw"]
@@ -33,13 +33,13 @@ NODE_GAP_MANY = 84
 LANE = 28
 LINE = 16
 MAX_FRAMES = 700
-MAX_ASKED = 500
-WORDS = 60
-NAMED = 60
+MAX_OPERATIONS = 500
+MAX_LABEL_LENGTH = 60
+MAX_LABELLED_MESSAGES = 60
 """Maximum number of messages whose labels fit on one screen."""
-MOMENT = 22
+EVENT_WIDTH = 22
 """Horizontal pixels per event in a wide diagram."""
-ALONG = (0.5, 0.65, 0.35, 0.75, 0.25, 0.58, 0.42, 0.82, 0.18, 0.1)
+LABEL_POSITIONS = (0.5, 0.65, 0.35, 0.75, 0.25, 0.58, 0.42, 0.82, 0.18, 0.1)
 """Candidate positions for a message's label, as fractions of its arrow."""
 RED = "#e03131"
 DEATHS = ("crash", "crash in turn", "crash at a delicate moment", "stopped", "retreat")
@@ -61,7 +61,7 @@ STYLE = (
     ".away{fill:#ff6b6b;fill-opacity:.2;stroke:#fa5252;stroke-dasharray:3 3}"
     ".paused{fill:#fd7e14;fill-opacity:.25;stroke:#fd7e14;stroke-width:.8}"
 )
-FRAMES = re.compile(r"Traceback .*\n(?: .*\n)*")
+TRACEBACK_FRAMES = re.compile(r"Traceback .*\n(?: .*\n)*")
 """Matches the stack frames of a traceback, leaving the exception message."""
 
 
@@ -74,7 +74,7 @@ def draw(recording: Recording, window: Window | None = None, title: str = "") ->
 
 def client_name(client: int) -> str:
     """Return the label of a client in diagrams."""
-    return "final reader" if client == LAST_READER else f"client {client}"
+    return "final reader" if client == FINAL_READER else f"client {client}"
 
 
 class Drawing:
@@ -96,55 +96,63 @@ class Drawing:
         self.gap = NODE_GAP if self.nodes <= 3 else NODE_GAP_MANY
         self.down = _spans(recording, DEATHS, ("boot",))
         self.paused = _spans(recording, ("pause",), ("resume", "boot", *DEATHS))
-        asked = [each for each in recording.asked if self._seen(each.start_ns, _end(each, recording))]
-        if window is None and (guilty := [each for each in asked if each.guilty]):
+        asked = [
+            each for each in recording.operations if self._is_visible(each.start_ns, _end(each, recording))
+        ]
+        if window is None and (guilty := [each for each in asked if each.violates]):
             keys, last_ns = {each.key for each in guilty}, max(_end(each, recording) for each in guilty)
             asked = [
-                each for each in asked if each.start_ns < last_ns and (len(asked) <= FEW or each.key in keys)
+                each
+                for each in asked
+                if each.start_ns < last_ns and (len(asked) <= MAX_LABELLED_OPERATIONS or each.key in keys)
             ]
-        self.asked = asked[:MAX_ASKED]
-        self.story = told(case)
-        self.top = TOP + (len(self.story) + 1) // 2 * LINE
-        self.lanes = sorted({each.client for each in self.asked})
+        self.operations = asked[:MAX_OPERATIONS]
+        self.schedule_lines = describe_case(case)
+        self.top = TOP + (len(self.schedule_lines) + 1) // 2 * LINE
+        self.lanes = sorted({each.client for each in self.operations})
         self.lanes_y = self.y(self.nodes) + 54
         self.axis_y = self.lanes_y + len(self.lanes) * LANE
-        self.close = wide or (window is None and len(asked) <= FEW)
+        self.close_up = wide or (window is None and len(asked) <= MAX_LABELLED_OPERATIONS)
         self._choose_frames()
         moments = self._moments()
-        self.width = max(WIDTH, MOMENT * len(moments) if wide and len(self.frames) > NAMED else 0)
+        self.width = max(
+            WIDTH, EVENT_WIDTH * len(moments) if wide and len(self.frames) > MAX_LABELLED_MESSAGES else 0
+        )
         self.axis = Axis(moments, LEFT, self.width - RIGHT)
-        self.room = Room(LEFT - 4, self.width - 6)
+        self.placer = LabelPlacer(LEFT - 4, self.width - 6)
         self.labels: list[Markup] = []
         self._named: set[tuple[int, int, str]] = set()
         """Broadcasts already labelled, so that each gets only one label."""
 
     # -- selection
 
-    def _turning_points(self) -> list[int]:
+    def _key_times(self) -> list[int]:
         recording = self.recording
-        times = [each.start_ns for each in self.asked] + [each.start_ns for each in recording.reigns]
+        times = [each.start_ns for each in self.operations] + [
+            each.start_ns for each in recording.leader_spans
+        ]
         return sorted(
-            [*times, *(each.end_ns for each in recording.absences), *(each[0] for each in recording.events)]
+            [*times, *(each.end_ns for each in recording.isolations), *(each[0] for each in recording.events)]
         )
 
     def _choose_frames(self) -> None:
         frames = inside = [
-            each for each in self.recording.frames if self._seen(each.sent_ns, self._arrival(each))
+            each for each in self.recording.frames if self._is_visible(each.sent_ns, self._arrival(each))
         ]
-        if self.close and not self.wide and len(frames) > NAMED:
-            frames = without_repeats(frames, self._turning_points())
-            if len(frames) > NAMED:
+        if self.close_up and not self.wide and len(frames) > MAX_LABELLED_MESSAGES:
+            frames = without_repeats(frames, self._key_times())
+            if len(frames) > MAX_LABELLED_MESSAGES:
                 frames = [frame for frame in frames if frame.kind != "heartbeat"]
         self.frames = thin(frames, MAX_FRAMES, list(self.recording.colours))
         self.left_out = len(inside) - len(self.frames)
 
     def _moments(self) -> set[int]:
-        times = [*self._turning_points(), *(each.end_ns for each in self.asked)]
+        times = [*self._key_times(), *(each.end_ns for each in self.operations)]
         times += [time_ns for frame in self.frames for time_ns in (frame.sent_ns, self._arrival(frame))]
         return {
             self.start_ns,
             self.end_ns,
-            *(each for each in times if self.close and self._seen(each, each)),
+            *(each for each in times if self.close_up and self._is_visible(each, each)),
         }
 
     def lost(self, frame: Frame) -> bool:
@@ -154,10 +162,10 @@ class Drawing:
             start < frame.arrival_ns and frame.sent_ns < end for start, end in down
         )
 
-    def told(self, frame: Frame) -> str:
+    def describe(self, frame: Frame) -> str:
         """Describe a frame in one line."""
         took = "lost" if self.lost(frame) else f"takes {(frame.arrival_ns - frame.sent_ns) / 1e6:.1f} ms"
-        words = shortened(frame.words, WORDS)
+        words = shortened(frame.words, MAX_LABEL_LENGTH)
         return f"{words} {frame.source} to {frame.target}, {self.ms(frame.sent_ns):.1f} ms, {took}"
 
     # -- coordinates
@@ -176,7 +184,7 @@ class Drawing:
         self, words: str, places: Iterable[tuple[float, float]], colour: str = "", part: str = ""
     ) -> bool:
         """Add a label at the first free position among `places`. Return False if none is free."""
-        if place := self.room.take(width_of(words), places):
+        if place := self.placer.place(width_of(words), places):
             self.labels.append(
                 text(*place, words, "mark", "middle", style=colour and f"fill:{colour}", data_part=part)
             )
@@ -189,7 +197,7 @@ class Drawing:
         """Return the ID by which the interactive page refers to an element, or "" in a plain diagram."""
         return f"{letter}{number}" if self.wide else ""
 
-    def _seen(self, start_ns: int, end_ns: int) -> bool:
+    def _is_visible(self, start_ns: int, end_ns: int) -> bool:
         return start_ns <= self.end_ns and end_ns >= self.start_ns
 
     def _arrival(self, frame: Frame) -> int:
@@ -202,7 +210,7 @@ class Drawing:
 
     def svg(self) -> str:
         """Render the diagram. Its most important labels are placed first."""
-        above = [*self._reigns(), *self._clients(), *self._marks()]
+        above = [*self._leader_spans(), *self._clients(), *self._marks()]
         below = [*self._header(), *self._axis(), *self._lines(), *self._messages()]
         legend, height = self._legend()
         return document(self.width, height, self.title, [*below, *above, *self.labels, *legend], STYLE)
@@ -211,21 +219,23 @@ class Drawing:
         yield text(24, 36, self.title, "title")
         violation = self.recording.result.violation
         words = f"{self.ms(self.start_ns):.0f} to {self.ms(self.end_ns):.0f} ms of virtual time"
-        words += f"{', not to scale' * self.close}, {len(self.frames)} messages"
+        words += f"{', not to scale' * self.close_up}, {len(self.frames)} messages"
         if self.left_out:
             words += f" ({self.left_out} more omitted, mostly retries and heartbeats)"
         yield text(24, 56, words, "small")
-        for number, line in enumerate(self.story):
-            column, row = divmod(number, (len(self.story) + 1) // 2)
+        for number, line in enumerate(self.schedule_lines):
+            column, row = divmod(number, (len(self.schedule_lines) + 1) // 2)
             yield text(24 + column * 580, TOP + 2 + row * LINE, shortened(line, 99), style="font-size:11px")
         if violation is None:
             return
-        detail = " ".join(FRAMES.sub("", violation.detail).split())
-        if guilty := [f"{each.words} → {each.answer}" for each in self.asked if each.guilty and each.answer]:
+        detail = " ".join(TRACEBACK_FRAMES.sub("", violation.detail).split())
+        if guilty := [
+            f"{each.words} → {each.answer}" for each in self.operations if each.violates and each.answer
+        ]:
             detail = f"no valid order of the operations explains {', '.join(guilty)}"
         yield text(24, 75, shortened(f"{violation.kind}: {detail}", 165), "mark", style=f"fill:{RED}")
         at = min((violation.time_ms + 1) * MILLISECOND_NS, self.recording.end_ns)
-        if self._seen(at, at):
+        if self._is_visible(at, at):
             line = f"M{self.x(at):.1f} {self.top}V{self.axis_y}"
             yield path(line, violation.kind, stroke=RED, stroke_width=1.5, stroke_dasharray="5 4")
 
@@ -234,13 +244,13 @@ class Drawing:
         ticks = list(
             range(self.start_ns + (self.recording.began_ns - self.start_ns) % step, self.end_ns + 1, step)
         )
-        if self.close:
-            ticks = [each for each in self._turning_points() if self._seen(each, each)] + self.axis.moments[
+        if self.close_up:
+            ticks = [each for each in self._key_times() if self._is_visible(each, each)] + self.axis.moments[
                 1:-1
             ]
-        lines, room = [], Room(0, self.width + 100)
+        lines, room = [], LabelPlacer(0, self.width + 100)
         for at in ticks:
-            if place := room.take(56, [(self.x(at), self.axis_y + 16)]):
+            if place := room.place(56, [(self.x(at), self.axis_y + 16)]):
                 lines.append(f"M{self.x(at):.1f} {self.top}V{self.axis_y}")
                 yield text(*place, f"{round(self.ms(at), 1):g}", "small", "middle")
         yield path("".join(lines), stroke="#f1f3f5")
@@ -262,9 +272,9 @@ class Drawing:
                 at = max(at, end)
             yield path("".join(solid), stroke="#495057", stroke_width=2)
             yield path("".join(dashed), stroke="#ced4da", stroke_width=2, stroke_dasharray="2 5")
-            for absence in self.recording.absences:
+            for absence in self.recording.isolations:
                 end = absence.end_ns if absence.end_ns >= 0 else self.recording.end_ns
-                if absence.node == node and self._seen(absence.start_ns, end):
+                if absence.node == node and self._is_visible(absence.start_ns, end):
                     x, width = self._span(absence.start_ns, end)
                     colours: dict[str, str | float] = {
                         "fill": "#ff6b6b",
@@ -275,7 +285,7 @@ class Drawing:
                     if width > 60:
                         self._mark(x + width / 2, y, "partitioned", "#e03131")
             for start, end in self.paused[node]:
-                if self._seen(start, end):
+                if self._is_visible(start, end):
                     x, width = self._span(start, end)
                     colours = {
                         "fill": "#fd7e14",
@@ -305,15 +315,17 @@ class Drawing:
     def _message(self, frame: Frame, part: str) -> Markup:
         x1, y1 = self.axis.x(frame.sent_ns), self.y(frame.source)
         x2, y2 = self.axis.x(self._arrival(frame)), self.y(frame.target)
-        if self.close:
+        if self.close_up:
             x1, x2 = max(x1, LEFT - 100), min(x2, self.width + 100)
         if frame.arrival_ns < 0:
             share = 1 - 0.4 / max(1, abs(frame.target - frame.source))
             x2, y2 = x1 + share * (x2 - x1), y1 + share * (y2 - y1)
         x1, y1, x2, y2, cut = _clip(x1, y1, x2, y2, LEFT, self.width - RIGHT)
         sending = frame.source, frame.sent_ns, frame.words
-        if self.wide or (len(self.frames) <= NAMED * (1 + self.close) and sending not in self._named):
-            along = [(x1 + share * (x2 - x1), y1 + share * (y2 - y1)) for share in ALONG]
+        if self.wide or (
+            len(self.frames) <= MAX_LABELLED_MESSAGES * (1 + self.close_up) and sending not in self._named
+        ):
+            along = [(x1 + share * (x2 - x1), y1 + share * (y2 - y1)) for share in LABEL_POSITIONS]
             free = [(x, y + 4) for x, y in along if 13 < (y - self.y(1)) % self.gap < self.gap - 13]
             if self._label(shortened(frame.words, 28), free, self.recording.colours[frame.kind], part):
                 self._named.add(sending)
@@ -328,29 +340,29 @@ class Drawing:
             head = (
                 f"M{bx - 3 * uy:.1f} {by + 3 * ux:.1f}L{x2:.1f} {y2:.1f}L{bx + 3 * uy:.1f} {by - 3 * ux:.1f}"
             )
-        return path(line + head, self.told(frame), data_part=part)
+        return path(line + head, self.describe(frame), data_part=part)
 
-    def _reigns(self) -> Iterable[Markup]:
-        for reign in self.recording.reigns:
+    def _leader_spans(self) -> Iterable[Markup]:
+        for reign in self.recording.leader_spans:
             end = reign.end_ns if reign.end_ns >= 0 else self.end_ns
-            if self._seen(reign.start_ns, end):
-                yield from self._reign(reign, end)
+            if self._is_visible(reign.start_ns, end):
+                yield from self._leader_span(reign, end)
 
-    def _reign(self, reign: Reign, end: int) -> Iterable[Markup]:
+    def _leader_span(self, reign: LeaderSpan, end: int) -> Iterable[Markup]:
         colour = TERM_COLOURS[reign.term % len(TERM_COLOURS)]
         (x, width), y = self._span(reign.start_ns, end), self.y(reign.node)
         words = reign.words or f"leads term {reign.term}"
         yield rect(x, y - 4, width, 8, f"node {reign.node} {words}", rx=4, fill=colour)
         wide = width_of(words) + 6
-        if place := self.room.take(
-            wide, [(x + wide / 2, y + 24 if self.close and reign.node == self.nodes else y - 14)]
+        if place := self.placer.place(
+            wide, [(x + wide / 2, y + 24 if self.close_up and reign.node == self.nodes else y - 14)]
         ):
             yield rect(place[0] - wide / 2, place[1] - 11, wide, 15, rx=3, fill=colour)
             yield text(*place, words, "term", "middle")
 
     def _marks(self) -> Iterable[Markup]:
         for time_ns, node, what in self.recording.events:
-            if not (1 <= node <= self.nodes and self._seen(time_ns, time_ns)):
+            if not (1 <= node <= self.nodes and self._is_visible(time_ns, time_ns)):
                 continue
             x, y, when = self.x(time_ns), self.y(node), f"{self.ms(time_ns):.1f} ms"
             if what in (*DEATHS, "refused"):
@@ -369,39 +381,43 @@ class Drawing:
     def _clients(self) -> Iterable[Markup]:
         for position, client in enumerate(self.lanes):
             y = self.lanes_y + position * LANE
-            yield text(20 if client == LAST_READER else 24, y + 4, client_name(client))
+            yield text(20 if client == FINAL_READER else 24, y + 4, client_name(client))
             yield path(f"M{LEFT} {y}H{self.width - RIGHT}", stroke="#f1f3f5")
-            own = [(each, self._part("o", at)) for at, each in enumerate(self.asked) if each.client == client]
+            own = [
+                (each, self._part("o", at))
+                for at, each in enumerate(self.operations)
+                if each.client == client
+            ]
             for each, part in own:
                 yield from self._operation(each, y, part)
-            for each, part in sorted(own, key=lambda pair: not pair[0].guilty):
-                if each.guilty or self.wide or len(self.asked) <= FEW:
-                    self._write_out(each, y, part)
+            for each, part in sorted(own, key=lambda pair: not pair[0].violates):
+                if each.violates or self.wide or len(self.operations) <= MAX_LABELLED_OPERATIONS:
+                    self._label_operation(each, y, part)
 
-    def _operation(self, each: Asked, y: float, part: str) -> Iterable[Markup]:
+    def _operation(self, each: RecordedOperation, y: float, part: str) -> Iterable[Markup]:
         x, width = self._span(each.start_ns, _end(each, self.recording))
         words = f"{each.words} at node {each.node}: {OUTCOME_WORDS[each.outcome]}"
         words += f", from {self.ms(each.start_ns):.1f} ms"
         colour = OUTCOME_COLOURS[each.outcome]
         yield rect(x, y - 4, max(3.0, width), 8, words, rx=2, fill=colour, fill_opacity=0.85, data_part=part)
-        if each.guilty:
+        if each.violates:
             yield rect(
                 x - 2, y - 6, width + 4, 12, rx=3, fill="none", stroke=RED, stroke_width=2, data_part=part
             )
-        if self.close and 1 <= each.node <= self.nodes:
+        if self.close_up and 1 <= each.node <= self.nodes:
             for at in (each.start_ns, each.end_ns):
-                if self._seen(at, at):
+                if self._is_visible(at, at):
                     line = f"M{self.x(at):.1f} {y - 4}V{self.y(each.node)}"
                     yield path(line, stroke="#adb5bd", stroke_dasharray="2 3", data_part=part)
                     yield circle(self.x(at), self.y(each.node), 3.5, fill="#495057", data_part=part)
 
-    def _write_out(self, each: Asked, y: float, part: str) -> None:
+    def _label_operation(self, each: RecordedOperation, y: float, part: str) -> None:
         x, width = self._span(each.start_ns, _end(each, self.recording))
         answer = "in progress" if each.end_ns > self.end_ns else each.answer or OUTCOME_WORDS[each.outcome]
-        words = shortened(f"{each.words} → {answer}", WORDS)
+        words = shortened(f"{each.words} → {answer}", MAX_LABEL_LENGTH)
         half = width_of(words) / 2
         places = [(middle, y - 10) for middle in (x + width / 2, x + half, x + width - half)]
-        self._label(words, [*places, (x - half - 4, y + 5)], RED if each.guilty else "", part)
+        self._label(words, [*places, (x - half - 4, y + 5)], RED if each.violates else "", part)
 
     def _legend(self) -> tuple[list[Markup], float]:
         """Return the legend's elements and the total height of the diagram."""
@@ -413,7 +429,7 @@ class Drawing:
         if any(map(self.lost, self.frames)):
             signs.append(("lost", path("M0 0h16m-3.5-3.5l7 7m0-7l-7 7", class_="m", stroke="#868e96")))
         for outcome, colour in OUTCOME_COLOURS.items():
-            if any(each.outcome == outcome for each in self.asked):
+            if any(each.outcome == outcome for each in self.operations):
                 signs.append((OUTCOME_WORDS[outcome], rect(2, -4, 18, 8, rx=2, fill=colour)))
         parts, x, y = [], 24.0, self.axis_y + 40
         for words, sign in signs:
@@ -431,7 +447,7 @@ FAULTS_WITH_MARKS = frozenset(
 """Faults that need no marker of their own, because their effect is drawn."""
 
 
-def _end(each: Asked, recording: Recording) -> int:
+def _end(each: RecordedOperation, recording: Recording) -> int:
     return each.end_ns if each.end_ns >= 0 else recording.end_ns
 
 

@@ -26,13 +26,13 @@ from comity.replica import (
 )
 from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.lost_disk import empty_disk, remount
-from comity.simulator.faults.mixed_versions import BEFORE
+from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Fault, Settings
 from comity.simulator.sim_profiles import NAME
 
 MILLISECOND_NS = 1_000_000
-FOUNDED = "group1"
+LATE_KEYSPACE = "group1"
 """A keyspace that the "found" fault creates mid-run. Some workloads use its keys before it exists."""
 Key = TypeVar("Key")
 
@@ -227,14 +227,14 @@ class Nemesis:
 
     def _crash_voters(self, fault: Fault) -> Callable[[], None]:
         """Make nodes crash briefly just after they vote for another node, while the fault lasts."""
-        return self._hunt("voter")
+        return self._arm_crash_trigger("voter")
 
     def _crash_young_leaders(self, fault: Fault) -> Callable[[], None]:
         """Make leaders crash just after their election, while the fault lasts."""
-        return self._hunt("young-leader")
+        return self._arm_crash_trigger("young-leader")
 
-    def _hunt(self, prey: str) -> Callable[[], None]:
-        return _counted(self.cluster.prey, (prey,))
+    def _arm_crash_trigger(self, trigger: str) -> Callable[[], None]:
+        return _add_references(self.cluster.crash_triggers, (trigger,))
 
     def _restart(self, fault: Fault) -> None:
         self.cluster.processes[fault.nodes[0]].stop()
@@ -243,14 +243,14 @@ class Nemesis:
         self.cluster.processes[fault.nodes[0]].install(READ)
 
     def _downgrade(self, fault: Fault) -> None:
-        self.cluster.processes[fault.nodes[0]].install(BEFORE)
+        self.cluster.processes[fault.nodes[0]].install(PREVIOUS_FORMATS)
 
     def _finalize(self, fault: Fault) -> None:
-        self.cluster.processes[fault.nodes[0]].order("COMITY.FINALIZE")
+        self.cluster.processes[fault.nodes[0]].send_command("COMITY.FINALIZE")
 
     def _configure(self, fault: Fault) -> None:
         change = ("CONFIG", "SETON", str(fault.amount), "slowlog-max-len", str(fault.at_ms))
-        self.cluster.processes[fault.nodes[0]].order(*change)
+        self.cluster.processes[fault.nodes[0]].send_command(*change)
 
     def _pause(self, fault: Fault) -> Callable[[], None]:
         process = self.cluster.processes[fault.nodes[0]]
@@ -258,13 +258,13 @@ class Nemesis:
         return process.resume
 
     def _isolate(self, fault: Fault) -> Callable[[], None]:
-        return self.cluster.network.part(fault.nodes[:1])
+        return self.cluster.network.partition(fault.nodes[:1])
 
     def _isolate_leader(self, fault: Fault) -> Callable[[], None]:
         return self._isolate(self._at_leader(fault))
 
     def _split(self, fault: Fault) -> Callable[[], None]:
-        return self.cluster.network.part(fault.nodes)
+        return self.cluster.network.partition(fault.nodes)
 
     def _one_way(self, fault: Fault) -> Callable[[], None]:
         return self.cluster.network.cut_all([(fault.nodes[0], fault.nodes[1])])
@@ -331,7 +331,7 @@ class Nemesis:
 
     def _drift(self, fault: Fault) -> None:
         process = self.cluster.processes[fault.nodes[0]]
-        process.clock.drift(self.world.now_ns, fault.amount)
+        process.clock.set_drift(self.world.now_ns, fault.amount)
 
     def _rot(self, fault: Fault) -> Callable[[], None] | None:
         process = self.cluster.processes[fault.nodes[0]]
@@ -386,11 +386,11 @@ class Nemesis:
             return all(group.nodes == wanted for group in catalogue.groups_of(NAME))
 
         change = leader.host.control.change
-        leader.stimulus(leader.life, change, edit, f"the move of {NAME}", holds, _unheard)
+        leader.stimulus(leader.life, change, edit, f"the move of {NAME}", holds, _ignore_reply)
 
     def _found(self, fault: Fault) -> None:
         """Create a keyspace that takes over keys already stored in `default`."""
-        self._wish(KeyspaceSpec(name=FOUNDED, shards=1 + fault.amount // 100 % 3))
+        self._request_keyspace(KeyspaceSpec(name=LATE_KEYSPACE, shards=1 + fault.amount // 100 % 3))
 
     def _reshape(self, fault: Fault) -> None:
         """Reshard the keyspace under test, or change its replication mode."""
@@ -399,7 +399,7 @@ class Nemesis:
         kinds = trial.kin or (trial.replication,)
         replication = kinds[fault.amount % len(kinds)]
         options = {**trial.options, **trial.bounds} if replication == trial.replication else {}
-        self._wish(
+        self._request_keyspace(
             KeyspaceSpec(
                 name=name,
                 replication=replication,
@@ -411,7 +411,7 @@ class Nemesis:
             fault.amount if fault.amount >= 500 else 0,
         )
 
-    def _wish(self, wish: KeyspaceSpec, part: int = 0) -> None:
+    def _request_keyspace(self, spec: KeyspaceSpec, part: int = 0) -> None:
         """Ask the controller to migrate a keyspace to `spec`.
 
         A nonzero `part` selects a shard to split or a pair to merge instead, if the keyspace is sharded.
@@ -419,17 +419,17 @@ class Nemesis:
         leader = self.cluster.leader()
         if leader is None or leader.host is None:
             return
-        host, name = leader.host, wish.name
-        wanted = wanted_of(host.protocols, len(host.control.members.voters), wish)
+        host, name = leader.host, spec.name
+        wanted = wanted_of(host.protocols, len(host.control.members.voters), spec)
 
         def edit(catalogue: Catalogue) -> Catalogue:
             if catalogue.format < WITH_SHARDS:
                 return catalogue
-            after = _in_part(catalogue, name, wanted, part) if part else wanted
+            after = _split_or_merge(catalogue, name, wanted, part) if part else wanted
             wished = migrations.wish(catalogue, name, after)
             return begun(wished, name, host.keyspaces.governor.nodes, host.control.driver)
 
-        leader.stimulus(leader.life, host.control.change, edit, name, lambda _: True, _unheard)
+        leader.stimulus(leader.life, host.control.change, edit, name, lambda _: True, _ignore_reply)
 
     def _follower(self, node: int) -> int:
         """Return `node`, or the next node if `node` is the leader. A follower rejoins quickly after
@@ -447,7 +447,7 @@ class Nemesis:
 
     def _suspect(self, fault: Fault) -> Callable[[], None]:
         """Make the controller consider the fault's nodes dead."""
-        return _counted(self.cluster.suspected, fault.nodes)
+        return _add_references(self.cluster.suspected, fault.nodes)
 
     def _banish(self, fault: Fault) -> Callable[[], None]:
         """Isolate a node, and make the controller consider it dead at once."""
@@ -523,7 +523,7 @@ class Nemesis:
             leader.stimulus(leader.life, leader.host.administer, "default", operation, _ignore)
 
 
-def _counted(counts: dict[Key, int], keys: Sequence[Key]) -> Callable[[], None]:
+def _add_references(counts: dict[Key, int], keys: Sequence[Key]) -> Callable[[], None]:
     """Increment the count of each key, and return a function that decrements those still present."""
     for key in keys:
         counts[key] = counts.get(key, 0) + 1
@@ -537,7 +537,7 @@ def _counted(counts: dict[Key, int], keys: Sequence[Key]) -> Callable[[], None]:
     return end
 
 
-def _in_part(catalogue: Catalogue, name: str, wanted: DesiredState, part: int) -> DesiredState:
+def _split_or_merge(catalogue: Catalogue, name: str, wanted: DesiredState, part: int) -> DesiredState:
     """Return a desired state that splits one shard or merges two, or `wanted` if that is not possible now."""
     shards = catalogue.placed().get(name)
     if shards is None or shards.partition != HASH or name in catalogue.wishes:
@@ -548,7 +548,7 @@ def _in_part(catalogue: Catalogue, name: str, wanted: DesiredState, part: int) -
     return msgspec.structs.replace(migrations.as_it_is(catalogue, name, 0), part=chosen)
 
 
-def _unheard(reply: bytes) -> None:
+def _ignore_reply(reply: bytes) -> None:
     """Discard the reply to an injected catalogue change."""
 
 

@@ -48,8 +48,8 @@ def empty_disk(cluster: Cluster, fault: Fault) -> Callable[[], None] | None:
     node has not recorded the first one yet: such a loss cannot be detected.
     """
     victim, processes = cluster.processes[fault.nodes[0]], list(cluster.processes.values())
-    known = all(each is victim or each.volume.knows(victim.number, each.disk) for each in processes)
-    if not known or victim.dead_for_good or any(each.volume.unmounted for each in processes):
+    known = all(each is victim or each.volume.has_recorded(victim.number, each.disk) for each in processes)
+    if not known or victim.permanently_failed or any(each.volume.unmounted for each in processes):
         return None
     for process in processes:
         process.crash()

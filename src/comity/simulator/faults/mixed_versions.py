@@ -18,7 +18,7 @@ from comity.store.engines import Engine
 from comity.store.meta import decode_meta
 from comity.store.values.records import EXPIRES, STRING
 
-BEFORE = Formats(READ.oldest, READ.newest - 1)
+PREVIOUS_FORMATS = Formats(READ.oldest, READ.newest - 1)
 STEPS = ("upgrade", "downgrade", "finalize", "configure")
 """The kinds of fault that an upgrade consists of."""
 
@@ -46,7 +46,7 @@ def check_readable(engine: Engine, formats: Formats, node: int) -> None:
             )
 
 
-def upgraded(
+def with_rolling_upgrade(
     stream: SeededRng, settings: Settings, faults: tuple[Fault, ...], nodes: int, duration_ms: int
 ) -> tuple[Settings, tuple[Fault, ...]]:
     """Return the settings and faults with a rolling upgrade from the previous release added.

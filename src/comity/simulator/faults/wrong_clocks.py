@@ -52,7 +52,7 @@ def check_expiry(cluster: Cluster) -> None:
                 return
             written |= exists
             if not written:
-                leader.order("SET", PROBE_KEY, "1", "NX", "PX", str(PROBE_TTL_MS))
+                leader.send_command("SET", PROBE_KEY, "1", "NX", "PX", str(PROBE_TTL_MS))
         cluster.world.run_until(cluster.world.now_ns + STEP_NS)
     if written:
         raise ViolationFound("time", f"a key with a TTL of {PROBE_TTL_MS} ms does not expire")

@@ -45,7 +45,7 @@ def valid_at_any_time(self: ByzantineCore, data: bytes) -> bool:
     return block is not None and _is_valid(self, messages.encode(replace(block, stamp_ms=0)))
 
 
-def amended_by_anybody(charter: Charter, data: bytes) -> Charter:
+def amend_without_signature(charter: Charter, data: bytes) -> Charter:
     return msgspec.json.decode(data, type=Charter)
 
 
@@ -114,7 +114,7 @@ MUTANTS = (
     mutant("chunks-not-compared", "does not verify snapshot chunks against the signed hashes", WITNESSES,
            (StateTransferClient, "is_next", always(True)), "snapshot", ABSENCES),
     mutant("amended-by-anybody", "accepts a charter amendment signed by a replica", CHARTER,
-           (block_store, "amended", amended_by_anybody), "forge"),
+           (block_store, "amended", amend_without_signature), "forge"),
     mutant("obeys-the-catalogue", "takes its membership from the metadata group", CHARTER,
            (Catalogue, "names_group", always(False)), "delay"),
 )

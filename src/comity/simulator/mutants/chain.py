@@ -14,7 +14,7 @@ from comity.replica import NodeId, SeededRng, View
 from comity.replica.logged import LONG_AGO_NS, Progress
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
-from comity.simulator.mutants.plans import CUT_OUT, LONG_LEASE, MS, Course, World, quick, world
+from comity.simulator.mutants.plans import EXPULSIONS, LONG_LEASE, MS, FaultSeries, World, quick, world
 from comity.simulator.mutants.raft import TruncatingLog
 from comity.simulator.settings import Fault, Settings
 
@@ -31,7 +31,7 @@ mutant = partial(
 _write_view = Chain.write_view
 
 
-def holds_what_is_known(self: ChainCore, now_ns: int, peer: Progress) -> bool:
+def caught_up_to_local_commit(self: ChainCore, now_ns: int, peer: Progress) -> bool:
     """Count a joiner as caught up at the local commit index, even if that index may be stale."""
     return not self.leases.fenced(now_ns) and peer.match >= self.log.commit
 
@@ -49,7 +49,7 @@ def count_from_receipt(self: Leases, sender: NodeId, message: Heartbeat) -> None
     self.renew()
 
 
-def follow_blindly(self: ChainCore) -> None:
+def commit_without_match(self: ChainCore) -> None:
     """Commit up to the announced index without checking that the local log matches."""
     index = min(self.commit_told, self.log.durable)
     if index > self.log.commit and not self.incoming.installing:
@@ -63,7 +63,7 @@ def write_first_view(self: Chain) -> None:
     self.disk.effects.write[-1] = view_record(View(1, (1, 2, 3)))
 
 
-def _late_promise(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _delay_lease_grants(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     node = 1 + stream.below(nodes)
     for other in range(1, nodes + 1):
         if other != node:
@@ -71,14 +71,14 @@ def _late_promise(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     yield Fault(at_ms=at_ms + 450, kind="banish", nodes=(node,), duration_ms=2500)
 
 
-late_promises = world(
+delayed_lease_grants = world(
     Settings(latency_us=1500, jitter_us=100, fsync_us=(150, 500), options=LONG_LEASE),
-    Course(3000, 3600, _late_promise),
+    FaultSeries(3000, 3600, _delay_lease_grants),
 )
 """A scenario in which a partitioned replica keeps receiving lease grants that were sent long before."""
 
 
-def _forget(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _restart_grantors(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     node = 1 + stream.below(nodes)
     yield Fault(at_ms=at_ms, kind="banish", nodes=(node,), duration_ms=2500)
     for other in range(1, nodes + 1):
@@ -87,7 +87,9 @@ def _forget(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
             yield Fault(at_ms=crash_ms, kind="crash", nodes=(other,), duration_ms=3)
 
 
-forgetful = world(quick(options={**LONG_LEASE, "lease_ns": 3000 * MS}), Course(3000, 3600, _forget))
+grantor_restarts = world(
+    quick(options={**LONG_LEASE, "lease_ns": 3000 * MS}), FaultSeries(3000, 3600, _restart_grantors)
+)
 """A scenario in which one replica is partitioned while the others crash and restart at once."""
 
 
@@ -96,11 +98,11 @@ def _split_off(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     return (Fault(at_ms=at_ms, kind=kind, nodes=pair, duration_ms=1200) for kind in ("split", "suspect"))
 
 
-split_off = world(quick(options={"reads": "confirm"}), Course(1800, 2100, _split_off))
+split_off = world(quick(options={"reads": "confirm"}), FaultSeries(1800, 2100, _split_off))
 """A scenario in which two replicas are partitioned together and removed from the view."""
 
 
-def unheard(stream: SeededRng, nodes: int, duration_ms: int) -> World:
+def commit_known_only_to_tail(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """Plan a run in which only the tail knows of a commit, and all but a new node are then removed from the
     view.
     """
@@ -136,21 +138,21 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="commits do not wait for a joining node that was reported as caught up",
         rule="a node holds all committed entries before it joins the chain (van Renesse 2004, 3.1)",
         replacements=((ChainCore, "committable", ChainCore.own_match),),
-        plan=plans.misheard,
+        plan=plans.lossy_false_suspicions,
     ),
     mutant(
         name="chain-joiner-counts-early",
         wrong="a joining node is reported as caught up while it lacks committed entries",
         rule="the new tail has all entries of the old tail (van Renesse 2004, 3.1)",
         replacements=((ChainCore, "may_count", always(True)),),
-        plan=plans.judgement,
+        plan=plans.false_suspicions,
     ),
     mutant(
         name="chain-joiner-counts-unknowing",
         wrong="a tail that does not know the commit index reports a joining node as caught up",
         rule="the new tail has all entries of the old tail (van Renesse 2004, 3.1)",
-        replacements=((ChainCore, "may_count", holds_what_is_known),),
-        plan=unheard,
+        replacements=((ChainCore, "may_count", caught_up_to_local_commit),),
+        plan=commit_known_only_to_tail,
         nodes=5,
         duration_ms=5_000,
         per_second=200,
@@ -160,21 +162,21 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a replica serves a read while a newer version of the key may be committed",
         rule="a read of a dirty key queries the tail (CRAQ 2.3)",
         replacements=((ChainCore, "is_clean", always(True)),),
-        plan=plans.judgement,
+        plan=plans.false_suspicions,
     ),
     mutant(
         name="chain-tail-too-soon",
         wrong="a new tail serves reads before it knows the commit index",
         rule="a new tail first commits the entries it holds (van Renesse 2004, 3.1)",
         replacements=((ChainCore, "knows_commit", lambda core: core.chain.place.is_tail),),
-        plan=plans.judgement,
+        plan=plans.false_suspicions,
     ),
     mutant(
         name="chain-serves-when-cut-out",
         wrong="a replica that was removed from the chain keeps serving reads",
         rule="reads are served only in the current view (CRAQ 2.3)",
         replacements=((ChainCore, "in_force", lambda core, now_ns: core.chain.place.in_chain),),
-        plan=world(quick(options={"reads": "confirm"}), CUT_OUT),
+        plan=world(quick(options={"reads": "confirm"}), EXPULSIONS),
     ),
     mutant(
         name="chain-trusts-the-tail-alone",
@@ -209,7 +211,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a lease starts when the grant arrives, not when it was requested",
         rule="a lease starts when its heartbeat was sent",
         replacements=((Leases, "take_promise", count_from_receipt),),
-        plan=late_promises,
+        plan=delayed_lease_grants,
         duration_ms=6_000,
         per_second=200,
     ),
@@ -218,7 +220,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a replica forgets the leases it granted when it crashes",
         rule="a restarted replica waits as if it had just granted a lease",
         replacements=((Leases, "fence_of_start", always(LONG_AGO_NS)),),
-        plan=forgetful,
+        plan=grantor_restarts,
         duration_ms=6_000,
         per_second=150,
     ),
@@ -227,7 +229,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a replica accepts messages from other epochs",
         rule="only members of the current epoch take part (van Renesse 2004, 3.1)",
         replacements=((ChainCore, "accepts_epoch", always(True)),),
-        plan=plans.misheard,
+        plan=plans.lossy_false_suspicions,
     ),
     mutant(
         name="chain-matches-across-epochs",
@@ -241,14 +243,14 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a delayed Append truncates entries that match",
         rule="sent entries are kept until acknowledged (van Renesse 2004, 3.1)",
         replacements=((ChainCore, "log_type", TruncatingLog),),
-        plan=plans.misheard,
+        plan=plans.lossy_false_suspicions,
     ),
     mutant(
         name="chain-commit-beyond-match",
         wrong="a replica commits entries without checking that its log matches",
         rule="only a prefix of the predecessor's log is committed (van Renesse 2004, 3.1)",
-        replacements=((ChainCore, "follow_commit", follow_blindly),),
-        plan=plans.misheard,
+        replacements=((ChainCore, "follow_commit", commit_without_match),),
+        plan=plans.lossy_false_suspicions,
     ),
     mutant(
         name="chain-forgets-its-view",

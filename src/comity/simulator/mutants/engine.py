@@ -10,7 +10,7 @@ from comity.protocols.engine.core import EngineCore
 from comity.replica import SeededRng
 from comity.simulator.faults.injector import fault_of
 from comity.simulator.mutants.mutation import Mutant, Replacement
-from comity.simulator.mutants.plans import Course, world
+from comity.simulator.mutants.plans import FaultSeries, world
 from comity.simulator.runtime.external_backend import SimulatedEngine
 from comity.simulator.settings import Fault, Settings
 
@@ -42,17 +42,24 @@ def failed_for_certain(self: EngineCore, keys: list[bytes], error: EngineError) 
     _failed(self, keys, Unavailable(str(error)) if type(error) is EngineError else error)
 
 
-def _unaware(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _migrate_while_isolated(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     yield Fault(at_ms=at_ms, kind="isolate", nodes=(1 + stream.below(nodes),), duration_ms=2000)
     yield fault_of(stream, "reshape", nodes, at_ms + stream.between(1, 400))
 
 
-absences = world(Settings(replicas=3, fsync_us=(1_000, 8_000)), Course(2200, 2600, _unaware))
+missed_migrations = world(
+    Settings(replicas=3, fsync_us=(1_000, 8_000)), FaultSeries(2200, 2600, _migrate_while_isolated)
+)
 """A scenario in which keys migrate while a node is partitioned from its peers but not from the backend."""
 
 
 def _mutant(name: str, wrong: str, rule: str, replacement: Replacement) -> Mutant:
-    usual: dict[str, Any] = {"protocol": "engine", "plan": absences, "duration_ms": 3000, "per_second": 150}
+    usual: dict[str, Any] = {
+        "protocol": "engine",
+        "plan": missed_migrations,
+        "duration_ms": 3000,
+        "per_second": 150,
+    }
     return Mutant(name=f"engine-{name}", wrong=wrong, rule=rule, replacements=(replacement,), **usual)
 
 

@@ -8,14 +8,14 @@ from functools import partial
 from comity.protocols.gossip import GossipCore
 from comity.protocols.gossip.membership import Membership
 from comity.protocols.gossip.messages import Batch, Gossip
-from comity.protocols.gossip.pending_acks import Turn
+from comity.protocols.gossip.pending_acks import UnsyncedTurn
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.transfer import IncomingState
 from comity.protocols.gossip.vectors import Counts
 from comity.replica import NodeId, RequestId, SeededRng, Send
 from comity.simulator.mutants.mutation import Mutant, always
-from comity.simulator.mutants.plans import MS, Course, bad_links, often, world
+from comity.simulator.mutants.plans import MS, FaultSeries, bad_links, often, world
 from comity.simulator.settings import Fault, Settings
 
 mutant = partial(
@@ -28,7 +28,7 @@ mutant = partial(
     per_second=150,
 )
 
-_answer = GossipCore.answer
+_answer = GossipCore.reply_when_durable
 
 
 def follows_with_gaps(self: GossipCore, batch: Batch) -> bool:
@@ -37,15 +37,27 @@ def follows_with_gaps(self: GossipCore, batch: Batch) -> bool:
 
 
 def answer_at_once(
-    self: GossipCore, turn: Turn | None, request: RequestId, reply: bytes, seen: Counts, *, writes: bool
+    self: GossipCore,
+    turn: UnsyncedTurn | None,
+    request: RequestId,
+    reply: bytes,
+    seen: Counts,
+    *,
+    writes: bool,
 ) -> None:
     """Reply without waiting for fsync."""
-    own = {self.book.origin: self.book.counter} if writes else {}
+    own = {self.metadata.origin: self.metadata.counter} if writes else {}
     _answer(self, None, request, reply, {**seen, **own}, writes=writes)
 
 
 def answer_reads_at_once(
-    self: GossipCore, turn: Turn | None, request: RequestId, reply: bytes, seen: Counts, *, writes: bool
+    self: GossipCore,
+    turn: UnsyncedTurn | None,
+    request: RequestId,
+    reply: bytes,
+    seen: Counts,
+    *,
+    writes: bool,
 ) -> None:
     """Reply to reads without waiting for the data to be durable."""
     _answer(self, turn if writes else None, request, reply, seen, writes=writes)
@@ -58,19 +70,19 @@ def send_at_once(self: GossipCore, peer: NodeId, message: Gossip) -> None:
 
 def has_all_cells(self: IncomingState) -> bool:
     """Treat a state transfer as complete without the deltas that its chunks depend on."""
-    return self.book.transfer is not None and not self.receiving
+    return self.metadata.transfer is not None and not self.receiving
 
 
-rumours = world(
+lossy_with_crashes = world(
     bad_links(fsync_us=(2_000, 30_000)),
     often("crash crash slow-link freeze-links isolate split one-way", 120, 5, 50, 400),
 )
 """A scenario with lossy links that are slow at different times, and crashes on slow disks."""
 
-detours = world(Settings(), often("slow-link slow-link freeze-links one-way", 60, 100, 300, 800))
+indirect_delivery = world(Settings(), often("slow-link slow-link freeze-links one-way", 60, 100, 300, 800))
 """A scenario in which some links are slow or cut, so that writes arrive sooner through third nodes."""
 
-removals = world(
+reordered_reports = world(
     bad_links(options={"round_ns": 30 * MS, "idle_ns": 30 * MS}),
     often("slow-link freeze-links one-way crash", 80, 100, 300, 800),
 )
@@ -95,13 +107,13 @@ def _leave_and_return(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fau
     yield Fault(at_ms=at_ms + stream.pick((400, 900, 1200)), kind="alter", nodes=everyone)
 
 
-departures = world(Settings(options={"round_ns": 30 * MS}), Course(1800, 1800, _leave_and_return))
+departures = world(Settings(options={"round_ns": 30 * MS}), FaultSeries(1800, 1800, _leave_and_return))
 """A scenario in which members leave and rejoin, with no other faults."""
 
 moves = world(
     Settings(jitter_us=1500, loss=0.1, options=TINY_LOGS),
     often("isolate crash slow-link", 400, 50, 300),
-    Course(900, 1800, _leave_and_return),
+    FaultSeries(900, 1800, _leave_and_return),
 )
 """A scenario in which members leave and rejoin over lossy links, with small messages and short logs."""
 
@@ -110,8 +122,8 @@ MUTANTS: tuple[Mutant, ...] = (
         name="gossip-effects-first",
         wrong="a replica applies a batch before its dependencies",
         rule="an effect is applied after its causes (COPS, 4)",
-        replacements=((GossipCore, "depends_on_delivered", always(True)),),
-        plan=detours,
+        replacements=((GossipCore, "dependencies_delivered", always(True)),),
+        plan=indirect_delivery,
         trial="gossip-causes",
         nodes=5,
         per_second=400,
@@ -121,7 +133,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a write is sent without its dependencies",
         rule="a write carries its nearest dependencies (COPS, 4)",
         replacements=((GossipCore, "dependencies", lambda core: []),),
-        plan=detours,
+        plan=indirect_delivery,
         trial="gossip-causes",
         nodes=5,
         per_second=400,
@@ -130,7 +142,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="gossip-returns-as-it-was",
         wrong="a removed node rejoins with its old identity",
         rule="a node that left the view rejoins with a new identity",
-        replacements=((Membership, "must_start_over", always(False)),),
+        replacements=((Membership, "must_reset", always(False)),),
         plan=moves,
         nodes=4,
         duration_ms=4_000,
@@ -150,8 +162,8 @@ MUTANTS: tuple[Mutant, ...] = (
         name="gossip-stable-by-hearsay",
         wrong="a progress report counts before the writes it covers have arrived",
         rule="a write is stable once no concurrent write is in flight (Baquero 2014)",
-        replacements=((Stability, "counts", always(True)),),
-        plan=removals,
+        replacements=((Stability, "is_delivered", always(True)),),
+        plan=reordered_reports,
         trial="gossip-removals",
         nodes=4,
         per_second=300,
@@ -160,43 +172,43 @@ MUTANTS: tuple[Mutant, ...] = (
         name="gossip-skips-lost-deltas",
         wrong="a replica applies a batch although an earlier one is missing",
         rule="the causal delta-merging condition (Almeida 2018)",
-        replacements=((GossipCore, "follows", follows_with_gaps),),
-        plan=detours,
+        replacements=((GossipCore, "is_next_from_origin", follows_with_gaps),),
+        plan=indirect_delivery,
     ),
     mutant(
         name="gossip-overwrites",
         wrong="a delta overwrites the state of its key",
         rule="states are merged (Shapiro 2011, 2.2)",
         replacements=((States, "merge", lambda states, state, delta: states.semantics.join(None, delta)),),
-        plan=rumours,
+        plan=lossy_with_crashes,
     ),
     mutant(
         name="gossip-answers-before-fsync",
         wrong="a write is acknowledged before it is durable",
         rule="no acknowledged write is lost in a crash",
-        replacements=((GossipCore, "answer", answer_at_once),),
-        plan=rumours,
+        replacements=((GossipCore, "reply_when_durable", answer_at_once),),
+        plan=lossy_with_crashes,
     ),
     mutant(
         name="gossip-reads-before-fsync",
         wrong="a read returns data that is not yet durable",
         rule="monotonic reads (Terry 1994)",
-        replacements=((GossipCore, "answer", answer_reads_at_once),),
-        plan=rumours,
+        replacements=((GossipCore, "reply_when_durable", answer_reads_at_once),),
+        plan=lossy_with_crashes,
     ),
     mutant(
         name="gossip-sends-before-fsync",
         wrong="writes are sent before they are durable, so a restart reuses their dots",
         rule="state and counter are durable before a delta is sent (Almeida 2018)",
         replacements=((GossipCore, "send", send_at_once),),
-        plan=rumours,
+        plan=lossy_with_crashes,
     ),
     mutant(
         name="gossip-ignores-tokens",
         wrong="a replica serves a session that has seen newer data",
         rule="the session guarantees (Terry 1994)",
         replacements=((GossipCore, "session_covered", always(True)),),
-        plan=detours,
+        plan=indirect_delivery,
     ),
     mutant(
         name="gossip-never-asks",
@@ -205,13 +217,13 @@ MUTANTS: tuple[Mutant, ...] = (
         replacements=(
             (GossipCore, "begin_round", lambda core, now_ns: core.exchange.schedule_round(now_ns)),
         ),
-        plan=rumours,
+        plan=lossy_with_crashes,
     ),
     mutant(
         name="gossip-ignores-full-state",
         wrong="a replica waits forever for deltas that were discarded",
         rule="the full state is sent when deltas are gone (Almeida 2018, algorithm 2)",
-        replacements=((GossipCore, "fell_behind", always(None)),),
+        replacements=((GossipCore, "on_fell_behind", always(None)),),
         plan=absences,
         duration_ms=4_000,
     ),
@@ -219,7 +231,9 @@ MUTANTS: tuple[Mutant, ...] = (
         name="gossip-stable-alone",
         wrong="a locally delivered write counts as delivered everywhere",
         rule="causal stability (Baquero 2014)",
-        replacements=((Stability, "delivered_everywhere", lambda stability: dict(stability.book.vector)),),
+        replacements=(
+            (Stability, "delivered_everywhere", lambda stability: dict(stability.metadata.vector)),
+        ),
         plan=absences,
         duration_ms=4_000,
     ),

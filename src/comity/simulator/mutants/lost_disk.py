@@ -6,11 +6,11 @@ from comity.node import WriteAheadLog
 from comity.node.groups.peers import Peers
 from comity.simulator.faults.lost_disk import episode
 from comity.simulator.mutants.mutation import Mutant, always
-from comity.simulator.mutants.plans import Course, quick, world
+from comity.simulator.mutants.plans import FaultSeries, quick, world
 
 _begin = WriteAheadLog.begin
 
-lost_disks = world(quick(), Course(3200, 3600, episode))
+lost_disks = world(quick(), FaultSeries(3200, 3600, episode))
 
 
 def begin_without_directories(self: WriteAheadLog, default_format: int = 0) -> None:

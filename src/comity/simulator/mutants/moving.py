@@ -16,7 +16,7 @@ from comity.node.groups.log.writes import WritePipeline
 from comity.replica import SeededRng
 from comity.simulator.faults.injector import fault_of
 from comity.simulator.mutants.mutation import Mutant, always
-from comity.simulator.mutants.plans import Course, often, world
+from comity.simulator.mutants.plans import FaultSeries, often, world
 from comity.simulator.settings import Fault, Settings
 from comity.store.batches import Answer, Batch, decode_batch, encode_batch
 from comity.store.context import CommandContext
@@ -45,7 +45,7 @@ def apply_by_any_map(self: StateMachine, context: CommandContext, batch: Batch, 
     return answer
 
 
-def seal_and_remember(self: LogSource, since: int, absent: Sequence[int]) -> None:
+def freeze_in_memory(self: LogSource, since: int, absent: Sequence[int]) -> None:
     """Freeze the source, and note the freeze in the current leader's memory."""
     vars(self.served)["refuses_before"] = since
     _seal(self, since, absent)
@@ -79,7 +79,7 @@ def apply_unless_marked(
     return answer
 
 
-def kept_back(self: WritePipeline) -> None:
+def skip_requeue(self: WritePipeline) -> None:
     """Leave queued commands in place after a routing change, so that they are sent under the new
     shard map.
     """
@@ -104,11 +104,11 @@ def _interrupted(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     )
 
 
-interruptions = world(Settings(fsync_us=(1_000, 8_000)), Course(1000, 1500, _interrupted))
+interruptions = world(Settings(fsync_us=(1_000, 8_000)), FaultSeries(1000, 1500, _interrupted))
 """A scenario in which all nodes crash and restart in the middle of a migration."""
 
 
-def _unaware(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _migrate_while_isolated(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     away = fault_of(stream, "isolate", nodes, at_ms)
     return (
         msgspec.structs.replace(away, duration_ms=stream.pick((500, 700, 900))),
@@ -116,16 +116,16 @@ def _unaware(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     )
 
 
-absences = world(Settings(jitter_us=1000), Course(900, 1500, _unaware))
+missed_migrations = world(Settings(jitter_us=1000), FaultSeries(900, 1500, _migrate_while_isolated))
 """A scenario in which a node misses a migration while partitioned, then resumes its clients' requests."""
 
 
-def _crossed(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _overlap_migrations(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     soon_ms = at_ms + stream.between(5, 30)
     return fault_of(stream, "found", nodes, at_ms), fault_of(stream, "reshape", nodes, soon_ms)
 
 
-crossings = world(Settings(), Course(900, 1500, _crossed))
+overlapping_migrations = world(Settings(), FaultSeries(900, 1500, _overlap_migrations))
 """A scenario in which keys leave `default` for a new keyspace while `default` itself migrates."""
 
 MOVES = (often("reshape", 500, 0), often("isolate pause one-way", 150, 100, 500))
@@ -154,7 +154,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="only the current leader knows that a migration source is frozen",
         rule="the freeze is a log entry and survives a change of leader",
         replacements=(
-            (LogSource, "seal", seal_and_remember),
+            (LogSource, "seal", freeze_in_memory),
             (WritePipeline, "_propose_batches", propose_marked),
             (StateMachine, "_apply_batch", apply_unless_marked),
         ),
@@ -166,8 +166,8 @@ MUTANTS: tuple[Mutant, ...] = (
         name="move-labels-anew",
         wrong="commands routed by the old shard map are labelled with the new one",
         rule="a frozen source rejects commands routed by an older shard map",
-        replacements=((WritePipeline, "recall", kept_back),),
-        plan=absences,
+        replacements=((WritePipeline, "recall", skip_requeue),),
+        plan=missed_migrations,
         nodes=3,
         per_second=200,
     ),
@@ -207,7 +207,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="two migrations move the same keys concurrently",
         rule="overlapping migrations run one after the other",
         replacements=((migrations, "may_begin", may_always_begin),),
-        plan=crossings,
+        plan=overlapping_migrations,
         nodes=3,
         per_second=200,
         duration_ms=2_000,

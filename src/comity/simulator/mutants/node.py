@@ -120,10 +120,10 @@ def synced_too_early(self: StateMachine) -> None:
     self.durable = self.applied
 
 
-impatient = world(Settings(bounds={"request_deadline_ns": 500 * plans.MS}), LEADERS_CUT_OFF)
+short_deadlines = world(Settings(bounds={"request_deadline_ns": 500 * plans.MS}), LEADERS_CUT_OFF)
 """A scenario in which requests time out long before a partitioned leader returns."""
 
-crowds = world(
+evicted_client_sessions = world(
     Settings(latency_us=500, jitter_us=3000, fsync_us=(2000, 20_000), remembered=1),
     often("crash-leader crash crash-in-turn", 150, 20, 60),
 )
@@ -167,7 +167,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a retried batch is applied twice",
         rule="each batch is applied once",
         replacements=((BatchDedupTable, "admit", admit_again),),
-        plan=plans.confusion,
+        plan=plans.mixed_faults,
     ),
     Mutant(
         name="batches-out-of-order",
@@ -177,14 +177,14 @@ MUTANTS: tuple[Mutant, ...] = (
             (BatchDedupTable, "admit", admit_gaps),
             (WritePipeline, "_forward", forward_only_new),
         ),
-        plan=plans.confusion,
+        plan=plans.mixed_faults,
     ),
     Mutant(
         name="refused-writes-cover-reads",
         wrong="pipelined reads after a rejected write skip the read barrier",
         rule="only an applied write makes the reads after it current",
         replacements=((ClientManager, "deliver_error", errors_still_cover),),
-        plan=impatient,
+        plan=short_deadlines,
         nodes=3,
     ),
     Mutant(
@@ -192,7 +192,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a command that was sent but got no reply is reported as rejected",
         rule="an unknown outcome is reported as indeterminate",
         replacements=((InflightBatch, "exposed", property(always(False), always(None))),),
-        plan=impatient,
+        plan=short_deadlines,
     ),
     Mutant(
         name="snapshot-forgets-clients",
@@ -206,7 +206,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="the first request of an expired client session is executed again",
         rule="a request's record is kept while the client may retry it (RIFL 2015)",
         replacements=((ExpiredSessions, "holds", always(False)),),
-        plan=crowds,
+        plan=evicted_client_sessions,
         nodes=3,
     ),
     Mutant(

@@ -49,7 +49,7 @@ power_cuts = world(
 )
 """A scenario with slow disks, quick crash-restarts and heavy message loss."""
 
-impatient = world(
+short_deadlines = world(
     bad_links(bounds={"request_deadline_ns": 300 * MS}),
     often("isolate one-way freeze-links", 300, 200, 700),
 )
@@ -64,7 +64,7 @@ removals = world(
 )
 """A scenario with lost, duplicated and very late messages, and prompt tombstone collection."""
 
-returns = world(Settings(replicas=3, options={**AT_ONCE, "sweep_ns": 20 * MS}), often("alter", 250, 0))
+rejoins = world(Settings(replicas=3, options={**AT_ONCE, "sweep_ns": 20 * MS}), often("alter", 250, 0))
 """A scenario in which nodes leave and rejoin while keys are deleted and their tombstones collected."""
 
 hasty_moves = world(bad_links(replicas=3), often("alter", 150, 0), often("isolate freeze-links", 60, 20, 60))
@@ -85,7 +85,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a proposer counts its own acceptor before the accept is durable",
         rule="a value is chosen once a majority has durably accepted it (Paxos Made Simple, 2.2, 2.5)",
         replacements=((Outbox, "own_count", always(True)),),
-        plan=plans.relays,
+        plan=plans.unsynced_write_loss,
         per_second=150,
     ),
     mutant(
@@ -156,7 +156,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a proposal that timed out is reported as rejected",
         rule="a proposed value may still be chosen (Paxos Made Simple, 2.2)",
         replacements=((PaxosCore, "may_have_happened", always(False)),),
-        plan=impatient,
+        plan=short_deadlines,
     ),
     mutant(
         name="paxos-session-reads-unchosen",
@@ -226,7 +226,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a rejoining replica keeps its state from an earlier membership",
         rule="a joining replica takes part only after it has caught up (CASPaxos, 2.3)",
         replacements=((PaxosCore, "enters", always(False)),),
-        plan=returns,
+        plan=rejoins,
         trial="paxos-removals",
         nodes=4,
         duration_ms=4_000,

@@ -15,7 +15,7 @@ from comity.simulator.faults.injector import fault_of
 from comity.simulator.settings import Fault, Settings
 
 MS = 1_000_000
-QUIET_MS = 300
+MARGIN_MS = 300
 """Time at the start and at the end of a run in which no episode begins."""
 
 World = tuple[Settings, tuple[Fault, ...]]
@@ -25,15 +25,15 @@ Episode = Callable[[SeededRng, int, int], Iterable[Fault]]
 """A function from (random generator, node count, start time in ms) to a group of related faults."""
 
 
-class Course(NamedTuple):
+class FaultSeries(NamedTuple):
     """A recurring episode of faults, with a random interval between its starts."""
 
-    least_ms: int
-    most_ms: int
+    min_gap_ms: int
+    max_gap_ms: int
     episode: Episode
 
 
-def often(kinds: str, every_ms: int, *lasting_ms: int) -> Course:
+def often(kinds: str, every_ms: int, *lasting_ms: int) -> FaultSeries:
     """Return a series of random faults of the space-separated `kinds`, on average `every_ms` apart.
 
     Each fault's duration is chosen from `lasting_ms`.
@@ -43,19 +43,19 @@ def often(kinds: str, every_ms: int, *lasting_ms: int) -> Course:
         fault = fault_of(stream, stream.pick(kinds.split()), nodes, at_ms)
         return (msgspec.structs.replace(fault, duration_ms=stream.pick(lasting_ms)),)
 
-    return Course(1, 2 * every_ms, episode)
+    return FaultSeries(1, 2 * every_ms, episode)
 
 
-def world(settings: Settings, *courses: Course) -> Plan:
+def world(settings: Settings, *courses: FaultSeries) -> Plan:
     """Return a plan that runs all the given fault series concurrently under `settings`."""
 
     def planned(stream: SeededRng, nodes: int, duration_ms: int) -> World:
         faults: list[Fault] = []
         for course in courses:
-            at_ms = QUIET_MS
-            while at_ms < duration_ms - QUIET_MS:
+            at_ms = MARGIN_MS
+            while at_ms < duration_ms - MARGIN_MS:
                 faults += course.episode(stream, nodes, at_ms)
-                at_ms += stream.between(course.least_ms, course.most_ms)
+                at_ms += stream.between(course.min_gap_ms, course.max_gap_ms)
         return settings, tuple(faults)
 
     return planned
@@ -82,19 +82,21 @@ storm = world(
 LEADERS_CUT_OFF = often("isolate-leader isolate-leader crash-leader transfer", 500, 700, 1200, 2000)
 """A fault series that repeatedly isolates, crashes or replaces the leader while its clients continue."""
 
-confusion = world(
+mixed_faults = world(
     bad_links(), often("crash-leader crash isolate-leader flap transfer one-way pause", 250, 50, 300, 900)
 )
 """A scenario with lossy links, crashes, partitions, pauses and leadership transfers."""
 
 # -- protocols with views: the controller is made to consider live nodes dead (see `faults.injector`)
 
-judgement = world(
+false_suspicions = world(
     Settings(jitter_us=800), often("suspect suspect banish depose unseat crash", 250, 20, 250, 700)
 )
 """A scenario with rapid view changes from false suspicions, plus crashes and partitions."""
 
-misheard = world(bad_links(), often("suspect suspect banish depose crash slow-link", 250, 20, 250, 700))
+lossy_false_suspicions = world(
+    bad_links(), often("suspect suspect banish depose crash slow-link", 250, 20, 250, 700)
+)
 """A scenario with rapid view changes from false suspicions, over lossy links."""
 
 
@@ -106,30 +108,30 @@ def _bounce(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
         yield Fault(at_ms=at_ms, kind="suspect", nodes=others, duration_ms=stream.pick((150, 400)))
 
 
-bounces = world(Settings(jitter_us=500, fsync_us=(4_000, 40_000), loss=0.02), Course(30, 730, _bounce))
+bounces = world(Settings(jitter_us=500, fsync_us=(4_000, 40_000), loss=0.02), FaultSeries(30, 730, _bounce))
 """A scenario with quick crash-restarts on slow disks, after which the crashed node may be the only member
 left.
 """
 
-CUT_OUT = often("banish banish depose", 900, 1200, 1800)
+EXPULSIONS = often("banish banish depose", 900, 1200, 1800)
 """A fault series that partitions one node at a time and removes it from the view at once."""
 
 LONG_LEASE = {"reads": "lease", "lease_ns": 1800 * MS}
 
-leases = world(quick(options=LONG_LEASE), CUT_OUT)
+leases = world(quick(options=LONG_LEASE), EXPULSIONS)
 
-bad_clocks = world(quick(drift_ppm=150_000, options={**LONG_LEASE, "clock_drift_ppm": 160_000}), CUT_OUT)
+bad_clocks = world(quick(drift_ppm=150_000, options={**LONG_LEASE, "clock_drift_ppm": 160_000}), EXPULSIONS)
 """A scenario with leases, and clock rates that differ widely but within the declared bound."""
 
 # -- leaderless protocols, which are stressed by contention, late messages and membership changes
 
-STRAYING = often("isolate one-way freeze-links", 300, 50, 200)
+BRIEF_PARTITIONS = often("isolate one-way freeze-links", 300, 50, 200)
 
-lossy = world(bad_links(), STRAYING)
+lossy = world(bad_links(), BRIEF_PARTITIONS)
 """A scenario with lossy links and occasional short partitions."""
 
 
-def _relay(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _lose_unsynced_write(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     slow, cut, behind = stream.shuffled([1, 2, 3])
     return (
         Fault(at_ms=at_ms, kind="slow-disk", nodes=(slow,), duration_ms=250, amount=300),
@@ -139,7 +141,9 @@ def _relay(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     )
 
 
-relays = world(Settings(latency_us=100, fsync_us=(150, 1_000)), Course(1_000, 1_300, _relay))
+unsynced_write_loss = world(
+    Settings(latency_us=100, fsync_us=(150, 1_000)), FaultSeries(1_000, 1_300, _lose_unsynced_write)
+)
 """A three-node scenario that tests durability: one node misses writes, one loses its unsynced writes in a
 crash, and the only node that has them is then partitioned.
 """

@@ -18,7 +18,7 @@ from comity.replica import NodeId, SeededRng, View
 from comity.replica.logged import LONG_AGO_NS
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
-from comity.simulator.mutants.plans import CUT_OUT, Course, often, quick, world
+from comity.simulator.mutants.plans import EXPULSIONS, FaultSeries, often, quick, world
 from comity.simulator.mutants.raft import TruncatingLog
 from comity.simulator.settings import Fault, Settings
 
@@ -74,14 +74,14 @@ def has_whole_lease(self: PrimaryBackupCore, now_ns: int) -> bool:
     return self.options.reads == LEASE and lasts
 
 
-def take_back(self: IncomingHistory, message: Append, index: int) -> None:
+def truncate_applied(self: IncomingHistory, message: Append, index: int) -> None:
     """Truncate diverged entries that were already applied, without resetting the state machine."""
     self.log.commit = max(index - 1, self.log.base)
     if self.log.commit < self.log.last:
         self.log.give_up(self.log.commit + 1)
 
 
-def _relapse(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _crash_before_rejoin(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     lasting = 300 + stream.below(300)
     crash_ms = at_ms + lasting + 20 - stream.below(150)
     return (
@@ -90,7 +90,7 @@ def _relapse(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     )
 
 
-relapses = world(Settings(), Course(1200, 1600, _relapse))
+crashes_before_rejoin = world(Settings(), FaultSeries(1200, 1600, _crash_before_rejoin))
 """A scenario in which all nodes crash and restart just before a removed node can rejoin."""
 
 laggards = world(
@@ -106,7 +106,7 @@ laggards = world(
 member.
 """
 
-hearsay = world(Settings(jitter_us=100, replicas=3), often("mislead", 600, 500))
+late_view_changes = world(Settings(jitter_us=100, replicas=3), often("mislead", 600, 500))
 """A scenario with three replicas on five nodes, in which the primary is the last to learn of its removal."""
 
 
@@ -120,7 +120,7 @@ def _abandon(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     )
 
 
-abandoned = world(Settings(replicas=2), Course(1500, 1700, _abandon))
+abandoned = world(Settings(replicas=2), FaultSeries(1500, 1700, _abandon))
 """A scenario with two replicas, in which one has just rejoined when it loses contact and the other is
 removed.
 """
@@ -131,7 +131,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a backup acknowledges entries from a deposed primary",
         rule="a replica rejects lower ballots (Vertical Paxos, 2009)",
         replacements=((PrimaryBackupCore, "admits", acknowledge_old_epochs),),
-        plan=hearsay,
+        plan=late_view_changes,
         nodes=5,
         per_second=200,
     ),
@@ -140,7 +140,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a backup confirms reads for a deposed primary",
         rule="a replica rejects lower ballots (Vertical Paxos, 2009)",
         replacements=((PrimaryBackupCore, "admits", confirm_old_epochs),),
-        plan=world(quick(options={"reads": "confirm"}), CUT_OUT),
+        plan=world(quick(options={"reads": "confirm"}), EXPULSIONS),
         duration_ms=5_000,
         per_second=150,
     ),
@@ -165,14 +165,14 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a synchronous primary acknowledges a write before its backups have it",
         rule="the write quorum is all members (Vertical Paxos, 2009)",
         replacements=((PrimaryBackupCore, "agreed_match", PrimaryBackupCore.own_match),),
-        plan=plans.judgement,
+        plan=plans.false_suspicions,
     ),
     mutant(
         name="primary-backup-commits-with-majority",
         wrong="a synchronous primary acknowledges a write once a majority has it",
         rule="the write quorum is all members, so any can be promoted (Vertical Paxos, 2009)",
         replacements=((PrimaryBackupCore, "agreed_match", match_of_majority),),
-        plan=plans.judgement,
+        plan=plans.false_suspicions,
     ),
     mutant(
         name="primary-backup-starts-not-numbered",
@@ -186,7 +186,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a replica forgets the members of its view when it crashes",
         rule="a view is durable before any message is sent in it (Vertical Paxos, 2009)",
         replacements=((ViewState, "write", write_first_nodes),),
-        plan=relapses,
+        plan=crashes_before_rejoin,
         per_second=150,
     ),
     mutant(
@@ -194,14 +194,14 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a new primary serves reads before it has committed an entry",
         rule="a view is activated before it serves (Vertical Paxos, 2009)",
         replacements=((PrimaryBackupCore, "may_serve_reads", always(True)),),
-        plan=plans.judgement,
+        plan=plans.false_suspicions,
     ),
     mutant(
         name="primary-backup-reads-unconfirmed",
         wrong="a primary serves reads without checking whether it was deposed",
         rule="a read needs a round of all members, or a lease (PacificA, 2008)",
         replacements=((PrimaryBackupCore, "serves_at_once", lambda core, now_ns: core.may_serve_reads()),),
-        plan=world(quick(options={"reads": "confirm"}), CUT_OUT),
+        plan=world(quick(options={"reads": "confirm"}), EXPULSIONS),
         duration_ms=5_000,
         per_second=150,
     ),
@@ -244,8 +244,8 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-takes-back-what-it-applied",
         wrong="a diverged asynchronous replica truncates entries that it has already applied",
         rule="a replica that applied diverged entries is reset from a snapshot",
-        replacements=((IncomingHistory, "diverge", take_back),),
-        plan=plans.judgement,
+        replacements=((IncomingHistory, "diverge", truncate_applied),),
+        plan=plans.false_suspicions,
         trial="primary-backup-async",
         per_second=150,
     ),
@@ -254,7 +254,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="an asynchronous primary accepts writes regardless of replication lag",
         rule="a failover loses no more writes than the configured limit",
         replacements=((PrimaryBackupCore, "beyond_loss_bound", always("")),),
-        plan=world(quick(), CUT_OUT),
+        plan=world(quick(), EXPULSIONS),
         trial="primary-backup-loss",
         duration_ms=5_000,
         per_second=200,
@@ -264,7 +264,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a delayed Append truncates entries that match",
         rule="only conflicting entries are truncated",
         replacements=((PrimaryBackupCore, "log_type", TruncatingLog),),
-        plan=plans.misheard,
+        plan=plans.lossy_false_suspicions,
     ),
     mutant(
         name="primary-backup-commit-beyond-match",
@@ -273,6 +273,6 @@ MUTANTS: tuple[Mutant, ...] = (
         replacements=(
             (PrimaryBackupCore, "follow_limit", lambda core: min(core.told_commit, core.log.last)),
         ),
-        plan=plans.misheard,
+        plan=plans.lossy_false_suspicions,
     ),
 )

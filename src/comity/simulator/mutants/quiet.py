@@ -11,7 +11,7 @@ from comity.protocols.raft.quiescence import Quiescence
 from comity.replica import SeededRng
 from comity.replica.logged import LONG_AGO_NS
 from comity.simulator.mutants.mutation import Mutant, always
-from comity.simulator.mutants.plans import MS, Course, World, often, quick, world
+from comity.simulator.mutants.plans import MS, FaultSeries, World, often, quick, world
 from comity.simulator.settings import Fault, Settings
 
 mutant = partial(Mutant, unaudited=RaftCore, nodes=3, duration_ms=8_000, per_second=12, trial="raft-quiet")
@@ -32,13 +32,13 @@ def forget_the_round(self: Quiescence, now_ns: int, vouched: bool = True) -> Non
     _end(self, now_ns, vouched)
 
 
-def losses(stream: SeededRng, nodes: int, duration_ms: int) -> World:
+def permanent_failure(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """Plan a run in which one node fails permanently."""
     rot = Fault(at_ms=duration_ms // 2 + stream.below(500), kind="rot", nodes=(1 + stream.below(nodes),))
     return Settings(), (rot,)
 
 
-def _stand_still(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _pause_and_isolate(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     node = (1 + stream.below(nodes),)
     return (
         Fault(at_ms=at_ms, kind="isolate", nodes=node, duration_ms=1_700),
@@ -46,7 +46,7 @@ def _stand_still(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     )
 
 
-standstills = world(quick(), Course(2_500, 2_500, _stand_still))
+paused_and_isolated = world(quick(), FaultSeries(2_500, 2_500, _pause_and_isolate))
 """A scenario in which a node is partitioned and paused, and resumes before it can learn what it missed."""
 
 long_leases = world(
@@ -56,7 +56,7 @@ long_leases = world(
 """A scenario in which a partitioned leader's lease outlasts the failure detection."""
 
 
-def blinks(stream: SeededRng, nodes: int, duration_ms: int) -> World:
+def brief_isolation(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """Plan a run in which a node is partitioned during the last commands, too briefly to be suspected."""
     last = Fault(at_ms=duration_ms - 120, kind="isolate", nodes=(1 + stream.below(nodes),), duration_ms=200)
     return quick(), (last,)
@@ -68,7 +68,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a quiesced follower keeps waiting for a dead leader",
         rule="a node failure wakes the groups that the node led",
         replacements=((Quiescence, "end", wake_leaders_alone),),
-        plan=losses,
+        plan=permanent_failure,
     ),
     mutant(
         name="quiet-leader-reads",
@@ -77,7 +77,7 @@ MUTANTS: tuple[Mutant, ...] = (
         replacements=(
             (RaftCore, "serves_at_once", lambda core, now_ns: core.quiet.on or _serves_at_once(core, now_ns)),
         ),
-        plan=standstills,
+        plan=paused_and_isolated,
     ),
     mutant(
         name="quiet-votes-early",
@@ -91,6 +91,6 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a leader quiesces while a live follower lacks entries",
         rule="a leader quiesces only when all live followers have caught up",
         replacements=((Quiescence, "needs", always(False)),),
-        plan=blinks,
+        plan=brief_isolation,
     ),
 )

@@ -9,14 +9,14 @@ from comity.protocols.quorum import QuorumCore, Quorums
 from comity.protocols.quorum.anti_entropy import AntiEntropy
 from comity.protocols.quorum.handoff import Handoff, Handover
 from comity.protocols.quorum.local_store import LocalStore
-from comity.protocols.quorum.outbox import Mail
-from comity.protocols.quorum.phases import Pending, Phase
+from comity.protocols.quorum.outbox import MessageOutbox
+from comity.protocols.quorum.phases import PendingOperation, Phase
 from comity.protocols.quorum.timestamps import TimestampAllocator
 from comity.protocols.quorum.versions import Copy
 from comity.replica import KeyOperation, NodeId, SeededRng, View
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
-from comity.simulator.mutants.plans import MS, STRAYING, Course, World, bad_links, often, world
+from comity.simulator.mutants.plans import BRIEF_PARTITIONS, MS, FaultSeries, World, bad_links, often, world
 from comity.simulator.settings import Fault, Settings
 
 mutant = partial(
@@ -29,39 +29,39 @@ mutant = partial(
     per_second=100,
 )
 
-_read_need, _write_need = QuorumCore.read_need, QuorumCore.write_need
-_lists_of, _give = QuorumCore.lists_of, Handoff.give
+_required_reads, _required_acks = QuorumCore.required_reads, QuorumCore.required_acks
+_preference_lists, _send_copy = QuorumCore.preference_lists, Handoff.send_copy
 
 
-def all_agree(self: QuorumCore, pending: Pending, phase: Phase, copy: Copy) -> bool:
+def all_agree(self: QuorumCore, pending: PendingOperation, phase: Phase, copy: Copy) -> bool:
     """Skip the write-back whenever all responses agree, even if R < W."""
     return len(phase.holding(copy)) == len(phase.answers)
 
 
 def read_one_fewer(self: QuorumCore, quorums: Quorums, operation: KeyOperation) -> int:
     """Shrink the read quorum so that R + W = N."""
-    return max(1, min(_read_need(self, quorums, operation), quorums.n - quorums.w))
+    return max(1, min(_required_reads(self, quorums, operation), quorums.n - quorums.w))
 
 
 def write_one_fewer(self: QuorumCore, quorums: Quorums, operation: KeyOperation) -> int:
     """Wait for one acknowledgement fewer than W."""
-    return max(1, _write_need(self, quorums, operation) - 1)
+    return max(1, _required_acks(self, quorums, operation) - 1)
 
 
 def list_of_new_nodes(self: QuorumCore, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
     """Use only the new membership's preference list."""
-    return _lists_of(self, key)[:1]
+    return _preference_lists(self, key)[:1]
 
 
-def give_and_forget(self: Handoff, handover: Handover) -> bool:
+def send_and_drop_hint(self: Handoff, handover: Handover) -> bool:
     """Delete a hint as soon as it is sent."""
-    given = _give(self, handover)
+    sent = _send_copy(self, handover)
     if handover.hint:
         self.hints.drop(handover.target, handover.key)
-    return given
+    return sent
 
 
-aged = world(
+long_partitions = world(
     Settings(
         latency_us=100,
         drift_ppm=0,
@@ -88,13 +88,13 @@ def _write_alone(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     )
 
 
-alone = world(Settings(options={"r": 3, "w": 1}), Course(400, 600, _write_alone))
+isolated_writers = world(Settings(options={"r": 3, "w": 1}), FaultSeries(400, 600, _write_alone))
 """A scenario in which an isolated node accepts writes alone on a slow disk, then crashes."""
 
-skewed = world(Settings(loss=0.05), often("jump", 200, 0), STRAYING)
+skewed = world(Settings(loss=0.05), often("jump", 200, 0), BRIEF_PARTITIONS)
 """A scenario with clocks that are seconds apart."""
 
-handed = world(
+hinted_handoff = world(
     Settings(loss=0.1, options={"n": 1, "sloppy": True, "retry_ns": 30 * MS, "heartbeat_ns": 100 * MS}),
     often("isolate isolate freeze-links", 200, 100, 400),
 )
@@ -112,7 +112,7 @@ def _come_back_late(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault
     )
 
 
-belated = world(
+late_anti_entropy = world(
     Settings(
         latency_us=500,
         jitter_us=1500,
@@ -129,14 +129,14 @@ belated = world(
             "read_repair": False,
         },
     ),
-    Course(850, 950, _come_back_late),
+    FaultSeries(850, 950, _come_back_late),
 )
 """A scenario with frequent anti-entropy rounds and late duplicates. One node is partitioned while the others
 delete keys and collect the tombstones; when it returns, another is partitioned.
 """
 
 
-def unaware(stream: SeededRng, nodes: int, duration_ms: int) -> World:
+def late_view_changes(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """Plan membership changes with one replica per key, in which one outgoing node learns of each change
     late.
 
@@ -157,7 +157,7 @@ def unaware(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     return settings, tuple(faults)
 
 
-def reborn(stream: SeededRng, nodes: int, duration_ms: int) -> World:
+def restart_after_move(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """Plan a run in which the keyspace moves off its initial nodes, and all nodes later crash and restart."""
     crashes = (
         Fault(at_ms=at_ms + stream.below(300), kind="crash-all", duration_ms=stream.pick((1, 20)))
@@ -179,14 +179,14 @@ def _rewind(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     )
 
 
-rewound = world(
+clock_rewinds = world(
     Settings(
         jitter_us=50,
         fsync_us=(150, 500),
         drift_ppm=0,
         options={"r": 3, "w": 1, "read_repair": False, "retry_ns": 30 * MS},
     ),
-    Course(1_250, 1_450, _rewind),
+    FaultSeries(1_250, 1_450, _rewind),
 )
 """A scenario in which a node restarts twice at the same wall-clock time, and receives responses to queries
 from its previous incarnation.
@@ -198,34 +198,34 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a read returns the newest copy although no write quorum holds it",
         rule="a read writes back the value it returns (ABD 1995)",
         replacements=((QuorumCore, "must_write_back", always(False)),),
-        plan=world(bad_links(options={"read_repair": False}), STRAYING),
+        plan=world(bad_links(options={"read_repair": False}), BRIEF_PARTITIONS),
     ),
     mutant(
         name="quorum-trusts-agreeing-readers",
         wrong="a read skips write-back when its replies agree, although R < W",
         rule="a value reaches a write quorum before a read returns it (ABD 1995)",
         replacements=((QuorumCore, "at_write_quorum", all_agree),),
-        plan=world(bad_links(options={"r": 1, "w": 3}), STRAYING),
+        plan=world(bad_links(options={"r": 1, "w": 3}), BRIEF_PARTITIONS),
     ),
     mutant(
         name="quorum-reads-too-few",
         wrong="R + W = N, so a read can miss the last write",
         rule="R + W > N (Gifford 1979; Dynamo 4.5)",
-        replacements=((QuorumCore, "read_need", read_one_fewer),),
+        replacements=((QuorumCore, "required_reads", read_one_fewer),),
         plan=plans.lossy,
     ),
     mutant(
         name="quorum-writes-too-few",
         wrong="a write waits for one acknowledgement too few",
         rule="R + W > N (Gifford 1979; Dynamo 4.5)",
-        replacements=((QuorumCore, "write_need", write_one_fewer),),
+        replacements=((QuorumCore, "required_acks", write_one_fewer),),
         plan=plans.lossy,
     ),
     mutant(
         name="quorum-writes-without-asking",
         wrong="a write takes its tag from the clock without querying a quorum",
         rule="a writer first queries a quorum for the highest tag (Lynch and Shvartsman 1997)",
-        replacements=((QuorumCore, "asks_before_writing", lambda core, pending: pending.removes),),
+        replacements=((QuorumCore, "needs_query_phase", lambda core, pending: pending.removes),),
         plan=plans.lossy,
     ),
     mutant(
@@ -248,8 +248,8 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-ack-before-sync",
         wrong="a replica replies with data that is not yet durable",
         rule="a replica never loses acknowledged state (ABD 1995)",
-        replacements=((Mail, "acknowledge", Mail.send),),
-        plan=plans.relays,
+        replacements=((MessageOutbox, "send_durable", MessageOutbox.send),),
+        plan=plans.unsynced_write_loss,
         duration_ms=4_000,
         per_second=150,
     ),
@@ -258,15 +258,15 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a write does not update the Merkle trees, so anti-entropy misses it",
         rule="equal hashes mean equal replicas (Dynamo 4.7)",
         replacements=((LocalStore, "update_trees", always(None)),),
-        plan=world(bad_links(options={"read_repair": False, "anti_entropy_ns": 100 * MS}), STRAYING),
+        plan=world(bad_links(options={"read_repair": False, "anti_entropy_ns": 100 * MS}), BRIEF_PARTITIONS),
         trial="quorum-many-keys",
     ),
     mutant(
         name="quorum-collects-by-time-alone",
         wrong="a tombstone is collected after its grace period although some replicas lack it",
         rule="a tombstone is collected only after all replicas have it (Dynamo 4.7)",
-        replacements=((AntiEntropy, "agreed_since", always(True)),),
-        plan=aged,
+        replacements=((AntiEntropy, "synced_since", always(True)),),
+        plan=long_partitions,
         trial="quorum-removals",
         duration_ms=4_000,
         per_second=60,
@@ -275,7 +275,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-counts-the-new-nodes-only",
         wrong="during a membership change, the old nodes are not consulted",
         rule="both memberships must form quorums during a change (Vertical Paxos, 2009)",
-        replacements=((QuorumCore, "lists_of", list_of_new_nodes),),
+        replacements=((QuorumCore, "preference_lists", list_of_new_nodes),),
         plan=plans.moves,
         trial="quorum-many-keys",
         nodes=7,
@@ -285,7 +285,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-settles-at-once",
         wrong="a node reports its keys as transferred too early",
         rule="state is transferred before the next configuration is complete (Vertical Paxos 2009)",
-        replacements=((AntiEntropy, "has_moved", always(True)),),
+        replacements=((AntiEntropy, "rebalance_complete", always(True)),),
         plan=plans.moves,
         trial="quorum-many-keys",
         nodes=7,
@@ -295,8 +295,8 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-own-ack-before-sync",
         wrong="a coordinator counts its own copy before it is durable",
         rule="a replica never loses acknowledged state (ABD 1995)",
-        replacements=((QuorumCore, "own_counts", always(True)),),
-        plan=alone,
+        replacements=((QuorumCore, "is_turn_durable", always(True)),),
+        plan=isolated_writers,
         trial="quorum-kept",
         per_second=150,
     ),
@@ -314,8 +314,8 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-forgets-time",
         wrong="a node reuses timestamps and phase numbers after a restart",
         rule="sequence numbers are used once, so a reply matches its request (ABD 1995)",
-        replacements=((TimestampAllocator, "recovered", always(0)),),
-        plan=rewound,
+        replacements=((TimestampAllocator, "recover_ceiling", always(0)),),
+        plan=clock_rewinds,
         trial="quorum-sessions",
         duration_ms=5_000,
         per_second=800,
@@ -324,8 +324,8 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-forgets-hints-when-sent",
         wrong="a hint is deleted when it is sent, before the target has stored it",
         rule="a hinted replica is deleted once its transfer succeeds (Dynamo 4.6)",
-        replacements=((Handoff, "give", give_and_forget),),
-        plan=handed,
+        replacements=((Handoff, "send_copy", send_and_drop_hint),),
+        plan=hinted_handoff,
         trial="quorum-handed",
         nodes=4,
     ),
@@ -333,8 +333,8 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-rounds",
         wrong="a delayed message from an earlier anti-entropy round completes the current one",
         rule="a tombstone is collected only after all replicas have it (Dynamo 4.7)",
-        replacements=((AntiEntropy, "proves", always(True)),),
-        plan=belated,
+        replacements=((AntiEntropy, "nonce_matches", always(True)),),
+        plan=late_anti_entropy,
         trial="quorum-churned",
         duration_ms=5_000,
         per_second=300,
@@ -343,8 +343,8 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-ignores-epochs",
         wrong="a replica processes messages from an older view",
         rule="a replica rejects older configurations (Vertical Paxos, 2009)",
-        replacements=((QuorumCore, "fenced", always(False)),),
-        plan=unaware,
+        replacements=((QuorumCore, "is_fenced", always(False)),),
+        plan=late_view_changes,
         trial="quorum-moved",
         nodes=7,
         per_second=150,
@@ -354,7 +354,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a replica returns to its initial view after a restart",
         rule="the current configuration survives crashes (Vertical Paxos, 2009)",
         replacements=((QuorumCore, "recovered_view", always(View(1, (1, 2, 3)))),),
-        plan=reborn,
+        plan=restart_after_move,
         trial="quorum-moved",
         nodes=5,
     ),

@@ -55,7 +55,7 @@ def start_with_all_committed(self: RaftCore, now_ns: int) -> None:
         self.commit_to(self.log.last)
 
 
-def follow_blindly(self: RaftCore, index: int) -> None:
+def commit_without_match(self: RaftCore, index: int) -> None:
     """Commit up to the leader's commit index without checking that the local log matches."""
     index = min(index, self.log.last)
     if index > self.log.commit and not self.incoming.installing:
@@ -119,7 +119,7 @@ memberships = world(
 )
 """A scenario that replaces several members at once during partitions."""
 
-comings_and_goings = world(
+removals_and_rejoins = world(
     Settings(latency_us=500, jitter_us=1500, loss=0.02),
     often("remove", 250, 0),
     often("split isolate-leader crash-leader", 300, 200, 600, 1200),
@@ -197,14 +197,14 @@ MUTANTS: tuple[Mutant, ...] = (
             (Members, "quorum", any_quorum),
             (Configurations, "agreed", agreed_by_any),
         ),
-        plan=comings_and_goings,
+        plan=removals_and_rejoins,
     ),
     Mutant(
         name="truncates-matched",
         wrong="a delayed Append truncates entries that match",
         rule="only conflicting entries are truncated (Raft paper 5.3, figure 2)",
         replacements=((RaftCore, "log_type", TruncatingLog),),
-        plan=plans.confusion,
+        plan=plans.mixed_faults,
     ),
     Mutant(
         name="commit-ahead-after-restart",
@@ -231,7 +231,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="commit-beyond-match",
         wrong="a follower commits entries without checking that its log matches",
         rule="commitIndex = min(leaderCommit, index of last new entry) (Raft paper, figure 2)",
-        replacements=((RaftCore, "follow_commit", follow_blindly),),
+        replacements=((RaftCore, "follow_commit", commit_without_match),),
         plan=split_leaders,
     ),
 )

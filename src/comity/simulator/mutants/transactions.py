@@ -70,12 +70,12 @@ def voted_by_most(self: CommitProtocol, name: Name, participant: int, *, yes: bo
         self._decide(name, affair, committed=True)
 
 
-def refuses_what_is_known(self: TxnTable, name: Name) -> bool:
+def reject_only_known(self: TxnTable, name: Name) -> bool:
     """Reject a late prepare only while the transaction's outcome is still remembered."""
     return name in self.outcomes
 
 
-def decide_and_say_otherwise(self: CommitProtocol, name: Name, affair: TxnState, committed: bool) -> None:
+def abort_after_timeout(self: CommitProtocol, name: Name, affair: TxnState, committed: bool) -> None:
     """Abort a transaction whose votes arrived late, even if all of them were yes."""
     _decide(self, name, affair, committed and affair.again_ns <= 20_000_000)
 
@@ -139,14 +139,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "late-vote",
         "a participant prepares a finished transaction that it has forgotten",
         "a prepare request for a forgotten transaction is always rejected",
-        (TxnTable, "refuses", refuses_what_is_known),
+        (TxnTable, "refuses", reject_only_known),
         plan=LOSSES,
     ),
     _mutant(
         "impatient",
         "a timeout aborts a transaction that all participants voted to commit",
         "the votes alone decide the outcome, however late they arrive",
-        (CommitProtocol, "_decide", decide_and_say_otherwise),
+        (CommitProtocol, "_decide", abort_after_timeout),
         plan=LOSSES,
     ),
     _mutant(

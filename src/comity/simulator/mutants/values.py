@@ -13,7 +13,7 @@ from comity.node.dispatch.tracking import TrackingTable
 from comity.node.runtime.errors import NO_QUORUM
 from comity.node.txn.scripts import ScriptExecutor
 from comity.simulator.mutants.mutation import Mutant, always
-from comity.simulator.mutants.plans import STRAYING, bad_links, often, quick, world
+from comity.simulator.mutants.plans import BRIEF_PARTITIONS, bad_links, often, quick, world
 from comity.simulator.settings import Settings
 from comity.store.values.node import Node
 from comity.store.values.rows import Rows
@@ -25,19 +25,19 @@ _changed, _tried = vars(TrackingTable)["_changed"], vars(BlockedClients)["_tried
 _free: dict[int, list[int]] = {}
 
 
-def begin_with_none(self: Rows, *arguments: Any) -> None:
+def init_without_free_ids(self: Rows, *arguments: Any) -> None:
     """Clear the free IDs left by an earlier object at the same address, possibly from another simulation."""
     _free.pop(id(self), None)
     _begin_rows(self, *arguments)
 
 
-def forget_and_offer(self: Rows, value: int) -> None:
+def forget_and_free_id(self: Rows, value: int) -> None:
     """Make the ID of a deleted value available for reuse."""
     _forget(self, value)
     _free.setdefault(id(self), []).append(value)
 
 
-def begin_again(self: Rows) -> int:
+def reuse_value_id(self: Rows) -> int:
     """Give a new value the ID of a deleted one, if there is any."""
     free = _free.get(id(self))
     return free.pop() if free else _begin_value(self)
@@ -69,7 +69,7 @@ def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) ->
         machine.read = partial(read, machine.read, vars(machine)["_context"])  # type: ignore[method-assign]
 
 
-def parted(self: BlockedClients, connection: Any) -> None:
+def ignore_disconnect(self: BlockedClients, connection: Any) -> None:
     """Keep a blocked client waiting after it has disconnected."""
 
 
@@ -80,7 +80,7 @@ def tried_again(self: BlockedClients, waiter: Any, replies: list[bytes]) -> list
     return answer
 
 
-def untold(self: TrackingTable) -> None:
+def invalidate_first_only(self: TrackingTable) -> None:
     """Invalidate only the first of the keys that a log entry changed."""
     self.context.changes.done = self.context.changes.done[:1]
     _changed(self)
@@ -102,7 +102,7 @@ engine.
 jumps = world(Settings(jitter_us=1000), often("jump jump jump transfer", 60, 0))
 """A scenario in which wall clocks jump frequently."""
 
-deaf = world(Settings(jitter_us=1000), often("one-way one-way isolate", 1200, 5300))
+one_way_partitions = world(Settings(jitter_us=1000), often("one-way one-way isolate", 1200, 5300))
 """A scenario in which one-way and full partitions last until clients get indeterminate errors."""
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -110,7 +110,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="pop-for-who-is-gone",
         wrong="a blocking pop removes an element for a disconnected client",
         rule="no element is popped for a disconnected client",
-        replacements=((BlockedClients, "part", parted),),
+        replacements=((BlockedClients, "part", ignore_disconnect),),
         nodes=3,
         per_second=200,
     ),
@@ -119,7 +119,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a pop with an unknown outcome is retried after a change of leader",
         rule="every popped element is delivered to a client",
         replacements=((BlockedClients, "_tried", tried_again),),
-        plan=deaf,
+        plan=one_way_partitions,
         duration_ms=15_000,
         nodes=3,
         per_second=400,
@@ -128,7 +128,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="change-untold",
         wrong="when several keys change at once, only the first is invalidated",
         rule="a tracking client receives an invalidation for every change",
-        replacements=((TrackingTable, "_changed", untold),),
+        replacements=((TrackingTable, "_changed", invalidate_first_only),),
         nodes=3,
         per_second=200,
     ),
@@ -137,7 +137,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a Pub/Sub message in a duplicated frame is delivered twice",
         rule="messages are delivered once, in publication order",
         replacements=((PubSub, "_is_new", always(True)),),
-        plan=world(bad_links(), STRAYING),
+        plan=world(bad_links(), BRIEF_PARTITIONS),
         nodes=3,
     ),
     Mutant(
@@ -153,9 +153,9 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a new value reuses the ID, and so the storage rows, of a deleted value",
         rule="storage rows belong to one value and are deleted with it",
         replacements=(
-            (Rows, "__init__", begin_with_none),
-            (Rows, "forget", forget_and_offer),
-            (Rows, "begin_value", begin_again),
+            (Rows, "__init__", init_without_free_ids),
+            (Rows, "forget", forget_and_free_id),
+            (Rows, "begin_value", reuse_value_id),
         ),
         plan=restarts,
         nodes=3,

@@ -9,7 +9,7 @@ from comity.keyspaces.catalogue import Catalogue, with_format
 from comity.node import Host
 from comity.node.control.cluster_version import ClusterVersion
 from comity.replica import SeededRng
-from comity.simulator.faults.mixed_versions import upgraded
+from comity.simulator.faults.mixed_versions import with_rolling_upgrade
 from comity.simulator.mutants.mutation import Mutant
 from comity.simulator.mutants.plans import World
 from comity.simulator.settings import Settings
@@ -19,7 +19,7 @@ _start = Host.__init__
 
 def rolling(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """Plan a rolling upgrade with no other faults."""
-    return upgraded(stream, Settings(), (), nodes, duration_ms)
+    return with_rolling_upgrade(stream, Settings(), (), nodes, duration_ms)
 
 
 def start_with_newest(self: Host, *arguments: Any, **options: Any) -> None:

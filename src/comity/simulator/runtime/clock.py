@@ -41,11 +41,11 @@ class NodeClock:
         """Return the wall clock's reading at virtual time `now_ns`."""
         return self._wall_ms + (now_ns - self._wall_anchor_ns) * self._wall_rate // WALL_PARTS
 
-    def due(self, monotonic_ns: int) -> int:
+    def virtual_time_of(self, monotonic_ns: int) -> int:
         """Return the earliest virtual time at which the monotonic clock has reached `monotonic_ns`."""
         return self._anchor_ns + -((self._monotonic_ns - monotonic_ns) * PARTS // self._rate)
 
-    def drift(self, now_ns: int, drift_ppm: int) -> None:
+    def set_drift(self, now_ns: int, drift_ppm: int) -> None:
         """Change the drift rate of the monotonic clock from now on."""
         self._monotonic_ns = self.monotonic(now_ns)
         self._anchor_ns = now_ns

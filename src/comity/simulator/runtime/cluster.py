@@ -14,7 +14,7 @@ from comity.simulator.runtime.environment import CLIENT_DELAY_NS, Environment, P
 from comity.simulator.runtime.process import Process
 from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import NAME
-from comity.simulator.workloads.collections import Elements
+from comity.simulator.workloads.collections import CollectionChecker
 
 
 class Cluster(Environment):
@@ -35,7 +35,7 @@ class Cluster(Environment):
         """
         self.totals: dict[str, list[int]] = {}
         """Counter key -> [acknowledged INCRs, INCRs with an unknown outcome]."""
-        self.elements = Elements()
+        self.elements = CollectionChecker()
         self._next_process = 0
 
     def leader(self) -> Process | None:
@@ -64,7 +64,7 @@ class Cluster(Environment):
         lost = {
             process.number
             for process in self.processes.values()
-            if process.dead_for_good or process.disk.damaged or process.number == number
+            if process.permanently_failed or process.disk.damaged or process.number == number
         }
         holders = self.case.settings.replicas or self.case.nodes
         few = self.trial.spares and len(lost) <= (holders - 1) // 2
@@ -90,10 +90,10 @@ class Cluster(Environment):
             # reachable, and the controller must consider it alive.
             governors = [host.keyspaces.governor for host in hosts if host.control.leads]
             known = [node for node in left if all(governor.alive(node) for governor in governors)]
-            return any(self._present(node) for node in known)
+            return any(self._is_reachable(node) for node in known)
         return 2 * len(left) > len(found.view.nodes)
 
-    def _present(self, number: int) -> bool:
+    def _is_reachable(self, number: int) -> bool:
         """Return True if a node is running and has working links to at least half of the others."""
         process = self.processes[number]
         links = self.network.links
@@ -122,7 +122,7 @@ class Cluster(Environment):
         if process.host is not None:
             process.stimulus(life, process.host.client_input.data, connection, data)
 
-    def level(self, level: str, key: str) -> Recorder:
+    def recorder_for(self, level: str, key: str) -> Recorder:
         """Return the recorder for operations on `key` at a consistency level below linearizable."""
         name, colon, _ = key.partition(":")
         # After resharding any two keys may be in different groups, so each key gets its own history.

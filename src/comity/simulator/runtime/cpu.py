@@ -13,7 +13,7 @@ COMMAND_NS = 2_500_000
 """Cost per command at speed 1. Deliberately high, so that a load small enough to simulate saturates
 a node.
 """
-MOST_COMMANDS = 20
+MAX_CHARGED_COMMANDS = 20
 """Maximum commands charged per turn, because a replica that catches up applies large batches cheaply."""
 
 
@@ -23,17 +23,17 @@ class Processor:
     def __init__(self, speed: float) -> None:
         self.speed = speed
         self.spent_ns = 0
-        self.free_ns = 0
-        self._done: dict[int, int] = {}
+        self.busy_until_ns = 0
+        self._charged: dict[int, int] = {}
         """For each group, the applied index or command count charged so far."""
 
-    def turned(self, now_ns: int, directory: KeyRouter) -> None:
+    def charge_turn(self, now_ns: int, directory: KeyRouter) -> None:
         """Charge for the turn that just ended, and mark the CPU busy for that long."""
         count = 0
         for number, served in directory.replicas.items():
             done = served.machine.applied if served.logged else served.commands
-            count += max(0, done - self._done.get(number, 0)) * (2 if served.leads else 1)
-            self._done[number] = done
-        cost_ns = round((TURN_NS + min(count, MOST_COMMANDS) * COMMAND_NS) / self.speed)
+            count += max(0, done - self._charged.get(number, 0)) * (2 if served.leads else 1)
+            self._charged[number] = done
+        cost_ns = round((TURN_NS + min(count, MAX_CHARGED_COMMANDS) * COMMAND_NS) / self.speed)
         self.spent_ns += cost_ns
-        self.free_ns = now_ns + cost_ns
+        self.busy_until_ns = now_ns + cost_ns

@@ -19,7 +19,7 @@ from comity.replica import Codec, KeyedProtocol, Member, Protocol
 from comity.simulator.errors import ViolationFound
 from comity.simulator.oracle import Oracle
 from comity.simulator.runtime.event_loop import EventLoop
-from comity.simulator.runtime.external_backend import Way
+from comity.simulator.runtime.external_backend import BackendLink
 from comity.simulator.runtime.network import Network
 from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import NAME, trial_of
@@ -30,7 +30,7 @@ Protocols = dict[str, Protocol | KeyedProtocol]
 """Replication protocols by name."""
 
 
-class Connected(Interface):
+class ClientEndpoint(Interface):
     """The client end of a simulated connection."""
 
     node: int
@@ -66,10 +66,10 @@ class Environment(ABC):
         """The non-Byzantine nodes, the only ones that ordinary clients connect to."""
         self.world = EventLoop()
         self.oracle = Oracle()
-        self.way = Way(self.world, case.seed)
+        self.backend_link = BackendLink(self.world, case.seed)
         """The link to the simulated external backend, for keyspaces stored there."""
         self.network = Network(self.world, case.settings, case.seed)
-        self.network.sample = _survives_coding
+        self.network.sample = _check_round_trip
         self.events: list[tuple[int, int, str]] = []
         """(time_ns, node, description) of lifecycle events and faults, for diagrams and reports."""
         self.boots = 0
@@ -79,7 +79,7 @@ class Environment(ABC):
         """Node -> number of active faults that make the controller consider it dead."""
         self.formats: dict[int, Formats] = {}
         """The cluster format versions that each node supports, as announced in its handshake."""
-        self.prey: dict[str, int] = {}
+        self.crash_triggers: dict[str, int] = {}
         """Trigger for targeted crashes ("voter" or "young-leader") -> number of active faults that use it."""
         self.codecs: dict[int, Codec] = {}
         """Message codecs of the groups under test, by group number."""
@@ -87,7 +87,7 @@ class Environment(ABC):
         """Callbacks invoked whenever a node starts a replica of a group under test."""
         self.move_failure = ""
         """Why the controller last restarted or abandoned a migration, such as a keyspace's creation."""
-        self._connections: dict[int, Connected] = {}
+        self._connections: dict[int, ClientEndpoint] = {}
         self._next_connection = 0
 
     @abstractmethod
@@ -108,13 +108,13 @@ class Environment(ABC):
         # A keyspace that may lose acknowledged writes can legitimately apply different entries at one index.
         if isinstance(group, LogReplica) and not (self.trial.loses and group.number != 0):
             self.oracle.watch(node, group)
-        tried = not self.trial.prefix or self.trial.transactions or group.name.partition(":")[0] == NAME
-        if tried and (group.logged or group.keyed):
+        under_test = not self.trial.prefix or self.trial.transactions or group.name.partition(":")[0] == NAME
+        if under_test and (group.logged or group.keyed):
             self.codecs[group.number] = group.protocol.codec
             for watcher in self.watchers:
                 watcher(node, group)
 
-    def persuade(self, host: Host) -> None:
+    def inject_suspicions(self, host: Host) -> None:
         """Patch a node's controller so that it considers the nodes in `suspected` dead."""
         governor = host.keyspaces.governor
         alive = governor.alive
@@ -122,26 +122,26 @@ class Environment(ABC):
 
     # -- clients
 
-    def new_connection(self, client: Connected | None) -> int:
+    def new_connection(self, client: ClientEndpoint | None) -> int:
         """Allocate a connection ID. If `client` is None, replies on the connection are discarded."""
         self._next_connection += 1
         if client is not None:
             self._connections[self._next_connection] = client
         return self._next_connection
 
-    def replied(self, connection: int, data: bytes) -> None:
+    def send_reply(self, connection: int, data: bytes) -> None:
         """Deliver a node's reply to its client after the client latency."""
         client = self._connections.get(connection)
         if client is not None:
             self.world.after(CLIENT_DELAY_NS, client.received, connection, data)
 
-    def closed(self, connection: int) -> None:
+    def close_connection(self, connection: int) -> None:
         """Close a connection from the node's side. The client notices after any replies in flight."""
         client = self._connections.pop(connection, None)
         if client is not None:
             self.world.after(2 * CLIENT_DELAY_NS, _lost, client, connection)
 
-    def forget(self, connection: int) -> None:
+    def forget_connection(self, connection: int) -> None:
         """Drop a connection that its client has closed."""
         self._connections.pop(connection, None)
 
@@ -150,15 +150,15 @@ class Environment(ABC):
         self.network.process_died(node)
         for connection, client in list(self._connections.items()):
             if client.node == node and client.connection == connection:
-                self.closed(connection)
+                self.close_connection(connection)
 
 
-def _lost(client: Connected, connection: int) -> None:
+def _lost(client: ClientEndpoint, connection: int) -> None:
     if client.connection == connection:
         client.disconnected()
 
 
-def _survives_coding(envelopes: list[Envelope]) -> None:
+def _check_round_trip(envelopes: list[Envelope]) -> None:
     frames = FrameParser().feed(encode_frame(envelopes))
     if [tuple(message) for message in frames[0]] != [tuple(envelope) for envelope in envelopes]:
         raise ViolationFound("format", "a frame changed when it was encoded and decoded")

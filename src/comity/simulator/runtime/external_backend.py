@@ -23,7 +23,7 @@ from comity.replica import SeededRng
 from comity.simulator.runtime.event_loop import EventLoop
 
 MILLISECOND_NS = 1_000_000
-WAYS = ("refused", "lost", "unanswered", "late", "slow", "down")
+FAULT_MODES = ("refused", "lost", "unanswered", "late", "slow", "down")
 """How a call can fail: it is refused, never arrives, executes but loses its response, executes long after it
 timed out, is slow in one direction, or finds the backend down for a while.
 """
@@ -92,49 +92,49 @@ class SimulatedEngine:
         """Do nothing, as there is no connection to close."""
 
 
-def carry_out(engine: Engine, errand: EngineCall) -> tuple[Callable[[Any], None], Any]:
+def execute_call(engine: Engine, call: EngineCall) -> tuple[Callable[[Any], None], Any]:
     """Run a call on the backend, and return the callback to invoke and its argument."""
     try:
-        return errand.done, errand.call(engine)
+        return call.done, call.call(engine)
     except EngineError as error:
-        return errand.failed, error
+        return call.failed, error
 
 
-class Way:
+class BackendLink:
     """The link from all nodes to the backend. The seed chooses its fault modes and their probability."""
 
     def __init__(self, world: EventLoop, seed: int) -> None:
         self.world, self.engine = world, SimulatedEngine()
         stream = self.stream = SeededRng(seed, "engine")
-        self.ways = [way for way in WAYS if stream.chance(0.6)] or ["slow"]
-        self.often = stream.pick((0.003, 0.02, 0.06))
-        self._down_ns = 0
+        self.fault_modes = [way for way in FAULT_MODES if stream.chance(0.6)] or ["slow"]
+        self.fault_probability = stream.pick((0.003, 0.02, 0.06))
+        self._down_until_ns = 0
 
-    def send(self, errand: EngineCall, tell: Callable[..., None], *, faulty: bool) -> None:
+    def send(self, call: EngineCall, deliver: Callable[..., None], *, faulty: bool) -> None:
         """Send a call to the backend, and pass its callback and result to `deliver`. Inject faults if
         `faulty`.
         """
         stream, world = self.stream, self.world
-        way = stream.pick(self.ways) if faulty and stream.chance(self.often) else ""
-        there_ns, back_ns = (stream.between(100_000, 3 * MILLISECOND_NS) for _ in range(2))
+        mode = stream.pick(self.fault_modes) if faulty and stream.chance(self.fault_probability) else ""
+        request_ns, response_ns = (stream.between(100_000, 3 * MILLISECOND_NS) for _ in range(2))
         long_ns = stream.pick((20, 100, 400, 1500)) * MILLISECOND_NS
-        if way == "down":
-            self._down_ns = world.now_ns + long_ns // 4
-        if way == "refused" or world.now_ns < self._down_ns:
-            world.after(back_ns, tell, errand.failed, Unavailable("connection refused"))
+        if mode == "down":
+            self._down_until_ns = world.now_ns + long_ns // 4
+        if mode == "refused" or world.now_ns < self._down_until_ns:
+            world.after(response_ns, deliver, call.failed, Unavailable("connection refused"))
             return
-        if way == "late" or (way == "slow" and stream.chance(0.5)):
-            there_ns += long_ns
-        elif way == "slow":
-            back_ns += long_ns
-        answered = way in ("", "slow")
+        if mode == "late" or (mode == "slow" and stream.chance(0.5)):
+            request_ns += long_ns
+        elif mode == "slow":
+            response_ns += long_ns
+        answered = mode in ("", "slow")
 
         def arrive() -> None:
-            told = carry_out(self.engine, errand)
+            told = execute_call(self.engine, call)
             if answered:
-                world.after(back_ns, tell, *told)
+                world.after(response_ns, deliver, *told)
 
-        if way != "lost":
-            world.after(there_ns, arrive)
+        if mode != "lost":
+            world.after(request_ns, arrive)
         if not answered:
-            world.after(10 * MILLISECOND_NS, tell, errand.failed, EngineError("the connection broke"))
+            world.after(10 * MILLISECOND_NS, deliver, call.failed, EngineError("the connection broke"))

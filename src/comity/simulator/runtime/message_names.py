@@ -12,27 +12,27 @@ from comity.node.runtime import messages
 from comity.protocols.paxos.core import PaxosCore
 from comity.replica import Codec
 
-OF_HOSTS: dict[int, Any] = {
+NODE_MESSAGE_TYPES: dict[int, Any] = {
     messages.KIND_FORWARD: messages.Forward,
     messages.KIND_DECLINE: messages.NotLeader,
     messages.KIND_RELAY: messages.Relay,
     messages.KIND_RELAYED: messages.Relayed,
 }
 """Node-level messages that carry a group's commands, by envelope kind."""
-ITEMS = 12
-LETTERS = 60
-DEPTH = 6
+MAX_ITEMS = 12
+MAX_CHARACTERS = 60
+MAX_DEPTH = 6
 
 
-def opened(codecs: Mapping[int, Codec], envelopes: Sequence[Envelope]) -> list[Any]:
+def decode_messages(codecs: Mapping[int, Codec], envelopes: Sequence[Envelope]) -> list[Any]:
     """Decode the messages for the groups in `codecs`. An undecodable message is returned as bytes."""
     found = []
     for group, kind, body in envelopes:
         try:
             if group in codecs and kind == messages.KIND_CORE:
                 found.append(codecs[group].decode(body))
-            elif group in codecs and kind in OF_HOSTS:
-                found.append(messages.decode(OF_HOSTS[kind], body))
+            elif group in codecs and kind in NODE_MESSAGE_TYPES:
+                found.append(messages.decode(NODE_MESSAGE_TYPES[kind], body))
         except msgspec.DecodeError:
             found.append(bytes(body))
     return found
@@ -55,23 +55,26 @@ def names_of(message: Any) -> list[str]:
     return list(dict.fromkeys(type(each).__name__ for each in (message, *inner)))
 
 
-def plain(value: Any, depth: int = DEPTH) -> Any:
+def to_display_json(value: Any, depth: int = MAX_DEPTH) -> Any:
     """Convert a message or status to JSON-compatible data for display, truncating long values."""
     if value is None or (isinstance(value, int) and abs(value) < 1 << 53):  # A browser rounds larger ones.
         return value
     if depth and (fields := _fields(value)):
-        return {str(name): plain(each, depth - 1) for name, each in list(fields.items())[: 3 * ITEMS]}
+        return {
+            str(name): to_display_json(each, depth - 1)
+            for name, each in list(fields.items())[: 3 * MAX_ITEMS]
+        }
     if depth and isinstance(value, list | tuple):
-        more = [f"and {len(value) - ITEMS} more"] if len(value) > ITEMS else []
-        return [*(plain(each, depth - 1) for each in value[:ITEMS]), *more]
+        more = [f"and {len(value) - MAX_ITEMS} more"] if len(value) > MAX_ITEMS else []
+        return [*(to_display_json(each, depth - 1) for each in value[:MAX_ITEMS]), *more]
     if isinstance(value, bytes | memoryview):
-        value = "".join(chr(byte) if 32 <= byte < 127 else "·" for byte in value[: LETTERS + 1])
-    return shortened(str(value), LETTERS)
+        value = "".join(chr(byte) if 32 <= byte < 127 else "·" for byte in value[: MAX_CHARACTERS + 1])
+    return shortened(str(value), MAX_CHARACTERS)
 
 
-def shortened(words: str, most: int) -> str:
+def shortened(text: str, limit: int) -> str:
     """Truncate `text` to `limit` characters, ending in an ellipsis if it was cut."""
-    return words if len(words) <= most else words[: most - 1] + "…"
+    return text if len(text) <= limit else text[: limit - 1] + "…"
 
 
 def _fields(value: Any) -> Mapping[Any, Any]:

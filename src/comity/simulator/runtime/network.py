@@ -132,19 +132,19 @@ class Network:
         base = self.settings.latency_us * MICROSECOND_NS
         return base + stream.below(base // 2 + 1)
 
-    def follow(self, timing: Timing) -> None:
+    def use_timing(self, timing: Timing) -> None:
         """Record or replay timing choices with `timing` from now on."""
         self.timing = timing
         if timing.steady:
             self.loss = self.duplicate = self.reorder = 0.0
 
-    def _least_ns(self, link: Link) -> int:
+    def _min_latency_ns(self, link: Link) -> int:
         return link.latency_ns if self.settings.latencies_us else self.settings.latency_us * MICROSECOND_NS
 
-    def _takes(self, kind: DelayKind, link: Link, least_ns: int, more_ns: int) -> int:
+    def _duration_ns(self, kind: DelayKind, link: Link, least_ns: int, more_ns: int) -> int:
         if self.timing is None:
             return least_ns + more_ns
-        return self.timing.takes(kind, link.source, link.target, least_ns, least_ns + more_ns)
+        return self.timing.duration_ns(kind, link.source, link.target, least_ns, least_ns + more_ns)
 
     # -- frames
 
@@ -156,38 +156,40 @@ class Network:
             self.lost += 1
             return
         stream, timing = link.stream, self.timing
-        told = timing.find("delay", source, target, envelopes) if timing and not link.cuts else None
-        if link.cuts or (self.loss and stream.unit() < self.loss) or (told and told.kind == "loss"):
+        scripted = timing.find("delay", source, target, envelopes) if timing and not link.cuts else None
+        if link.cuts or (self.loss and stream.unit() < self.loss) or (scripted and scripted.kind == "loss"):
             self.lost += 1
             if timing and not link.cuts:
-                timing.note("loss", source, target, 0)
+                timing.record("loss", source, target, 0)
             if self.on_frame is not None:
                 self.on_frame(source, target, self.world.now_ns, LOST, envelopes)
             return
         if self.sample is not None and self.sent & 63 == 0:
             self.sample(envelopes)
-        self._deliver(link, envelopes, told, "delay")
-        told = timing.find("duplicate", source, target, envelopes) if timing else None
-        if told or (self.duplicate and stream.unit() < self.duplicate):
+        self._deliver(link, envelopes, scripted, "delay")
+        scripted = timing.find("duplicate", source, target, envelopes) if timing else None
+        if scripted or (self.duplicate and stream.unit() < self.duplicate):
             self.repeated += 1
-            self._deliver(link, envelopes, told, "duplicate")
+            self._deliver(link, envelopes, scripted, "duplicate")
 
-    def _deliver(self, link: Link, envelopes: list[Envelope], told: Delay | None, kind: DelayKind) -> None:
+    def _deliver(
+        self, link: Link, envelopes: list[Envelope], scripted: Delay | None, kind: DelayKind
+    ) -> None:
         world, stream, timing = self.world, link.stream, self.timing
         if timing and timing.steady:
-            delay = self._least_ns(link)
+            delay = self._min_latency_ns(link)
         else:
             delay = link.latency_ns + int(-math.log(1.0 - stream.unit()) * self._jitter_ns)
         arrival = world.now_ns + delay * link.slow
         overtaken = self.reorder and stream.unit() < self.reorder
         if overtaken:
             arrival += stream.below(REORDER_NS)
-        if timing and told:
-            arrival, overtaken = max(arrival, timing.until_ns(told)), told.kind != "delay"
+        if timing and scripted:
+            arrival, overtaken = max(arrival, timing.until_ns(scripted)), scripted.kind != "delay"
         if not overtaken:
             arrival = link.last_arrival_ns = max(arrival, link.last_arrival_ns)
         if timing:
-            timing.note(
+            timing.record(
                 "reorder" if overtaken and kind == "delay" else kind, link.source, link.target, arrival
             )
         if self.on_frame is not None:
@@ -197,7 +199,7 @@ class Network:
 
     # -- connections
 
-    def want(self, source: int, targets: Sequence[int]) -> None:
+    def set_peers(self, source: int, targets: Sequence[int]) -> None:
         """Make `source` connect to the nodes in `targets`, and disconnect from all others."""
         for (origin, target), link in self.links.items():
             if origin != source:
@@ -241,7 +243,7 @@ class Network:
         link.generation += 1
         link.dialled = True
         more_ns += link.stream.below(REDIAL_NS // 2)
-        delay_ns = self._takes("dial", link, least_ns + link.latency_ns, more_ns)
+        delay_ns = self._duration_ns("dial", link, least_ns + link.latency_ns, more_ns)
         self.world.after(delay_ns, self._dial, link, link.generation)
 
     def _dial(self, link: Link, generation: int) -> None:
@@ -272,7 +274,7 @@ class Network:
         for broken in (link, self.links[target, source]):
             if broken.up:
                 self.world.after(
-                    self._takes(
+                    self._duration_ns(
                         "time-out", broken, LINK_TIMEOUT_NS, broken.stream.below(LINK_TIMEOUT_NS // 4)
                     ),
                     self._time_out,
@@ -294,7 +296,7 @@ class Network:
         source.link_lost(source.life, link.target, False)
         self._redial(link, REDIAL_NS)
 
-    def part(self, side: Sequence[int]) -> Callable[[], None]:
+    def partition(self, side: Sequence[int]) -> Callable[[], None]:
         """Partition the nodes in `side` from the rest. Return a function that undoes it."""
         others = [node for node in self.processes if node not in side]
         return self.cut_all([pair for a in side for b in others for pair in ((a, b), (b, a))])

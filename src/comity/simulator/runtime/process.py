@@ -16,10 +16,10 @@ from comity.node.runtime.turn import Envelope, Job, Turn
 from comity.placement import NOWHERE, Machine
 from comity.protocols.byzantine.charter import write_charters
 from comity.replica import InvariantBroken, SeededRng
-from comity.simulator.byzantine.charters import charter_of, liar_of, secret_of
+from comity.simulator.byzantine.charters import charter_of, faulty_node_for, secret_of
 from comity.simulator.byzantine.faulty_node import FaultyNode
 from comity.simulator.errors import ViolationFound
-from comity.simulator.faults.mixed_versions import BEFORE, check_readable
+from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, check_readable
 from comity.simulator.runtime.clock import NodeClock
 from comity.simulator.runtime.cpu import Processor
 from comity.simulator.runtime.disk import RESERVE_BYTES, Disk
@@ -92,13 +92,13 @@ class Process:
         self.life = 0
         self.listening = False
         self.paused = False
-        self.dead_for_good = False
-        self.formats = BEFORE if number in settings.earlier else READ
+        self.permanently_failed = False
+        self.formats = PREVIOUS_FORMATS if number in settings.earlier else READ
         """The cluster format versions that the installed release supports."""
         self.crash_in_turn = False
         self.restart_when_stopped = False
         self.joining = False
-        self.retreated = False
+        self.byzantine_only = False
         """Whether the node hit a fatal error and restarted to serve only its Byzantine keyspace."""
         self.liar: FaultyNode | None = None
         self._backlog: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
@@ -106,7 +106,7 @@ class Process:
         self._wake_ns = -1
         self._turns = 0
         self._loop_us = settings.loop_us
-        self._standing: tuple[int, int, bool] = (0, 0, False)
+        self._election_state: tuple[int, int, bool] = (0, 0, False)
         self.processor = Processor(settings.speeds[number - 1]) if settings.speeds else None
         self._machine = Machine({"zone": settings.zones[number - 1]}) if settings.zones else NOWHERE
 
@@ -121,7 +121,7 @@ class Process:
         """Start the process from its disk, and check that recovery rejects the WAL exactly if it is
         damaged.
         """
-        if self.host is not None or self.dead_for_good:
+        if self.host is not None or self.permanently_failed:
             return
         self.life += 1
         damaged = set(self.disk.damaged)
@@ -132,7 +132,7 @@ class Process:
                 raise ViolationFound(
                     "corruption", f"recovery rejected an intact log: {error}", self.number
                 ) from error
-            self.dead_for_good = True
+            self.permanently_failed = True
             self.environment.event(self.number, "refused")
             return
         if damaged:
@@ -168,32 +168,39 @@ class Process:
             machine=self._machine,
             charters=(write_charters([charter_of(case)]),) if self.environment.trial.chartered else (),
             signing_key=secret_of(self.number),
-            charters_only=self.retreated,
+            charters_only=self.byzantine_only,
         )
         check_readable(self.engine, self.formats, self.number)
-        around = self.environment
-        around.formats[self.number] = self.formats
-        around.boots += 1
+        environment = self.environment
+        environment.formats[self.number] = self.formats
+        environment.boots += 1
         processor = self.processor
         hooks = DriverHooks(
             cpu_time_ns=lambda: 0 if processor is None else processor.spent_ns,
-            on_replica_created=partial(around.watch, self.number),
+            on_replica_created=partial(environment.watch, self.number),
         )
         host = self.host = Host(
-            config, journal, self.engine, around.protocols, case.seed, around.note, around.limits, hooks
+            config,
+            journal,
+            self.engine,
+            environment.protocols,
+            case.seed,
+            environment.note,
+            environment.limits,
+            hooks,
         )
-        around.persuade(host)
+        environment.inject_suspicions(host)
         if self.number in case.liars:
-            self.liar = liar_of(case, host, control=not around.trial.prefix)
+            self.liar = faulty_node_for(case, host, control=not environment.trial.prefix)
         self.listening = True
         self.paused = False
         self._wake_ns = -1
         for group in host.directory.replicas.values():
-            around.watch(self.number, group)
-        self._at()
+            environment.watch(self.number, group)
+        self._update_clock()
         host.start()
         self.environment.event(self.number, "boot")
-        self._soon()
+        self._schedule_turn()
 
     def crash(self, why: str = "crash") -> None:
         """Kill the process at once. Unsynced writes may be lost, torn or misdirected."""
@@ -211,7 +218,7 @@ class Process:
         if misdirect and not self.environment.may_lose(self.number):
             # It would destroy this node's log, which the keyspace could not tolerate now.
             misdirect = False
-        self.volume.crashed(self.disk)
+        self.volume.on_crash(self.disk)
         self.disk.crash(misdirect, settings.torn)
         self.engine = self.engine.crashed()
         self.engine.full = self.disk.full
@@ -238,11 +245,11 @@ class Process:
     def stop(self) -> None:
         """Shut the process down gracefully, and restart it afterwards."""
         if self.host is not None and not self.paused:
-            self._at()
+            self._update_clock()
             self.host.stop()
             self.restart_when_stopped = True
             self.environment.event(self.number, "stop")
-            self._soon()
+            self._schedule_turn()
 
     def install(self, formats: Formats) -> None:
         """Restart the node with a release that supports `formats`."""
@@ -250,7 +257,7 @@ class Process:
         self.resume()
         self.stop()
 
-    def order(self, *words: str) -> None:
+    def send_command(self, *words: str) -> None:
         """Send the node a command as an operator, and discard the reply."""
         if self.host is not None and not self.paused:
             clients, number = self.host.client_input, self.environment.new_connection(None)
@@ -261,7 +268,7 @@ class Process:
 
     # -- input events
 
-    def _at(self) -> None:
+    def _update_clock(self) -> None:
         assert self.host is not None
         self.host.at(*self.clock.read(self.world.now_ns))
 
@@ -284,7 +291,7 @@ class Process:
             raise ViolationFound("invariant", host.peers.contradicted, self.number)
         if not self._turn_due:
             if host.wants_turn():
-                self._soon()
+                self._schedule_turn()
             else:
                 self._schedule_wake()
 
@@ -301,7 +308,7 @@ class Process:
         hello = (peer, f"node{peer}:1", incarnation, directory, self.environment.formats[peer])
         if self.host is not None:
             if not self.paused:
-                self.volume.met(peer, self.disk)
+                self.volume.on_handshake(peer, self.disk)
             self.stimulus(life, self.host.peers.introduced, *hello)
 
     def objection(self, peer: int, incarnation: int, directory: str) -> str:
@@ -317,11 +324,11 @@ class Process:
 
     # -- turns
 
-    def _soon(self) -> None:
+    def _schedule_turn(self) -> None:
         if not self._turn_due:
             self._turn_due = True
-            busy_ns = max(0, self.processor.free_ns - self.world.now_ns) if self.processor else 0
-            self.world.after(busy_ns + self._takes("turn", self._loop_us, 1), self._turn, self.life)
+            busy_ns = max(0, self.processor.busy_until_ns - self.world.now_ns) if self.processor else 0
+            self.world.after(busy_ns + self._duration_ns("turn", self._loop_us, 1), self._turn, self.life)
 
     def _turn(self, life: int) -> None:
         if life != self.life or self.host is None:
@@ -330,7 +337,7 @@ class Process:
             self._backlog.append((self._turn, (life,)))
             return
         self._turn_due = False
-        self._at()
+        self._update_clock()
         self._turns += 1
         try:
             turn = self.host.turn()
@@ -338,20 +345,20 @@ class Process:
                 self.host.check()
         except (InvariantBroken, AssertionError) as error:
             raise ViolationFound("invariant", str(error), self.number) from error
-        if self.host.fatal is not None and self.host.chartered and not self.retreated:
-            self.retreated = True
+        if self.host.fatal is not None and self.host.chartered and not self.byzantine_only:
+            self.byzantine_only = True
             self.crash("retreat")
             self.world.after(50 * MILLISECOND_NS, self.boot)
             return
         if self.liar is not None and (self.host.chartered or not self.environment.healed):
-            self.liar.twist(turn)
+            self.liar.tamper(turn)
         if self.host.fatal is not None:
             raise ViolationFound(
                 "invariant", f"the node stopped with a fatal error: {self.host.fatal}", self.number
             )
         if self.processor is not None:
-            self.processor.turned(self.world.now_ns, self.host.directory)
-        self._carry_out(turn)
+            self.processor.charge_turn(self.world.now_ns, self.host.directory)
+        self._perform(turn)
         if life != self.life:
             return
         if self.host.stopped:
@@ -362,31 +369,31 @@ class Process:
                 self.world.after(50 * MILLISECOND_NS, self.boot)
             return
         self._schedule_wake()
-        if self.environment.prey:
-            self._notice(self.host.default.core)
+        if self.environment.crash_triggers:
+            self._check_crash_triggers(self.host.default.core)
 
-    def _notice(self, core: Any) -> None:
+    def _check_crash_triggers(self, core: Any) -> None:
         """Schedule a crash if an active fault targets nodes that have just voted or just become leader."""
-        standing = (getattr(core, "term", 0), getattr(core, "vote", 0), core.leader == self.number)
-        before, self._standing = self._standing, standing
-        if standing == before:
+        state = (getattr(core, "term", 0), getattr(core, "vote", 0), core.leader == self.number)
+        before, self._election_state = self._election_state, state
+        if state == before:
             return
-        prey = self.environment.prey
-        voted = standing[1] not in (0, self.number) and standing[:2] != before[:2]
-        leads = standing[2] and not before[2]
-        if (voted and "voter" in prey) or (leads and "young-leader" in prey):
+        triggers = self.environment.crash_triggers
+        voted = state[1] not in (0, self.number) and state[:2] != before[:2]
+        leads = state[2] and not before[2]
+        if (voted and "voter" in triggers) or (leads and "young-leader" in triggers):
             delay = self.stream.between(300, 14_000) * MICROSECOND_NS
             down = self.stream.pick((2, 5, 20, 150, 400)) * MILLISECOND_NS
-            self.world.after(delay, self._struck, self.life, down)
+            self.world.after(delay, self._triggered_crash, self.life, down)
 
-    def _struck(self, life: int, down_ns: int) -> None:
+    def _triggered_crash(self, life: int, down_ns: int) -> None:
         if life == self.life and self.host is not None and not self.environment.healed:
             self.crash("crash at a delicate moment")
             self.world.after(down_ns, self.boot)
 
-    def _carry_out(self, turn: Turn) -> None:
+    def _perform(self, turn: Turn) -> None:
         if self.crash_in_turn and (turn.frames or turn.journal or turn.replies):
-            self._carry_out_some(turn)
+            self._perform_some_and_crash(turn)
             return
         send = self.environment.network.send
         for peer, envelopes in turn.frames:
@@ -405,11 +412,11 @@ class Process:
             self.world.after(MICROSECOND_NS, self.stimulus, self.life, self.host.worked, number)
         for errand in turn.errands:
             faulty = bool(self.case.faults) and not self.environment.healed
-            self.environment.way.send(errand, partial(self.stimulus, self.life), faulty=faulty)
+            self.environment.backend_link.send(errand, partial(self.stimulus, self.life), faulty=faulty)
         if turn.links is not None:
-            self.environment.network.want(self.number, list(turn.links))
+            self.environment.network.set_peers(self.number, list(turn.links))
 
-    def _carry_out_some(self, turn: Turn) -> None:
+    def _perform_some_and_crash(self, turn: Turn) -> None:
         """Perform a random subset of a turn's effects in random order, then crash, as a real I/O driver
         might.
         """
@@ -426,28 +433,30 @@ class Process:
         self.environment.network.send(self.number, peer, envelopes)
 
     def _reply(self, connection: int, data: bytes) -> None:
-        self.environment.replied(connection, data)
+        self.environment.send_reply(connection, data)
 
     def _close(self, connection: int) -> None:
-        self.environment.closed(connection)
+        self.environment.close_connection(connection)
         if self.host is not None:
             self.host.client_input.disconnected(connection)
 
     # -- time
 
-    def _takes(self, kind: DelayKind, between_us: tuple[int, int], slow: int) -> int:
+    def _duration_ns(self, kind: DelayKind, between_us: tuple[int, int], slow: int) -> int:
         low, high = between_us
         drawn_ns = self.stream.between(low, high) * MICROSECOND_NS * slow
         timing = self.environment.network.timing
         return (
-            timing.takes(kind, self.number, 0, low * MICROSECOND_NS * slow, drawn_ns) if timing else drawn_ns
+            timing.duration_ns(kind, self.number, 0, low * MICROSECOND_NS * slow, drawn_ns)
+            if timing
+            else drawn_ns
         )
 
     def _schedule_wake(self) -> None:
         assert self.host is not None
         if self.host.deadline_ns >= NEVER_NS:
             return
-        due = max(self.clock.due(self.host.deadline_ns), self.world.now_ns)
+        due = max(self.clock.virtual_time_of(self.host.deadline_ns), self.world.now_ns)
         if self._wake_ns < 0 or due < self._wake_ns:
             self._wake_ns = due
             self.world.at(due, self._woken, self.life, due)
@@ -464,13 +473,13 @@ class Process:
         if self.paused:
             self._backlog.append((self._wake, ()))
             return
-        self._at()
+        self._update_clock()
         try:
             due = self.host.wake()
         except (InvariantBroken, AssertionError) as error:
             raise ViolationFound("invariant", str(error), self.number) from error
         if due:
-            self._soon()
+            self._schedule_turn()
         else:
             self._schedule_wake()
 
@@ -488,32 +497,32 @@ class Process:
             if self.host is not None:
                 self.stimulus(self.life, self.host.disk.has_room)
 
-    def _begin_write(self, order: JournalWrite) -> None:
+    def _begin_write(self, write: JournalWrite) -> None:
         assert self.host is not None
-        if not self.disk.fits(order):
-            self.stimulus(self.life, self.host.journal_failed, order.sequence, NO_SPACE)
-            self.world.after(DISK_RETRY_NS, self._retry_write, self.life, order)
+        if not self.disk.fits(write):
+            self.stimulus(self.life, self.host.journal_failed, write.sequence, NO_SPACE)
+            self.world.after(DISK_RETRY_NS, self._retry_write, self.life, write)
             return
         if self.disk.full:
             self.stimulus(self.life, self.host.disk.ran_low, NO_SPACE)
-        self.world.trace(order.data)
-        self.disk.begin(order)
-        delay = self._takes("sync", self.case.settings.fsync_us, self.disk.slow)
+        self.world.trace(write.data)
+        self.disk.begin(write)
+        delay = self._duration_ns("sync", self.case.settings.fsync_us, self.disk.slow)
         self.world.after(delay, self._written, self.life)
 
-    def _retry_write(self, life: int, order: JournalWrite) -> None:
+    def _retry_write(self, life: int, write: JournalWrite) -> None:
         if life == self.life and self.host is not None:
-            self._begin_write(order)
+            self._begin_write(write)
 
     def _written(self, life: int) -> None:
         # A write completes even while the process is paused. After a crash, `Disk.crash` has settled it.
         if life != self.life or self.host is None:
             return
-        order = self.disk.complete()
-        self.stimulus(life, self.host.journal_written, order.sequence)
+        write = self.disk.complete()
+        self.stimulus(life, self.host.journal_written, write.sequence)
 
     def _begin_job(self, job: Job) -> None:
-        delay = self._takes("job", self.case.settings.job_us, self.disk.slow)
+        delay = self._duration_ns("job", self.case.settings.job_us, self.disk.slow)
         late = self.stream.chance(self.case.settings.job_late)
         if not late:
             job.run()

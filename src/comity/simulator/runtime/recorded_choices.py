@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from comity.node import Envelope
 from comity.replica import Codec
 from comity.simulator.runtime.event_loop import EventLoop
-from comity.simulator.runtime.message_names import names_of, opened
+from comity.simulator.runtime.message_names import decode_messages, names_of
 from comity.simulator.settings import Case, Delay, DelayKind
 
 MILLISECOND_NS = 1_000_000
@@ -19,14 +19,14 @@ EARLY_NS = 20 * MILLISECOND_NS
 """A recorded delay also covers actions that start this much earlier, as they do once earlier delays are
 removed.
 """
-NOTED_AFTER_MS = 3_000
+RECORD_INTO_RECOVERY_MS = 3_000
 """How far into the recovery phase delays are recorded."""
 
-Line = tuple[str, int, int]
+Channel = tuple[str, int, int]
 """A sequence of actions that delays apply to: (kind, node, peer)."""
 
 
-def _line(kind: DelayKind, node: int, peer: int) -> Line:
+def _channel(kind: DelayKind, node: int, peer: int) -> Channel:
     return "delay" if kind in ("loss", "reorder") else kind, node, peer
 
 
@@ -37,24 +37,24 @@ def _name(delay: Delay) -> str:
 class Timing:
     """Applies a case's explicit delays and, if `recording`, records the run's timing as delays."""
 
-    def __init__(self, world: EventLoop, case: Case, codecs: Mapping[int, Codec], notes: bool) -> None:
-        self.world, self.codecs, self.notes = world, codecs, notes
+    def __init__(self, world: EventLoop, case: Case, codecs: Mapping[int, Codec], recording: bool) -> None:
+        self.world, self.codecs, self.recording = world, codecs, recording
         self.steady = case.settings.steady
         self.began_ns = world.now_ns
-        self.noted: list[Delay] = []
+        self.recorded: list[Delay] = []
         """The delays that reproduce this run's timing in a case with `Settings.steady`."""
-        self.struck: dict[Delay, list[str]] = {}
+        self.matched: dict[Delay, list[str]] = {}
         """The case's delays that affected anything, each with the names of the messages that it affected."""
-        self.met = dict.fromkeys(map(_name, case.delays), 0)
+        self.match_counts = dict.fromkeys(map(_name, case.delays), 0)
         """Number of frames or other actions affected, by delay kind and message name."""
-        self._last_ms = case.duration_ms + NOTED_AFTER_MS
-        self._coming: dict[Line, list[Delay]] = {}
-        self._open: dict[Line, list[Delay]] = {}
-        self._asked: dict[Line, tuple[float, int]] = {}
-        self._spans: dict[Line, tuple[int, int]] = {}
+        self._last_ms = case.duration_ms + RECORD_INTO_RECOVERY_MS
+        self._upcoming: dict[Channel, list[Delay]] = {}
+        self._active: dict[Channel, list[Delay]] = {}
+        self._last_lookup: dict[Channel, tuple[float, int]] = {}
+        self._spans: dict[Channel, tuple[int, int]] = {}
         for delay in sorted(case.delays, key=lambda delay: delay.from_ms)[::-1]:
             for peer in delay.peers or (0,):
-                self._coming.setdefault(_line(delay.kind, delay.node, peer), []).append(delay)
+                self._upcoming.setdefault(_channel(delay.kind, delay.node, peer), []).append(delay)
 
     def until_ns(self, delay: Delay) -> int:
         """Return the virtual time at which `delay` ends."""
@@ -64,42 +64,44 @@ class Timing:
         """Return the delay for an action that starts now, if any. Simultaneous actions get
         successive delays.
         """
-        line, now_ms = _line(kind, node, peer), self._ms(self.world.now_ns)
-        coming = self._coming.get(line)
+        line, now_ms = _channel(kind, node, peer), self._ms(self.world.now_ns)
+        coming = self._upcoming.get(line)
         if coming is None:
             return None
-        found = self._open.get(line, [])
+        found = self._active.get(line, [])
         while coming and coming[-1].from_ms <= now_ms:
             found.append(coming.pop())
-        found = self._open[line] = [delay for delay in found if now_ms <= delay.to_ms]
+        found = self._active[line] = [delay for delay in found if now_ms <= delay.to_ms]
         names: list[str] = []
-        if any(self.notes or delay.message for delay in found):
-            names = [name for message in opened(self.codecs, envelopes) for name in names_of(message)]
+        if any(self.recording or delay.message for delay in found):
+            names = [
+                name for message in decode_messages(self.codecs, envelopes) for name in names_of(message)
+            ]
             found = [delay for delay in found if not delay.message or delay.message in names]
         if not found:
             return None
-        asked_ms, count = self._asked.get(line, (-1.0, 0))
+        asked_ms, count = self._last_lookup.get(line, (-1.0, 0))
         count = count + 1 if asked_ms == now_ms else 0
-        self._asked[line] = now_ms, count
+        self._last_lookup[line] = now_ms, count
         delay = found[min(count, len(found) - 1)]
-        self.met[_name(delay)] += 1
-        if self.notes:
-            self.struck.setdefault(delay, []).extend(names)
+        self.match_counts[_name(delay)] += 1
+        if self.recording:
+            self.matched.setdefault(delay, []).extend(names)
         return delay
 
-    def takes(self, kind: DelayKind, node: int, peer: int, least_ns: int, drawn_ns: int) -> int:
+    def duration_ns(self, kind: DelayKind, node: int, peer: int, least_ns: int, drawn_ns: int) -> int:
         """Return and record the duration of an action, other than a frame, that starts now."""
         now_ns, delay = self.world.now_ns, self.find(kind, node, peer)
         takes_ns = least_ns if self.steady else drawn_ns
         if delay is not None and self.until_ns(delay) > now_ns:
             takes_ns = self.until_ns(delay) - now_ns
-        self.note(kind, node, peer, now_ns + takes_ns)
+        self.record(kind, node, peer, now_ns + takes_ns)
         return takes_ns
 
-    def note(self, kind: DelayKind, node: int, peer: int, until_ns: int) -> None:
+    def record(self, kind: DelayKind, node: int, peer: int, until_ns: int) -> None:
         """Record that an action starting now ends at `until_ns`."""
-        now_ns, line = self.world.now_ns, _line(kind, node, peer)
-        if not self.notes or self.steady or self._ms(now_ns) > self._last_ms:
+        now_ns, line = self.world.now_ns, _channel(kind, node, peer)
+        if not self.recording or self.steady or self._ms(now_ns) > self._last_ms:
             return
         from_ns, to_ns = self._spans.get(line, (0, self.began_ns - 1))
         if kind == "turn":
@@ -109,7 +111,7 @@ class Timing:
             from_ns, to_ns = self._spans["delay", node, peer]
         elif to_ns != now_ns:
             from_ns, to_ns = self._spans[line] = max(to_ns + 1, now_ns - EARLY_NS), now_ns
-        self.noted.append(
+        self.recorded.append(
             Delay(
                 kind=kind,
                 node=node,

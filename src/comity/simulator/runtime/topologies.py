@@ -170,7 +170,7 @@ TOPOLOGIES: Mapping[str, Topology] = MappingProxyType(
 )
 
 
-def even(nodes: int, one_way_us: int) -> Topology:
+def uniform(nodes: int, one_way_us: int) -> Topology:
     """Return a topology in which all links have the same delay, so that latency measures round trips."""
     names = tuple(f"place{number}" for number in range(1, nodes + 1))
     between = {here: {there: one_way_us for there in names if there != here} for here in names}
@@ -229,5 +229,5 @@ def named(name: str) -> Topology:
 
 def describe(topology: Topology) -> dict[str, Any]:
     """Return a topology as JSON-compatible data."""
-    words: dict[str, Any] = msgspec.to_builtins(topology)
-    return words
+    data: dict[str, Any] = msgspec.to_builtins(topology)
+    return data

@@ -20,18 +20,18 @@ class Volume:
         self._recorded_by: dict[int, int] = {}
         """For each peer, the sequence number of a WAL write that began after its handshake."""
 
-    def met(self, peer: int, disk: Disk) -> None:
+    def on_handshake(self, peer: int, disk: Disk) -> None:
         """Record a peer's handshake. A WAL write may be in progress already, so only the one after
         it counts.
         """
         if self.unmounted is None:
             self._recorded_by.setdefault(peer, disk.written + 2)
 
-    def knows(self, peer: int, disk: Disk) -> bool:
+    def has_recorded(self, peer: int, disk: Disk) -> bool:
         """Return True if a correct node would have a durable record of the peer's directory by now."""
         return peer in self._recorded_by and disk.written >= self._recorded_by[peer]
 
-    def crashed(self, disk: Disk) -> None:
+    def on_crash(self, disk: Disk) -> None:
         """Forget the peers whose record may not have reached the disk."""
         if self.unmounted is None:
             self._recorded_by = {peer: at for peer, at in self._recorded_by.items() if disk.written >= at}

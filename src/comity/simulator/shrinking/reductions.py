@@ -19,14 +19,14 @@ from comity.simulator.simulation import Result, Simulation
 Reduction = Callable[[Case, Result], Iterator[Case]]
 """A function that yields candidates, given a failing case and its result."""
 
-FEW = 16
+MAX_INDIVIDUAL_ITEMS = 16
 """Reductions that try items one by one or in pairs apply only up to this many items."""
 SLACK_MS = 5
-BEAT_MS = 300
+CUT_UNIT_MS = 300
 """Time is cut in multiples of this, so that periodic timers keep their phase."""
 MILD = Settings(torn=False, drift_ppm=0, job_late=0.0)
 """The settings that disturb a run least."""
-HARD = (
+SETTING_GROUPS = (
     ("earlier",),
     ("lease", "groups", "remembered", "misdirect", "torn", "drift_ppm", "job_late"),
     ("loss", "duplicate", "reorder", "jitter_us"),
@@ -34,21 +34,28 @@ HARD = (
     ("fsync_us", "latency_us"),
 )
 """Groups of settings that are reset to `MILD` together, and then one by one."""
-PLAINER = {
+SIMPLER_FAULTS = {
     **dict.fromkeys(("crash-in-turn", "crash-all", "restart", "rot", "upgrade", "downgrade"), "crash"),
     "flap": "isolate",
 }
-IN_WAIT = {
+TRIGGERED_FAULTS = {
     "crash at a delicate moment": ("crash-voters", "crash-young-leaders"),
     "crash in turn": ("crash-in-turn",),
 }
 """Crash event -> the fault kinds that trigger it at a time of their own choosing."""
-INSIDE = ("invariant", "state-machine-safety", "election-safety", "digest")
-ANYWHERE = ("crash-leader", "crash-all", "crash-voters", "crash-young-leaders", "isolate-leader", "reshape")
+INTERNAL_VIOLATIONS = ("invariant", "state-machine-safety", "election-safety", "digest")
+SELF_TARGETING_FAULTS = (
+    "crash-leader",
+    "crash-all",
+    "crash-voters",
+    "crash-young-leaders",
+    "isolate-leader",
+    "reshape",
+)
 """Fault kinds that choose their own target nodes."""
 
 
-def recorded(ran: Simulation) -> Case:
+def with_recorded_timing(ran: Simulation) -> Case:
     """Return the case of a finished run with its timing made explicit: delays, and operation times
     and nodes.
     """
@@ -64,14 +71,14 @@ def recorded(ran: Simulation) -> Case:
         case,
         settings=replace(case.settings, steady=True),
         operations=tuple(sorted(operations, key=lambda operation: operation.at_ms)),
-        delays=tuple(timing.struck if timing.steady else timing.noted),
+        delays=tuple(timing.matched if timing.steady else timing.recorded),
     )
 
 
-def spelled_out(case: Case, ran: Simulation) -> Iterator[Case]:
+def explicit_crashes(case: Case, ran: Simulation) -> Iterator[Case]:
     """Replace triggered faults by the crashes that they caused, which can then be removed individually."""
     events = [((time_ns - ran.began_ns) / 1e6, node, what) for time_ns, node, what in ran.cluster.events]
-    for event, kinds in IN_WAIT.items():
+    for event, kinds in TRIGGERED_FAULTS.items():
         faults = [fault for fault in case.faults if fault.kind not in kinds]
         if len(faults) == len(case.faults):
             continue
@@ -87,7 +94,7 @@ def spelled_out(case: Case, ran: Simulation) -> Iterator[Case]:
         yield replace(case, faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)))
 
 
-def _guilty_ms(result: Result) -> tuple[float, float]:
+def _violation_span_ms(result: Result) -> tuple[float, float]:
     """Return the start and end of the violation, in the case's own time."""
     assert result.violation is not None
     guilt, found_ms = result.violation.guilt, result.violation.time_ms
@@ -95,9 +102,9 @@ def _guilty_ms(result: Result) -> tuple[float, float]:
     return start_ms - result.began_ms, end_ms - result.began_ms
 
 
-def shows_early(case: Case, result: Result) -> bool:
+def fails_before_recovery(case: Case, result: Result) -> bool:
     """Return True if the violation occurs before the fault phase ends."""
-    return _guilty_ms(result)[1] + 1 < case.duration_ms
+    return _violation_span_ms(result)[1] + 1 < case.duration_ms
 
 
 def _changed(case: Case, name: str, position: int, **changes: Any) -> Case:
@@ -111,7 +118,7 @@ def _changed(case: Case, name: str, position: int, **changes: Any) -> Case:
 
 def earlier_end(case: Case, result: Result) -> Iterator[Case]:
     """End the fault phase right after the violation, or try earlier ends if it shows only in recovery."""
-    ends = [int(_guilty_ms(result)[1]) + SLACK_MS]
+    ends = [int(_violation_span_ms(result)[1]) + SLACK_MS]
     if ends[0] > case.duration_ms + SLACK_MS:
         last_ms = max([*(each.at_ms for each in case.operations), *(each.at_ms for each in case.faults), 0])
         ends = sorted([int(last_ms) + 50, case.duration_ms // 2, case.duration_ms * 3 // 4])
@@ -128,10 +135,10 @@ def earlier_end(case: Case, result: Result) -> Iterator[Case]:
 
 def later_start(case: Case, result: Result) -> Iterator[Case]:
     """Cut the start of the run, up to shortly before the violation."""
-    start_ms = min(int(_guilty_ms(result)[0]), case.duration_ms)
+    start_ms = min(int(_violation_span_ms(result)[0]), case.duration_ms)
     for before_ms in (30, 400, 1200, 3000):
-        if (cut_ms := (start_ms - before_ms) // BEAT_MS * BEAT_MS) > 0:
-            yield _without(case, 0, cut_ms)
+        if (cut_ms := (start_ms - before_ms) // CUT_UNIT_MS * CUT_UNIT_MS) > 0:
+            yield _cut_interval(case, 0, cut_ms)
 
 
 def shorter_waits(case: Case, result: Result) -> Iterator[Case]:
@@ -141,21 +148,21 @@ def shorter_waits(case: Case, result: Result) -> Iterator[Case]:
         *(int(fault.at_ms) for fault in case.faults),
         *(int(each.at_ms) for each in case.operations),
     }
-    for start_ms, end_ms in pairwise(sorted(moments)) if len(moments) <= FEW else ():
-        beats = (end_ms - start_ms - 40) // BEAT_MS
+    for start_ms, end_ms in pairwise(sorted(moments)) if len(moments) <= MAX_INDIVIDUAL_ITEMS else ():
+        beats = (end_ms - start_ms - 40) // CUT_UNIT_MS
         for count in (beats, beats // 2):
             if count > 0:
-                yield _without(case, end_ms - 20 - count * BEAT_MS, end_ms - 20)
+                yield _cut_interval(case, end_ms - 20 - count * CUT_UNIT_MS, end_ms - 20)
 
 
 def closer_operations(case: Case, result: Result) -> Iterator[Case]:
     """Move consecutive operations closer together, so that fewer retransmissions need explicit delays."""
-    for one, other in pairwise(case.operations) if len(case.operations) <= FEW else ():
+    for one, other in pairwise(case.operations) if len(case.operations) <= MAX_INDIVIDUAL_ITEMS else ():
         if (start_ms := int(one.at_ms) + SLACK_MS) < (end_ms := int(other.at_ms)):
-            yield _without(case, start_ms, end_ms)
+            yield _cut_interval(case, start_ms, end_ms)
 
 
-def _without(case: Case, start_ms: int, end_ms: int) -> Case:
+def _cut_interval(case: Case, start_ms: int, end_ms: int) -> Case:
     """Remove a time interval and the events wholly inside it, and shift later events back."""
 
     def moved(time_ms: Any) -> Any:
@@ -213,7 +220,7 @@ def no_delays(case: Case, result: Result) -> Iterator[Case]:
 
 def fewer_delays(case: Case, result: Result) -> Iterator[Case]:
     """Keep only the delays near the violation, or remove all delays of one kind."""
-    start_ms, end_ms = _guilty_ms(result)
+    start_ms, end_ms = _violation_span_ms(result)
     near = (
         each for each in case.delays if each.from_ms <= end_ms and max(each.to_ms, each.until_ms) >= start_ms
     )
@@ -222,7 +229,7 @@ def fewer_delays(case: Case, result: Result) -> Iterator[Case]:
         yield replace(case, delays=tuple(each for each in case.delays if each.kind not in kinds))
 
 
-def named(case: Case, delay: Delay, names: Sequence[str]) -> Iterator[Case]:
+def narrowed_to_message(case: Case, delay: Delay, names: Sequence[str]) -> Iterator[Case]:
     """Restrict `delay` to one of the message types that it affected.
 
     Its window is also widened, so that no other delay is needed just to make the message leave at that time.
@@ -233,9 +240,9 @@ def named(case: Case, delay: Delay, names: Sequence[str]) -> Iterator[Case]:
             yield _changed(case, "delays", case.delays.index(delay), message=name, from_ms=from_ms)
 
 
-def joined_delays(case: Case, result: Result) -> Iterator[Case]:
+def merged_delays(case: Case, result: Result) -> Iterator[Case]:
     """Merge two similar delays of one node into one."""
-    for one, other in combinations(case.delays, 2) if len(case.delays) <= FEW else ():
+    for one, other in combinations(case.delays, 2) if len(case.delays) <= MAX_INDIVIDUAL_ITEMS else ():
         alike = one.kind == other.kind or {one.kind, other.kind} <= {"delay", "reorder", "loss"}
         for kind in dict.fromkeys((one.kind, other.kind)) if alike and one.node == other.node else ():
             both = Delay(
@@ -255,7 +262,7 @@ def loss_for_faults(case: Case, result: Result) -> Iterator[Case]:
 
     Several crashes and partitions often have no other relevant effect.
     """
-    if len(case.faults) < 2 or not 3 < len(case.faults) + len(case.delays) <= FEW:
+    if len(case.faults) < 2 or not 3 < len(case.faults) + len(case.delays) <= MAX_INDIVIDUAL_ITEMS:
         return
     asked = {each.node for each in case.operations if each.kind not in ("get", "look")}
     sent = dict.fromkeys(
@@ -265,13 +272,13 @@ def loss_for_faults(case: Case, result: Result) -> Iterator[Case]:
         for name in re.findall(r"\w+", frame.words)
     )
     nodes = range(1, case.nodes + 1)
-    for (node, name), spared in islice(product(sent, nodes), 4 * FEW):
+    for (node, name), spared in islice(product(sent, nodes), 4 * MAX_INDIVIDUAL_ITEMS):
         peers = tuple(peer for peer in nodes if peer not in (node, spared))
         loss = Delay(kind="loss", node=node, peers=peers, message=name, from_ms=0, to_ms=case.duration_ms)
         yield replace(case, faults=(), delays=(loss, *case.delays))
 
 
-def sidesteps(case: Case, result: Result) -> Iterator[Case]:
+def lateral_changes(case: Case, result: Result) -> Iterator[Case]:
     """Yield variants that are no smaller but may make a fault or delay redundant.
 
     They widen a delay in time or to all peers, lengthen a fault, or move an operation to another node or
@@ -305,7 +312,7 @@ def no_listeners(case: Case, result: Result) -> Iterator[Case]:
     yield replace(case, settings=replace(case.settings, listeners=False))
 
 
-def guilty_key(case: Case, result: Result) -> Iterator[Case]:
+def only_failing_key(case: Case, result: Result) -> Iterator[Case]:
     """Keep only the operations on the key that shows the violation."""
     if result.violation is not None and (guilt := result.violation.guilt) is not None:
         yield replace(case, operations=tuple(each for each in case.operations if each.key == guilt.key))
@@ -322,10 +329,10 @@ def fewer_nodes(case: Case, result: Result) -> Iterator[Case]:
     nodes = sorted(range(1, case.nodes + 1), key=lambda node: -asked.count(node))
     for count in range(case.settings.replicas | 1, case.nodes, 2):
         for kept in islice(combinations(nodes, count), 10 if count > 1 else 1):
-            yield _on(case, sorted(kept))
+            yield _restricted_to_nodes(case, sorted(kept))
 
 
-def _on(case: Case, kept: Sequence[int]) -> Case:
+def _restricted_to_nodes(case: Case, kept: Sequence[int]) -> Case:
     numbers = {node: number for number, node in enumerate((0, *kept))}
 
     def left(nodes: Sequence[int]) -> tuple[int, ...]:
@@ -343,7 +350,7 @@ def _on(case: Case, kept: Sequence[int]) -> Case:
         faults=tuple(
             replace(each, nodes=left(each.nodes) or (1,))
             for each in case.faults
-            if each.kind in ANYWHERE
+            if each.kind in SELF_TARGETING_FAULTS
             or len(left(each.nodes)) >= (1 if each.kind == "split" else len(each.nodes))
         ),
         delays=tuple(
@@ -356,7 +363,7 @@ def _on(case: Case, kept: Sequence[int]) -> Case:
 
 def milder_settings(case: Case, result: Result) -> Iterator[Case]:
     """Reset the settings in `SETTING_GROUPS` to their mildest values."""
-    for together in HARD:
+    for together in SETTING_GROUPS:
         for names in (together, *((name,) for name in together)):
             mild = {name: getattr(MILD, name) for name in names}
             yield replace(case, settings=replace(case.settings, **mild))
@@ -370,7 +377,7 @@ def one_less(case: Case, result: Result) -> Iterator[Case]:
         yield replace(case, delays=tuple(each for each in case.delays if each is not delay))
 
 
-def joined_faults(case: Case, result: Result) -> Iterator[Case]:
+def merged_faults(case: Case, result: Result) -> Iterator[Case]:
     """Merge two faults of the same kind and nodes into one longer fault."""
     for one, other in combinations(case.faults, 2):
         if (one.kind, one.nodes) == (other.kind, other.nodes) and one.at_ms < other.at_ms:
@@ -383,12 +390,12 @@ def joined_faults(case: Case, result: Result) -> Iterator[Case]:
 def gentler_faults(case: Case, result: Result) -> Iterator[Case]:
     """Replace a fault by a simpler kind, or shorten it."""
     for position, fault in enumerate(case.faults):
-        yield _changed(case, "faults", position, kind=PLAINER.get(fault.kind, fault.kind))
+        yield _changed(case, "faults", position, kind=SIMPLER_FAULTS.get(fault.kind, fault.kind))
         for duration_ms in (10, 100, 500):
             yield _changed(case, "faults", position, duration_ms=min(duration_ms, fault.duration_ms))
 
 
-def plainer_clients(case: Case, result: Result) -> Iterator[Case]:
+def simpler_clients(case: Case, result: Result) -> Iterator[Case]:
     """Remove idle clients, RESP3, pipelining and long values, and replace commands by GET and SET."""
     asking = {operation.client for operation in case.operations}
     clients: list[Client] = [each for each in case.clients if each.number in asking]
@@ -405,7 +412,11 @@ def plainer_clients(case: Case, result: Result) -> Iterator[Case]:
             ),
         )
     # Only for internal violations: the client-side checks assume that each key gets its usual commands.
-    plain = len(operations) <= FEW and result.violation is not None and result.violation.kind in INSIDE
+    plain = (
+        len(operations) <= MAX_INDIVIDUAL_ITEMS
+        and result.violation is not None
+        and result.violation.kind in INTERNAL_VIOLATIONS
+    )
     for position, operation in enumerate(operations if plain else ()):
         for kind in ("set", "get") if operation.kind not in ("get", "set", "put", "look") else ():
             yield _changed(case, "operations", position, kind=kind, value=f"v{position}", amount=0)

@@ -58,7 +58,7 @@ def shrink(
     first = run(case, None)
     if first.violation is None:
         raise NotFailing(f"the case of seed {case.seed} does not fail")
-    work = _Work(case, first, runs, expired, progress, run)
+    work = _Shrinker(case, first, runs, expired, progress, run)
     complete = True
     try:
         work.reduce()
@@ -77,7 +77,7 @@ def shrink(
     raise AssertionError("the first case fails")
 
 
-class _Work:
+class _Shrinker:
     """The state of a shrink: the smallest failing case so far, and the remaining budget."""
 
     def __init__(
@@ -111,29 +111,29 @@ class _Work:
             before = self.case
             self._record()
             self._apply(reductions.no_listeners, reductions.no_delays)
-            self._apply(reductions.no_listeners, reductions.later_start, reductions.guilty_key)
-            self._items("faults")
+            self._apply(reductions.no_listeners, reductions.later_start, reductions.only_failing_key)
+            self._minimise_list("faults")
             self._apply(reductions.no_delays, reductions.earlier_end)
-            self._items("operations")
+            self._minimise_list("operations")
             self._apply(reductions.no_delays, reductions.shorter_waits, reductions.fewer_delays)
-            self._items("delays")
-            self._name_delays()
-            self._apply(reductions.joined_delays, reductions.plainer_clients, reductions.fewer_nodes)
-            self._apply(reductions.milder_settings, reductions.joined_faults, reductions.gentler_faults)
+            self._minimise_list("delays")
+            self._narrow_delays()
+            self._apply(reductions.merged_delays, reductions.simpler_clients, reductions.fewer_nodes)
+            self._apply(reductions.milder_settings, reductions.merged_faults, reductions.gentler_faults)
             self._apply(reductions.loss_for_faults)
-            if _size(self.case) == _size(before) and not self._sidestep():
+            if _size(self.case) == _size(before) and not self._try_lateral_changes():
                 break
         self._apply(reductions.closer_operations, reductions.earlier_end, reductions.rounder_times)
 
-    def _count(self) -> None:
+    def _spend_run(self) -> None:
         if self.runs >= self._limit or self._expired():
             raise _Exhausted
         self.runs += 1
 
-    def _watched(self) -> Simulation:
+    def _run_recording(self) -> Simulation:
         """Run the current case, recording its timing."""
-        self._count()
-        return watched(self.case)
+        self._spend_run()
+        return run_recording_timing(self.case)
 
     def _attempt(self, candidate: Case) -> bool:
         """Run `candidate` unless it was tried before. Keep it, and return True, if it fails in the
@@ -141,9 +141,11 @@ class _Work:
         """
         if candidate == self.case or (digest := _digest(candidate)) in self._seen:
             return False
-        self._count()
+        self._spend_run()
         self._seen.add(digest)
-        result = self._run(candidate, _hurry if reductions.shows_early(self.case, self.result) else None)
+        result = self._run(
+            candidate, _skip_recovery if reductions.fails_before_recovery(self.case, self.result) else None
+        )
         if result.violation is not None and result.violation.kind == self.kind:
             self.case, self.result = candidate, result
             self.kept.append(candidate)
@@ -164,53 +166,55 @@ class _Work:
                 else:
                     place += 1
 
-    def _items(self, name: str) -> None:
+    def _minimise_list(self, name: str) -> None:
         def fails(items: Sequence[Any]) -> bool:
             return self._attempt(msgspec.structs.replace(self.case, **{name: tuple(items)}))
 
         minimise(getattr(self.case, name), fails)
 
     def _record(self) -> None:
-        ran = self._watched()
-        self._attempt(reductions.recorded(ran))
-        self._apply(lambda case, _: reductions.spelled_out(case, ran))
+        ran = self._run_recording()
+        self._attempt(reductions.with_recorded_timing(ran))
+        self._apply(lambda case, _: reductions.explicit_crashes(case, ran))
 
-    def _sidestep(self) -> bool:
+    def _try_lateral_changes(self) -> bool:
         """Return True if size-neutral changes allowed a fault or delay to be removed. Otherwise undo them."""
         before = self.case, self.result, list(self.kept)
         faults, operations, _ = _size(self.case)
-        if faults <= 2 or max(faults, operations) > reductions.FEW:
+        if faults <= 2 or max(faults, operations) > reductions.MAX_INDIVIDUAL_ITEMS:
             return False
-        places = len(list(reductions.sidesteps(self.case, self.result)))
+        places = len(list(reductions.lateral_changes(self.case, self.result)))
         for place in 2 * list(range(places)):
-            if self._attempt(list(reductions.sidesteps(self.case, self.result))[place]):
-                self._apply(reductions.one_less, reductions.joined_delays)
+            if self._attempt(list(reductions.lateral_changes(self.case, self.result))[place]):
+                self._apply(reductions.one_less, reductions.merged_delays)
                 if _size(self.case)[0] < faults:
                     return True
         self.case, self.result, self.kept = before
         return False
 
-    def _name_delays(self) -> None:
-        if 0 < len(self.case.delays) <= reductions.FEW and (timing := self._watched().cluster.network.timing):
-            for delay, names in timing.struck.items():
+    def _narrow_delays(self) -> None:
+        if 0 < len(self.case.delays) <= reductions.MAX_INDIVIDUAL_ITEMS and (
+            timing := self._run_recording().cluster.network.timing
+        ):
+            for delay, names in timing.matched.items():
                 if not delay.message:
-                    any(map(self._attempt, reductions.named(self.case, delay, names)))
-            self._items("delays")
+                    any(map(self._attempt, reductions.narrowed_to_message(self.case, delay, names)))
+            self._minimise_list("delays")
 
 
-def watched(case: Case) -> Simulation:
+def run_recording_timing(case: Case) -> Simulation:
     """Run a case while recording its timing, and return the finished simulation."""
     ran: list[Simulation] = []
 
     def attach(simulation: Simulation) -> None:
-        simulation.notes_luck = True
+        simulation.records_timing = True
         ran.append(simulation)
 
     run_case(case, attach)
     return ran[0]
 
 
-def _hurry(simulation: Simulation) -> None:
+def _skip_recovery(simulation: Simulation) -> None:
     simulation.recovers = False
 
 

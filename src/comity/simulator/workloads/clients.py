@@ -20,9 +20,9 @@ from comity.simulator.workloads.request_ids import OnceNumbering
 MILLISECOND_NS = 1_000_000
 TIMEOUT_NS = 6_000 * MILLISECOND_NS
 RECONNECT_NS = 20 * MILLISECOND_NS
-REFUSALS = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", "CROSSSLOT", "EXECABORT")
+EXPECTED_ERRORS = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", "CROSSSLOT", "EXECABORT")
 """Prefixes of the errors with which a correct node may reject these clients' commands."""
-HARMLESS = ("no such key", "this version of comity", "raft or paxos keyspace")
+HARMLESS_ERROR_SUFFIXES = ("no such key", "this version of comity", "raft or paxos keyspace")
 """Suffixes of the errors that commands on collections may legitimately get."""
 INDETERMINATE = "INDETERMINATE"
 ONCE_ATTEMPTS = 12
@@ -37,16 +37,25 @@ def encode(*words: str | int) -> bytes:
 class Request:
     """An operation in flight: its encoded commands and the replies received so far."""
 
-    __slots__ = ("attempt", "data", "found", "operation", "process", "replies", "session", "wanted")
+    __slots__ = (
+        "attempt",
+        "context",
+        "data",
+        "expected_replies",
+        "operation",
+        "process",
+        "replies",
+        "session",
+    )
 
     def __init__(self, operation: Operation, process: int, commands: list[bytes]) -> None:
         self.operation = operation
         self.process = process
         self.data = b"".join(commands)
-        self.wanted = len(commands)
+        self.expected_replies = len(commands)
         self.replies: list[Any] = []
         self.attempt = 1
-        self.found: Any = None
+        self.context: Any = None
         self.session = -1
         """The process ID under which it is recorded in a weaker level's history, or -1 if it is not."""
 
@@ -76,11 +85,11 @@ class SimulatedClient:
         self.outcomes: dict[str, int] = {}
         self.last: Any = None
         """The most recent reply."""
-        self.acting = -1
+        self.history_process = -1
         """This client's process ID in its consistency level's history. Each session gets a new one."""
         self.token = ""
         """The session token to present to the next node, or "" to start a new session."""
-        self.moving = False
+        self.switching_node = False
         self.begun: list[tuple[Operation, int, int]] = []
         """(operation, start time, node) of every operation started."""
 
@@ -111,9 +120,9 @@ class SimulatedClient:
             self.send(request)
         if not self.token:
             self.session.clear()
-            self.acting = self.cluster.new_process()
+            self.history_process = self.cluster.new_process()
         self.token = ""
-        self._go()
+        self._send_queued()
 
     def _reconnect(self, attempts: int) -> None:
         if attempts == self.attempts and not self.connection:
@@ -129,14 +138,14 @@ class SimulatedClient:
         reconnect.
         """
         self.connection = 0
-        self.moving = False
+        self.switching_node = False
         self.attempts += 1
         requests, self.sent = list(self.sent), deque()
         self._next_node()
         again: list[Request] = []
         for request in requests:
             if request.process >= 0:
-                if self._repeatable(request):
+                if self._can_retry(request):
                     again.append(request)
                 else:
                     self.end(request, "info")
@@ -145,27 +154,27 @@ class SimulatedClient:
             self.retries[id(request.operation)] = request
         self.world.after(RECONNECT_NS + self.stream.below(RECONNECT_NS), self._reconnect, self.attempts)
 
-    def _repeatable(self, request: Request) -> bool:
+    def _can_retry(self, request: Request) -> bool:
         return request.operation.kind == "once" and request.attempt < ONCE_ATTEMPTS
 
     # -- operations
 
-    def ask(self, operation: Operation) -> None:
+    def submit(self, operation: Operation) -> None:
         """Queue an operation and send it when possible, first switching to its node if it names one."""
         elsewhere = operation.node != self.node or not self.connection
         if operation.node in self.cluster.processes and elsewhere and not self.sent:
-            self._leave()
+            self._disconnect()
             self.node = operation.node
             self.connect()
         self.waiting.append(operation)
-        self._go()
+        self._send_queued()
 
-    def _go(self) -> None:
-        while self.waiting and self.connection and not self.moving:
+    def _send_queued(self) -> None:
+        while self.waiting and self.connection and not self.switching_node:
             operation = self.waiting[0]
             if self.sent and not operation.pipelined:
                 return
-            if self.sent and any(request.wanted > 1 for request in self.sent):
+            if self.sent and any(request.expected_replies > 1 for request in self.sent):
                 return
             self.waiting.popleft()
             again = self.retries.pop(id(operation), None)
@@ -206,7 +215,7 @@ class SimulatedClient:
         elif kind == "elements" or (kind in collections.NAMES and not weak):
             commands, known = self.cluster.elements.commands(operation, self.stream)
             request = Request(operation, process, [encode(*words) for words in commands])
-            request.found = known
+            request.context = known
             self.send(request)
         elif kind in transactions.NAMES and not weak:
             if kind == "lists":
@@ -215,13 +224,13 @@ class SimulatedClient:
             asked = transactions.commands(kind, value)
             self.send(Request(operation, process, [encode(*words) for words in asked]))
         elif kind in ("put", "look"):
-            self.send(self._of_level(operation, process))
+            self.send(self._weak_request(operation, process))
         else:
             # These kinds are not recorded in a history. Kinds that need linearizability become a GET on a
             # weaker connection.
             self.send(Request(operation, process, [encode(*UNRECORDED.get(kind, _get)(operation))]))
 
-    def _of_level(self, operation: Operation, process: int) -> Request:
+    def _weak_request(self, operation: Operation, process: int) -> Request:
         """Build a read or write and record it in this level's history, unless another recorded one is in
         flight.
         """
@@ -229,17 +238,17 @@ class SimulatedClient:
         writes = operation.kind == "put"
         request = Request(operation, process, [encode("SET", key, value) if writes else encode("GET", key)])
         if not any(other.session >= 0 for other in self.sent):
-            request.session = self.acting
+            request.session = self.history_process
             f, argument = ("write", value) if writes else ("read", None)
-            recorder = self.cluster.level(self.plan.level, key)
-            recorder.invoke(self.acting, f, key, argument, time_ns=self.world.now_ns)
+            recorder = self.cluster.recorder_for(self.plan.level, key)
+            recorder.invoke(self.history_process, f, key, argument, time_ns=self.world.now_ns)
         elif writes:
             # An unrecorded write would look like a value out of thin air, so send a read instead.
             request.data = encode("GET", key)
         return request
 
-    def _end_of_level(self, request: Request, outcome: str) -> None:
-        recorder = self.cluster.level(self.plan.level, request.operation.key)
+    def _record_weak_outcome(self, request: Request, outcome: str) -> None:
+        recorder = self.cluster.recorder_for(self.plan.level, request.operation.key)
         now = self.world.now_ns
         if outcome == "ok":
             writes = request.operation.kind == "put"
@@ -250,7 +259,7 @@ class SimulatedClient:
             recorder.fail(request.session, time_ns=now)
         else:
             recorder.info(request.session, time_ns=now)
-            self.acting = self.cluster.new_process()
+            self.history_process = self.cluster.new_process()
 
     def send(self, request: Request) -> None:
         """Send a request, and disconnect if it times out."""
@@ -261,7 +270,7 @@ class SimulatedClient:
 
     def _timed_out(self, connection: int, request: Request) -> None:
         if connection == self.connection and request in self.sent:
-            self._leave()
+            self._disconnect()
 
     # -- replies
 
@@ -278,44 +287,44 @@ class SimulatedClient:
             self.last = reply
             request = self.sent[0]
             request.replies.append(reply)
-            if len(request.replies) == request.wanted:
+            if len(request.replies) == request.expected_replies:
                 self.sent.popleft()
-                self._answered(request)
-        if self.plan.moves and not self.moving and not self.sent and self.connection:
-            self._consider_moving()
-        self._go()
+                self._on_complete(request)
+        if self.plan.moves and not self.switching_node and not self.sent and self.connection:
+            self._maybe_switch_node()
+        self._send_queued()
 
-    def _consider_moving(self) -> None:
+    def _maybe_switch_node(self) -> None:
         """With probability `moves`, request the session token in order to continue on another node."""
         if self.stream.chance(self.plan.moves):
-            self.moving = True
+            self.switching_node = True
             asked = Operation(at_ms=0, client=0, kind="token", key="")
             self.send(Request(asked, -1, [encode("COMITY.SESSION")]))
 
-    def _move(self, request: Request) -> None:
+    def _switch_node(self, request: Request) -> None:
         """Reconnect to a random node with the session token that `request` returned."""
         token = request.replies[0]
-        self.moving = False
+        self.switching_node = False
         if isinstance(token, str):
             for _ in range(self.stream.below(len(self.cluster.processes))):
                 self._next_node()
             self.token = token
-            self._leave()
+            self._disconnect()
 
-    def _answered(self, request: Request) -> None:
+    def _on_complete(self, request: Request) -> None:
         if request.process < 0:
             if request.operation.kind == "token":
-                self._move(request)
+                self._switch_node(request)
             return
-        errors = self._refusals(request)
+        errors = self._errors(request)
         if not errors:
             if request.operation.kind == "cas":
-                self.compare(request)
+                self.continue_cas(request)
             else:
                 self.end(request, "ok")
             return
         if any(error.startswith(INDETERMINATE) for error in errors):
-            if self._repeatable(request):
+            if self._can_retry(request):
                 self.waiting.appendleft(request.operation)
                 self.retries[id(request.operation)] = request
                 return
@@ -323,7 +332,7 @@ class SimulatedClient:
             return
         if request.operation.kind == "once" and request.attempt > 1:
             # An earlier attempt may have taken effect, so this rejection is not a definite failure.
-            if self._repeatable(request):
+            if self._can_retry(request):
                 self.waiting.append(request.operation)
                 self.retries[id(request.operation)] = request
                 return
@@ -331,9 +340,9 @@ class SimulatedClient:
         else:
             self.end(request, "fail")
         if not self.sent:
-            self._leave()
+            self._disconnect()
 
-    def _refusals(self, request: Request) -> list[str]:
+    def _errors(self, request: Request) -> list[str]:
         """Return the errors among a request's replies, including those nested in an EXEC reply.
 
         Raises `ViolationFound` for an error that a correct node never returns for these commands.
@@ -341,37 +350,39 @@ class SimulatedClient:
         judged = request.replies[-1:] if request.operation.kind == "behind" else request.replies
         replies = [each for reply in judged for each in (reply if isinstance(reply, list) else [reply])]
         errors = [str(reply) for reply in replies if isinstance(reply, hiredis.ReplyError)]
-        strange = [error for error in errors if not error.startswith((*REFUSALS, INDETERMINATE))]
-        if strange and request.operation.kind == "create":
+        unexpected = [error for error in errors if not error.startswith((*EXPECTED_ERRORS, INDETERMINATE))]
+        if unexpected and request.operation.kind == "create":
             # Another client created the keyspace first.
             return []
         if request.operation.kind in BLIND and self.cluster.trial.source:
             # DEL is not a blind write, so an external protocol may reject it. The key must then be unchanged.
-            strange = [error for error in strange if not error.startswith("ERR")]
-        if request.operation.kind in collections.NAMES and all(error.endswith(HARMLESS) for error in strange):
-            return errors and [error for error in errors if error not in strange]
-        if strange:
+            unexpected = [error for error in unexpected if not error.startswith("ERR")]
+        if request.operation.kind in collections.NAMES and all(
+            error.endswith(HARMLESS_ERROR_SUFFIXES) for error in unexpected
+        ):
+            return errors and [error for error in errors if error not in unexpected]
+        if unexpected:
             asked = f"{request.operation.kind} {request.operation.key}"
-            raise ViolationFound("reply", f"client {self.plan.number}, {asked}: {strange[0]}")
+            raise ViolationFound("reply", f"client {self.plan.number}, {asked}: {unexpected[0]}")
         return errors
 
-    def _leave(self) -> None:
+    def _disconnect(self) -> None:
         """Close the connection and fail over to the next node, as a client with a list of addresses does."""
         connection = self.connection
         if connection:
             process = self.cluster.processes[self.node]
-            self.cluster.forget(connection)
+            self.cluster.forget_connection(connection)
             if process.host is not None:
                 process.stimulus(self.life, process.host.client_input.disconnected, connection)
             self.disconnected()
 
-    def compare(self, request: Request) -> None:
+    def continue_cas(self, request: Request) -> None:
         """Advance a compare-and-set: send MULTI/EXEC after the WATCH and GET, or record the result
         of EXEC.
         """
         operation = request.operation
         now = self.world.now_ns
-        if request.wanted == 2:
+        if request.expected_replies == 2:
             found = request.replies[1]
             self.recorder.ok(request.process, found, time_ns=now)
             process = self.cluster.new_process()
@@ -381,7 +392,7 @@ class SimulatedClient:
                 process,
                 [encode("MULTI"), encode("SET", operation.key, operation.value), encode("EXEC")],
             )
-            second.found = found
+            second.context = found
             self.send(second)
             return
         if request.replies[2] is None:
@@ -389,7 +400,7 @@ class SimulatedClient:
             self.recorder.fail(request.process, time_ns=now)
         else:
             self._count("ok")
-            self.recorder.ok(request.process, [request.found, operation.value], time_ns=now)
+            self.recorder.ok(request.process, [request.context, operation.value], time_ns=now)
 
     def _count(self, outcome: str) -> None:
         self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
@@ -399,10 +410,10 @@ class SimulatedClient:
         self._count(outcome)
         operation = request.operation
         if request.session >= 0:
-            self._end_of_level(request, outcome)
+            self._record_weak_outcome(request, outcome)
             return
         if operation.kind in transactions.NAMES and self.plan.level == "linearizable":
-            self._end_of_transaction(request, outcome)
+            self._record_transaction_outcome(request, outcome)
             return
         recorded = operation.kind in RECORDED and self.plan.level == "linearizable"
         now = self.world.now_ns
@@ -417,15 +428,15 @@ class SimulatedClient:
                 self.recorder.info(request.process, time_ns=now)
         elif outcome != "fail" and operation.kind in collections.NAMES:
             reply = request.replies[-1] if outcome == "ok" else None
-            self.cluster.elements.judge(operation, request.found, reply, known=outcome == "ok")
+            self.cluster.elements.check_reply(operation, request.context, reply, known=outcome == "ok")
         elif outcome == "ok":
-            self._judge(operation, request.replies[-1])
+            self._check_reply(operation, request.replies[-1])
 
-    def _end_of_transaction(self, request: Request, outcome: str) -> None:
+    def _record_transaction_outcome(self, request: Request, outcome: str) -> None:
         operation, recorder, now = request.operation, self.cluster.transactions, self.world.now_ns
         if operation.kind != "lists":
             if outcome == "ok":
-                transactions.judge(operation.kind, request.replies[-1])
+                transactions.check_reply(operation.kind, request.replies[-1])
         elif outcome == "ok":
             recorder.ok(
                 request.process, transactions.steps_of(operation.value, request.replies[-1]), time_ns=now
@@ -435,7 +446,7 @@ class SimulatedClient:
         else:
             recorder.info(request.process, time_ns=now)
 
-    def _judge(self, operation: Operation, reply: Any) -> None:
+    def _check_reply(self, operation: Operation, reply: Any) -> None:
         """Check the replies that no history covers: MSET atomicity, and counters that never decrease in a
         session.
         """

@@ -53,7 +53,7 @@ COMMANDS = {
 }
 """Command templates by type, without the key. E stands for a random element and N for a random number."""
 
-COUNTS = """
+INCREMENT_SCRIPT = """
 local found = (redis.call('GET', KEYS[1]) or 0) + 1
 redis.call('SET', KEYS[1], found)
 return found
@@ -90,22 +90,22 @@ def type_of(key: str) -> str:
     return key.rpartition(":")[2][:-1]
 
 
-def drawn(stream: SeededRng, key: str) -> str:
+def random_command(stream: SeededRng, key: str) -> str:
     """Generate a random command for the type of `key`, without the key itself."""
     words = {"E": lambda: f"e{stream.below(40)}", "N": lambda: str(stream.below(9))}
     template = stream.pick(COMMANDS[type_of(key)])
     return " ".join(words[word]() if word in words else word for word in template.split())
 
 
-class Elements:
+class CollectionChecker:
     """Builds the commands of collection operations, and checks their replies across all clients."""
 
     def __init__(self) -> None:
         self._written: list[tuple[str, str]] = []
         """(key, field) of each acknowledged field with a TTL."""
-        self._gone: set[tuple[str, str]] = set()
+        self._expired: set[tuple[str, str]] = set()
         """The fields that some client has seen expire."""
-        self._taken: set[tuple[str, str]] = set()
+        self._popped: set[tuple[str, str]] = set()
         """(key, element) of each element popped from a queue."""
         self._pushed: dict[str, set[str]] = {}
         """Queue -> elements whose push was acknowledged."""
@@ -125,16 +125,16 @@ class Elements:
             return [("MULTI",), ("HSET", key, value, value), expires, ("EXEC",)], None
         if kind == "lasting":
             field = stream.pick(self._written[-6:]) if self._written else (key, "none")
-            return [("HGET", *field)], (field, field in self._gone)
+            return [("HGET", *field)], (field, field in self._expired)
         if kind == "pushed":
             return [("RPUSH", key, value)], None
         if kind == "popped":
             return [("BLPOP", key, "0.3")], None
         if kind == "scripted":
-            return [("EVAL", COUNTS, 1, key)], None
+            return [("EVAL", INCREMENT_SCRIPT, 1, key)], None
         return [_with_key(value, key)], None
 
-    def judge(self, operation: Operation, found: Any, reply: Any, known: bool = True) -> None:
+    def check_reply(self, operation: Operation, context: Any, reply: Any, known: bool = True) -> None:
         """Check an operation's reply, or note its unknown outcome. Raises `ViolationFound`."""
         if not known and operation.kind == "popped":
             self._unknown[operation.key] = self._unknown.get(operation.key, 0) + 1
@@ -147,21 +147,21 @@ class Elements:
                 "elements", f"{operation.key} reports {reply[0]} elements but contains {reply[1]}"
             )
         if operation.kind == "popped" and reply is not None:
-            _once(self._taken, tuple(reply), "element was popped")
+            _check_unique(self._popped, tuple(reply), "element was popped")
         elif operation.kind == "scripted":
-            _once(self._counted, (operation.key, reply), "counter value was returned")
+            _check_unique(self._counted, (operation.key, reply), "counter value was returned")
         elif operation.kind == "brief":
             self._written.append((operation.key, operation.value))
         elif operation.kind == "lasting":
-            field, gone = found
+            field, gone = context
             if reply is None:
-                self._gone.add(field)
+                self._expired.add(field)
             elif gone:
                 raise ViolationFound(
                     "elements", f"field {field[1]} of {field[0]} reappeared after it expired"
                 )
 
-    def account(self, directories: Sequence[KeyRouter]) -> None:
+    def check_queues(self, directories: Sequence[KeyRouter]) -> None:
         """Check, after recovery, that every pushed element is queued or was popped. Raises
         `ViolationFound`.
         """
@@ -172,13 +172,13 @@ class Elements:
                 continue
             (reply,) = served.machine.read([[b"LRANGE", key.encode(), b"0", b"-1"]], 2)
             left = {word.decode() for word in reply.split(b"\r\n")[2::2]}
-            taken = {element for queue, element in self._taken if queue == key}
+            taken = {element for queue, element in self._popped if queue == key}
             missing = pushed - left - taken
             if len(missing) > self._unknown.get(key, 0):
                 raise ViolationFound("elements", f"elements {sorted(missing)} of {key} were lost")
 
 
-def _once(known: set[Any], found: Any, what: str) -> None:
+def _check_unique(known: set[Any], found: Any, what: str) -> None:
     """Add `found` to `known`, and raise `ViolationFound` if it was there already."""
     if found in known:
         raise ViolationFound("elements", f"one {what} twice: {found}")

@@ -69,9 +69,9 @@ def operations_of(
 def _value(stream: SeededRng, kind: str, key: str, number: int, trial: Trial) -> str:
     """Return an operation's payload: a unique value, or the text of a transaction or collection command."""
     if kind in transactions.NAMES:
-        return transactions.drawn(stream, kind, number)
+        return transactions.random_transaction(stream, kind, number)
     return (
-        collections.drawn(stream, key)
+        collections.random_command(stream, key)
         if kind == "elements"
         else f"{kind[0]}{number}{_padding(number, trial)}"
     )

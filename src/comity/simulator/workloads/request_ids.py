@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.simulator.faults.injector import FOUNDED
+from comity.simulator.faults.injector import LATE_KEYSPACE
 from comity.simulator.runtime.cluster import Cluster
 
 
@@ -28,7 +28,7 @@ class OnceNumbering:
         """
         if self._creates and not self._cluster.case.settings.remembered and self._upgraded():
             if key.endswith("1") and ":" not in key:
-                key = f"{FOUNDED}:{key}"
+                key = f"{LATE_KEYSPACE}:{key}"
             keyspace = key.rpartition(":")[0]
             self._last[keyspace] += 1
             return f"{self._name}-keyspaces", self._last[keyspace], key

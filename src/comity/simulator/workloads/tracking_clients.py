@@ -15,13 +15,13 @@ from comity.simulator.workloads.clients import encode
 
 MILLISECOND_NS = 1_000_000
 TICK_NS = 40 * MILLISECOND_NS
-PATIENCE_TICKS = 160
+TIMEOUT_TICKS = 160
 CHANNEL = "news"
 KEYS = 4
 """Number of keys cached. Other clients write them constantly."""
 
 
-class Listener:
+class TrackingClient:
     """A client that caches reads with CLIENT TRACKING and publishes to a channel that it subscribes to."""
 
     def __init__(self, cluster: Cluster, node: int) -> None:
@@ -29,14 +29,14 @@ class Listener:
         self.node = node
         self.connection = 0
         self.life = 0
-        self.kept: dict[str, Any] = {}
+        self.cache: dict[str, Any] = {}
         """Key -> the value read, until it is invalidated."""
         self.expected: deque[str] = deque()
         """For each outstanding reply, the key being read, or "" for another command."""
-        self.heard: dict[str, int] = {}
+        self.last_sequence: dict[str, int] = {}
         """The last sequence number received from each publishing connection."""
-        self.told = 0
-        self._silent = 0
+        self.published = 0
+        self._ticks_waiting = 0
         self._reader = hiredis.Reader()
         cluster.world.after(TICK_NS, self._tick)
 
@@ -50,7 +50,7 @@ class Listener:
         process.stimulus(
             process.life, process.host.client_input.connected, self.connection, f"listener{self.node}"
         )
-        self.heard.clear()
+        self.last_sequence.clear()
         self._send(process, "HELLO", 3)
         self._send(process, "CLIENT", "TRACKING", "ON")
         self.cluster.send_bytes(process, self.life, self.connection, encode("SUBSCRIBE", CHANNEL))
@@ -68,42 +68,42 @@ class Listener:
             self._connect()
             return
         process = self.cluster.processes[self.node]
-        self._silent = self._silent + 1 if self.expected else 0
-        if self._silent > PATIENCE_TICKS:
-            self._leave()
+        self._ticks_waiting = self._ticks_waiting + 1 if self.expected else 0
+        if self._ticks_waiting > TIMEOUT_TICKS:
+            self._disconnect()
         elif not self.expected:
-            self._visit(process)
-            self.told += 1
-            self._send(process, "PUBLISH", CHANNEL, f"{self.connection} {self.told}")
-            key = f"{self.cluster.trial.prefix}register{self.told % KEYS}"
-            if key not in self.kept:
+            self._abandon_blocking_pop(process)
+            self.published += 1
+            self._send(process, "PUBLISH", CHANNEL, f"{self.connection} {self.published}")
+            key = f"{self.cluster.trial.prefix}register{self.published % KEYS}"
+            if key not in self.cache:
                 self._send(process, "GET", key, key=key)
 
-    def _visit(self, process: Process) -> None:
+    def _abandon_blocking_pop(self, process: Process) -> None:
         """Start a BLPOP that never completes on a new connection, and disconnect soon after."""
         if process.host is None:
             return
         visitor = self.cluster.new_connection(self)
         process.stimulus(self.life, process.host.client_input.connected, visitor, f"visitor{self.node}")
         self.cluster.send_bytes(process, self.life, visitor, encode("BLPOP", "nothing", 0))
-        self.cluster.world.after(TICK_NS // 2, self._gone, process, self.life, visitor)
+        self.cluster.world.after(TICK_NS // 2, self._disconnect_visitor, process, self.life, visitor)
 
-    def _gone(self, process: Process, life: int, visitor: int) -> None:
-        self.cluster.forget(visitor)
+    def _disconnect_visitor(self, process: Process, life: int, visitor: int) -> None:
+        self.cluster.forget_connection(visitor)
         if process.host is not None:
             process.stimulus(life, process.host.client_input.disconnected, visitor)
 
-    def _leave(self) -> None:
+    def _disconnect(self) -> None:
         process = self.cluster.processes[self.node]
-        self.cluster.forget(self.connection)
+        self.cluster.forget_connection(self.connection)
         if process.host is not None:
             process.stimulus(self.life, process.host.client_input.disconnected, self.connection)
         self.disconnected()
 
     def disconnected(self) -> None:
         """Clear the cache, because invalidations stop with the connection."""
-        self.connection = self._silent = 0
-        self.kept.clear()
+        self.connection = self._ticks_waiting = 0
+        self.cache.clear()
         self.expected.clear()
 
     def received(self, connection: int, data: bytes) -> None:
@@ -113,38 +113,39 @@ class Listener:
         self._reader.feed(data)
         while (reply := self._reader.gets()) is not False:
             if isinstance(reply, hiredis.PushNotification):
-                self._hear(list(reply))
+                self._on_push(list(reply))
             # SUBSCRIBE failed, because the cluster format does not support Pub/Sub yet.
             elif not self.expected:
-                self._leave()
+                self._disconnect()
                 return
             elif (key := self.expected.popleft()) and not isinstance(reply, Exception):
-                self.kept[key] = reply
+                self.cache[key] = reply
 
-    def _hear(self, message: list[Any]) -> None:
+    def _on_push(self, message: list[Any]) -> None:
         if message[0] == "invalidate":
-            for key in [*self.kept] if message[1] is None else message[1]:
-                self.kept.pop(key, None)
+            for key in [*self.cache] if message[1] is None else message[1]:
+                self.cache.pop(key, None)
         elif message[0] == "message":
             who, _, number = message[2].partition(" ")
-            if int(number) <= self.heard.get(who, 0):
+            if int(number) <= self.last_sequence.get(who, 0):
                 raise ViolationFound(
                     "message",
-                    f"message {number} from {who} was repeated or out of order (after {self.heard[who]})",
+                    f"message {number} from {who} was repeated or out of order "
+                    f"(after {self.last_sequence[who]})",
                     self.node,
                 )
-            self.heard[who] = int(number)
+            self.last_sequence[who] = int(number)
 
     def check(self) -> None:
         """Check, after recovery, that every cached value matches the node's. Raises `ViolationFound`."""
         host = self.cluster.processes[self.node].host
         if host is None or not self.connection:
             return
-        for key, kept in self.kept.items():
+        for key, cached in self.cache.items():
             served = host.directory.of_key(key.encode())
             found = served.machine.context.get(key.encode()) if isinstance(served, LogReplicaBase) else None
             now = found.decode("utf-8", "surrogateescape") if found is not None else None
-            if not isinstance(served, LogReplicaBase) or kept != now:
+            if not isinstance(served, LogReplicaBase) or cached != now:
                 raise ViolationFound(
-                    "cache", f"{key} is cached as {kept!r} but its value is {now!r}", self.node
+                    "cache", f"{key} is cached as {cached!r} but its value is {now!r}", self.node
                 )

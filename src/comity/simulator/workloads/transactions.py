@@ -27,7 +27,7 @@ return redis.call('INCRBY', KEYS[2], ARGV[1])
 Words = tuple[str | int, ...]
 
 
-def drawn(stream: SeededRng, kind: str, number: int) -> str:
+def random_transaction(stream: SeededRng, kind: str, number: int) -> str:
     """Generate a transaction as JSON: a list of [key, value] steps, with null for a read or a transfer's
     target.
     """
@@ -73,7 +73,7 @@ def steps_of(text: str, replies: list[Any] | None = None) -> list[list[Any]]:
     ]
 
 
-def judge(kind: str, reply: Any) -> None:
+def check_reply(kind: str, reply: Any) -> None:
     """Raise `ViolationFound` if a "sum" transaction saw balances that do not add up to zero."""
     if kind == "sum" and sum([int(each or 0) for each in reply]) != 0:
         raise ViolationFound("total", f"the account balances should sum to 0, but they are {reply}")

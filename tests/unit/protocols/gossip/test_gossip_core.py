@@ -213,7 +213,7 @@ def test_what_came_as_cells_is_read_with_a_token_that_names_it() -> None:
     cluster.partition((1, 2), (3,))
     for number in range(40):
         cluster.do(1, "SET", f"key{number}", "v")
-    count = cluster[1].book.counter
+    count = cluster[1].metadata.counter
     cluster.partition()
     core = cluster[3]
     while not core.report.counts.get("transfers") or not core.membership.ready:
@@ -268,7 +268,7 @@ def test_a_removed_node_that_comes_back_starts_over_and_revives_nothing() -> Non
     core = cluster[3]
     assert core.membership.ready
     assert core.status()["discarded"] == 1, "what only it had is given up, and shown"
-    assert core.book.origin != 3, "its dots are never used twice"
+    assert core.metadata.origin != 3, "its dots are never used twice"
     assert cluster.digest(1) == cluster.digest(2) == cluster.digest(3) == {}
 
 
@@ -281,7 +281,7 @@ def test_the_first_write_after_a_restart_depends_on_all_that_was_seen_before_it(
     cluster.crash(1)
     cluster.restart(1)
     cluster.do(1, "SET", "effect", "1")
-    assert cluster[1].logs.of[1].held[-1].batch.after == [(3, 1)]
+    assert cluster[1].logs.by_origin[1].entries[-1].batch.after == [(3, 1)]
 
 
 def test_a_restarted_replica_goes_on_with_what_was_durable() -> None:
@@ -294,7 +294,7 @@ def test_a_restarted_replica_goes_on_with_what_was_durable() -> None:
     cluster.do(1, "INCR", "k")
     cluster.run(2000 * MS)
     assert cluster.digest(3) == {b"k": b"6"}
-    assert cluster[1].book.counter == 6
+    assert cluster[1].metadata.counter == 6
 
 
 def test_an_idle_cluster_seldom_speaks() -> None:

@@ -62,4 +62,4 @@ class Cluster(registers.Cluster[QuorumCore]):
             assert self.numbers.setdefault((sender, number), what) == what, "a number used twice"
 
     def values(self, key: bytes = b"x") -> dict[int, bytes | None]:
-        return {number: node.core.copies.of(key).value for number, node in self.nodes.items()}
+        return {number: node.core.copies.get(key).value for number, node in self.nodes.items()}

@@ -246,9 +246,9 @@ class Run:
         found = []
         for key in self.keys:
             copies = {
-                number: node.core.copies.of(key)
+                number: node.core.copies.get(key)
                 for number, node in self.cluster.nodes.items()
-                if number in node.core.placement.holders(key)
+                if number in node.core.placement.replicas(key)
             }
             if len({copy.entries for copy in copies.values()}) > 1:
                 found.append((key, copies))
@@ -262,7 +262,7 @@ class Run:
             key
             for key, stamp in self.acknowledged.items()
             for number, node in self.cluster.nodes.items()
-            if number in node.core.placement.holders(key) and node.core.copies.of(key).tag[0] < stamp
+            if number in node.core.placement.replicas(key) and node.core.copies.get(key).tag[0] < stamp
         ]
 
     def audit(self) -> None:

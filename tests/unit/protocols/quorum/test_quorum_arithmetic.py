@@ -7,7 +7,7 @@ from itertools import combinations, product
 import pytest
 
 from comity.protocols.quorum import Quorums, preference, quorum_promise, quorums_of
-from comity.protocols.quorum.arithmetic import lowered
+from comity.protocols.quorum.arithmetic import override_error
 from comity.protocols.quorum.placement import Placement
 from comity.replica import View
 
@@ -21,15 +21,15 @@ def test_quorums_meet_exactly_where_no_two_sets_are_disjoint(n: int, r: int, w: 
         for read in combinations(range(n), r)
         for write in combinations(range(n), w)
     )
-    assert Quorums(n, r, w).meet is not disjoint
-    assert Quorums(n, Quorums(n, r, w).meeting_read, w).meet
+    assert Quorums(n, r, w).overlap is not disjoint
+    assert Quorums(n, Quorums(n, r, w).min_overlapping_read, w).overlap
 
 
 def test_fewer_nodes_than_n_keep_what_n_promised() -> None:
     for n, nodes in product(range(1, 8), repeat=2):
         for r, w in product(range(n + 1), repeat=2):
-            if quorums_of(n, n, r, w).meet:
-                assert quorums_of(nodes, n, r, w).meet or nodes > n
+            if quorums_of(n, n, r, w).overlap:
+                assert quorums_of(nodes, n, r, w).overlap or nodes > n
 
 
 @pytest.mark.parametrize(
@@ -62,13 +62,13 @@ def test_numbers_that_make_no_sense_are_refused(n: int, r: int, w: int) -> None:
 def test_a_request_may_raise_its_quorums_and_not_go_below_what_its_level_counts_on() -> None:
     quorums = Quorums(5, 3, 3)
     for level in ("linearizable", "session"):
-        assert lowered(quorums, level, 0, 0) == ""
-        assert lowered(quorums, level, 5, 5) == ""
-        assert f"use a read quorum of 3 for {level}" in lowered(quorums, level, 2, 0)
-        assert "require 3 acknowledgements" in lowered(quorums, level, 0, 2)
-    assert lowered(quorums, "eventual", 1, 1) == ""
-    assert "a quorum cannot exceed" in lowered(quorums, "eventual", 6, 0)
-    assert lowered(quorums, "eventual", -1, 0)
+        assert override_error(quorums, level, 0, 0) == ""
+        assert override_error(quorums, level, 5, 5) == ""
+        assert f"use a read quorum of 3 for {level}" in override_error(quorums, level, 2, 0)
+        assert "require 3 acknowledgements" in override_error(quorums, level, 0, 2)
+    assert override_error(quorums, "eventual", 1, 1) == ""
+    assert "a quorum cannot exceed" in override_error(quorums, "eventual", 6, 0)
+    assert override_error(quorums, "eventual", -1, 0)
 
 
 def test_preference_depends_on_key_and_nodes_alone() -> None:
@@ -97,5 +97,5 @@ def test_while_nodes_leave_a_key_has_two_lists() -> None:
         assert set(new) <= {3, 4, 5}
         assert set(old) <= {1, 2, 3}
         assert quorums == Quorums(2, 2, 2)
-        assert placement.holders(key) == tuple(sorted({*new, *old}))
-        assert not set(placement.beyond(key)) & set(placement.holders(key))
+        assert placement.replicas(key) == tuple(sorted({*new, *old}))
+        assert not set(placement.fallback_nodes(key)) & set(placement.replicas(key))

@@ -56,7 +56,7 @@ def test_a_removal_answers_what_was_there_and_leaves_a_tombstone() -> None:
     assert reply(cluster.do(3, b"GET")) == b"nil"
     cluster.run(100 * MS)
     for node in cluster.nodes.values():
-        assert node.core.copies.of(b"x").removed
+        assert node.core.copies.get(b"x").removed
         cell = node.disk.get(b"kx")
         assert cell is not None
         assert node.core.client_value(cell) is None
@@ -124,7 +124,7 @@ def test_without_a_quorum_a_read_is_refused_and_a_write_unknown_once_it_was_sent
 def test_a_read_writes_back_what_only_some_hold_before_it_answers() -> None:
     cluster = Cluster(1)
     copy = Copy(((9, EPOCH_MS * MS, (b"v",)),))
-    cluster.nodes[2].core.copies.take_in(cluster.now_ns, b"x", copy)
+    cluster.nodes[2].core.copies.merge_in(cluster.now_ns, b"x", copy)
     cluster.partition((3,), (1, 2))
     assert reply(cluster.do(1, b"GET")) == b"=v"
     assert cluster.nodes[1].core.status()["counts"]["write_backs"] == 1
@@ -134,7 +134,7 @@ def test_a_read_writes_back_what_only_some_hold_before_it_answers() -> None:
 def test_stale_replicas_are_repaired_after_an_eventual_read() -> None:
     cluster = Cluster(1, options=fast(r=2, w=2, anti_entropy_ns=1000 * SECOND))
     copy = Copy(((9, EPOCH_MS * MS, (b"v",)),))
-    cluster.nodes[2].core.copies.take_in(cluster.now_ns, b"x", copy)
+    cluster.nodes[2].core.copies.merge_in(cluster.now_ns, b"x", copy)
     cluster.do(1, b"GET", level="eventual", read_quorum=1)
     cluster.run(100 * MS)
     assert set(cluster.values().values()) == {b"v"}
@@ -184,7 +184,7 @@ def test_anti_entropy_brings_a_replica_that_missed_everything_up_to_date() -> No
     cluster.run(8 * SECOND)
     for node in cluster.nodes.values():
         node.core.deep_check()
-        assert sum(node.core.copies.of(b"k%d" % key).value == b"%d" % key for key in range(120)) == 120
+        assert sum(node.core.copies.get(b"k%d" % key).value == b"%d" % key for key in range(120)) == 120
     moved = sum(node.core.report.counts.get("keys_moved", 0) for node in cluster.nodes.values())
     assert moved >= 120
     assert cluster.nodes[3].core.status()["staleness_ns"] < 2 * SECOND
@@ -224,11 +224,12 @@ def test_a_late_end_of_a_round_vouches_for_no_other() -> None:
     replica = cluster.nodes[1].core
     began = cluster.now_ns
     replica.receive(began, 2, Compare(1, 77, 1, [1], [0]))
-    replica.rounds.heard.clear()  # a restart forgets rounds; late copies of both messages arrive after it
+    # A restart forgets rounds; late copies of both messages arrive.
+    replica.anti_entropy.inbound_rounds.clear()
     replica.receive(began + 5, 2, Compare(1, 77, 1, [1], [0]))
-    first_name = replica.rounds.heard[2][2] - 1
+    first_name = replica.anti_entropy.inbound_rounds[2][2] - 1
     replica.receive(began + 6, 2, Agreed(1, 77, first_name))
-    assert 2 not in replica.rounds.agreed
+    assert 2 not in replica.rounds.synced_ns
 
 
 def test_siblings_are_kept_until_a_write_has_seen_them() -> None:
@@ -327,7 +328,7 @@ def test_illegal_messages_are_counted_and_dropped(message: Any) -> None:
     core.receive(cluster.now_ns, 2, message)
     assert sum(core.report.dropped.values()) == 1
     core.check()
-    assert core.copies.of(b"x") == Copy()
+    assert core.copies.get(b"x") == Copy()
 
 
 def test_answers_to_nothing_and_from_nobody_are_harmless() -> None:

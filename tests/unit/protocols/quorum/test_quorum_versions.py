@@ -134,25 +134,25 @@ def test_a_tree_after_puts_in_any_order_is_that_of_what_is_held() -> None:
     keys = [(random.word(), random.word()) for _ in range(300)]
     one, other = MerkleTree(6), MerkleTree(6)
     for position, digest in keys:
-        one.change(position, digest)
+        one.toggle(position, digest)
     for position, digest in random.shuffled(keys):
-        other.change(position, 99)
-        other.change(position, digest)
-        other.change(position, 99)
+        other.toggle(position, 99)
+        other.toggle(position, digest)
+        other.toggle(position, 99)
     assert one.nodes == other.nodes
     for position, digest in keys:
-        one.change(position, digest)
+        one.toggle(position, digest)
     assert one.nodes == {}
 
 
 def test_a_difference_is_found_from_the_root_down() -> None:
     forest = Forest(8)
-    forest.change((1, 2), 5 << 56, 1)
-    forest.change((1, 3), 6 << 56, 2)
+    forest.toggle((1, 2), 5 << 56, 1)
+    forest.toggle((1, 3), 6 << 56, 2)
     assert forest.hashes(2, [1]) == [1]
     assert forest.hashes(3, [1]) == [2]
-    leaves = [leaf for top in forest.below(1, 4) for leaf in forest.below(top, 4)]
+    leaves = [leaf for top in forest.descendants(1, 4) for leaf in forest.descendants(top, 4)]
     assert [leaf for leaf in leaves if forest.hashes(2, [leaf])[0]] == [256 + 5]
     assert forest.bounds(256 + 5) == (5 << 56, (6 << 56) - 1)
-    assert forest.leaf(256)
-    assert not forest.leaf(255)
+    assert forest.is_leaf(256)
+    assert not forest.is_leaf(255)
