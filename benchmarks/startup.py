@@ -15,7 +15,7 @@ import hiredis
 from benchmarks.load import VALUE_BYTES
 from benchmarks.systems import Comity
 from comity.chaos.cluster import Node
-from comity.chaos.processes import wait_until
+from comity.ops.processes import wait_until
 
 KEYS_PER_REQUEST = 100
 REQUESTS_IN_FLIGHT = 50

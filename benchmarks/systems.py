@@ -32,8 +32,8 @@ from benchmarks.load import (
 from benchmarks.machine import first_line_of
 from comity.chaos.cluster import Cluster, connect
 from comity.chaos.network import Loopback, Network, free_ports
-from comity.chaos.processes import ServerProcess, wait_until
 from comity.chaos.targets import etcd
+from comity.ops.processes import ServerProcess, wait_until
 
 PYSYNCOBJ = "pysyncobj==0.3.17"
 NODES = 3

@@ -18,8 +18,8 @@ from benchmarks.load import CACHE, KEYS, VALUE_BYTES, Load, LoadFailed, NotInsta
 from benchmarks.machine import cpu_seconds, first_line_of
 from benchmarks.systems import Comity, System
 from comity.chaos.network import free_ports
-from comity.chaos.processes import ServerProcess, wait_until
 from comity.chaos.targets.postgresql import programs
+from comity.ops.processes import ServerProcess, wait_until
 
 CLIENTS = 64
 SOURCE = Path(__file__).parent / "pgload" / "main.c"

@@ -16,7 +16,7 @@ from redis.retry import Retry
 
 from comity.chaos.cluster import serve_command
 from comity.chaos.network import Loopback
-from comity.chaos.processes import ServerProcess, wait_until
+from comity.ops.processes import ServerProcess, wait_until
 from comity.server import pki_dir, tls
 
 NODES = (1, 2, 3)

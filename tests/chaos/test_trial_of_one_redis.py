@@ -10,10 +10,10 @@ import pytest
 
 from comity.chaos.accounting import account_for
 from comity.chaos.network import free_ports
-from comity.chaos.processes import ServerProcess, wait_until
 from comity.chaos.scenario import Trial
 from comity.checkers.history import Outcome
 from comity.checkers.inputs import read_history
+from comity.ops.processes import ServerProcess, wait_until
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs redis-server")
 

@@ -12,8 +12,8 @@ from tests.support.cli_output import run_cli
 
 import comity
 from comity.chaos.cluster import Cluster, Node
-from comity.chaos.processes import wait_until
 from comity.formats.versions import READ
+from comity.ops.processes import wait_until
 
 pytestmark = pytest.mark.slow
 

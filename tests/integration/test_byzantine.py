@@ -15,7 +15,7 @@ from tests.support.faulty_nodes import OneWrong
 
 import comity
 from comity.chaos.cluster import Cluster
-from comity.chaos.processes import wait_until
+from comity.ops.processes import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -15,11 +15,11 @@ from unittest.mock import MagicMock
 import pytest
 from rich.console import Console
 
-from comity.chaos.processes import wait_until
 from comity.cli.main import main
 from comity.cli.tour import Guide
 from comity.learn.tour.steps import STOPS, Step
 from comity.ops.local.preflight import taken
+from comity.ops.processes import wait_until
 
 DOCS = Path(__file__).parents[2] / "docs"
 

@@ -8,7 +8,8 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -18,9 +19,9 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from comity.chaos.network import Endpoint, Loopback, Network
-from comity.chaos.processes import ProcessFailed, wait_until
 from comity.chaos.servers import Server, Servers
 from comity.ops.login import Login, current
+from comity.ops.processes import ProcessFailed, wait_until
 from comity.server import pki_dir, tls
 
 ENTRY_POINT = "comity.console.main"
@@ -116,11 +117,12 @@ def serve_command(
 
 
 class Cluster(Servers):
-    """Nodes 1..N as child processes. Use as a context manager: whatever happens, nothing runs on.
+    """Nodes 1 to N as child processes. Use it as a context manager, so that no process is left running.
 
-    directory: holds node-N/ (data) and node-N.log; a temporary one by default, removed at the end
-    unless `keep` was set meanwhile. secure: with TLS at every port, and users; `login` is how to log in.
-    options: more words for each `comity serve`.
+    `directory` holds each node's data (node-N/) and log (node-N.log). The default is a temporary
+    directory, which `close` removes unless `keep` is set. `secure` enables TLS and users, with the
+    credentials in `login`. `options` are extra arguments for `comity serve`. `proxy_ports` gives, by node
+    ID, the port of a proxy through which the other nodes connect to that node.
     """
 
     def __init__(
@@ -133,6 +135,7 @@ class Cluster(Servers):
         keyspaces: Sequence[str] = (),
         secure: bool = False,
         options: Sequence[str] = (),
+        proxy_ports: Mapping[int, int] | None = None,
     ) -> None:
         numbers = range(1, nodes + 1)
         self.network: Network = network or Loopback(numbers)
@@ -140,6 +143,10 @@ class Cluster(Servers):
         self.directory = directory or Path(tempfile.mkdtemp(prefix="comity-cluster-"))
         self.directory.mkdir(parents=True, exist_ok=True)
         self.endpoints = [self.network.endpoint(node) for node in numbers]
+        self._advertised = [
+            replace(each, peer_port=proxy_ports[each.node]) if proxy_ports else each
+            for each in self.endpoints
+        ]
         self.login = self._begin_secrets() if secure else Login()
         self.options = list(options)
         if self.network.cuts and not secure:
@@ -155,7 +162,7 @@ class Cluster(Servers):
     def _node(self, endpoint: Endpoint, engine: str, keyspaces: Sequence[str]) -> Node:
         data = self.directory / f"node-{endpoint.node}"
         log = self.directory / f"node-{endpoint.node}.log"
-        command = serve_command(endpoint, self.endpoints, data, engine, keyspaces) + self.options
+        command = serve_command(endpoint, self._advertised, data, engine, keyspaces) + self.options
         if self.login.secure:
             command += ["--secrets", str(self.directory / "secrets" / data.name)]
         return Node(endpoint, self.network.command_prefix(endpoint.node) + command, log, data, self.login)
@@ -175,7 +182,7 @@ class Cluster(Servers):
     @property
     def members(self) -> str:
         """As --members has them."""
-        return _members(self.endpoints)
+        return _members(self._advertised)
 
     def start(self, timeout_s: float = 30.0) -> None:
         """Start every node and wait until all serve."""

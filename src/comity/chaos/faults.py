@@ -16,8 +16,8 @@ from dataclasses import dataclass
 import redis
 
 from comity.chaos.cluster import Cluster, NotConverged
-from comity.chaos.processes import ProcessFailed
 from comity.chaos.servers import Server, Servers
+from comity.ops.processes import ProcessFailed
 
 READY_TIMEOUT_S = 30.0
 FLAP_PAUSE_S = 0.25

@@ -14,11 +14,11 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from comity.chaos import exit_codes
 from comity.chaos.cluster import NotConverged
 from comity.chaos.faults import FaultEvent
-from comity.chaos.processes import ProcessFailed
 from comity.chaos.servers import Servers
 from comity.chaos.verdict import Judgement
 from comity.checkers.history import Outcome
 from comity.checkers.verdict import Status
+from comity.ops.processes import ProcessFailed
 
 SHOWN_PROBLEMS = 10
 

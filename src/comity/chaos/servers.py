@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from comity.chaos.network import Endpoint, Network
-from comity.chaos.processes import ServerProcess
+from comity.ops.processes import ServerProcess
 
 
 class Server(ServerProcess):

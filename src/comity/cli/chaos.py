@@ -22,7 +22,6 @@ from comity.chaos.cluster import Cluster, NotConverged
 from comity.chaos.faults import CALM_S, FAMILIES, Families, FaultEvent, Nemesis
 from comity.chaos.guarantees import Keyspaces, Levels
 from comity.chaos.network import CannotCutLinks, Loopback, Namespaces, Network
-from comity.chaos.processes import ProcessFailed
 from comity.chaos.run import Run
 from comity.chaos.scenario import Trial
 from comity.chaos.targets import target_called
@@ -34,6 +33,7 @@ from comity.chaos.verdict import Evidence, Judgement, judge
 from comity.checkers.history import Outcome
 from comity.cli.options import AsJson, Engine
 from comity.ops import login
+from comity.ops.processes import ProcessFailed
 
 
 def chaos(

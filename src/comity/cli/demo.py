@@ -11,9 +11,9 @@ from rich.console import Console
 
 from comity.chaos import exit_codes
 from comity.chaos.cluster import Cluster, NotConverged
-from comity.chaos.processes import ProcessFailed
 from comity.cli.options import AsJson
 from comity.learn.demo import Demo, to_svg
+from comity.ops.processes import ProcessFailed
 
 
 def demo(

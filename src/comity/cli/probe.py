@@ -13,7 +13,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
-from comity.ops.local.parent import Parent
+from comity.ops.local.child import Parent
 from comity.ops.node_status import NobodyAnswers
 
 if TYPE_CHECKING:

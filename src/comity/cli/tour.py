@@ -19,11 +19,11 @@ from rich.control import Control
 from rich.segment import ControlType
 
 from comity.chaos import exit_codes
-from comity.chaos.processes import ProcessFailed
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, among
 from comity.learn.tour.playground import Playground
 from comity.learn.tour.steps import STOPS, Step
+from comity.ops.processes import ProcessFailed
 
 WIDTH = 88
 SOON_S = 60.0

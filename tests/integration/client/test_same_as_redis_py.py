@@ -4,7 +4,7 @@ import pytest
 import redis
 from tests.integration.client.between import Awaited
 
-from comity.chaos.processes import wait_until
+from comity.ops.processes import wait_until
 
 PIPELINES = {
     "callbacks": lambda pipe: pipe.set("a", 1).hset("b", "f", 2).hgetall("b").ping().incrbyfloat("a", 0.5),

@@ -17,10 +17,10 @@ import pytest
 import redis
 
 from comity.chaos.cluster import Cluster, Node
-from comity.chaos.processes import wait_until
 from comity.chaos.targets.etcd import Etcd
 from comity.chaos.targets.postgresql import PostgreSQL
 from comity.checkers import Recorder, Status, check_history
+from comity.ops.processes import wait_until
 
 pytestmark = pytest.mark.slow
 Connection: Any = redis.Connection

@@ -18,7 +18,7 @@ def child_that(does: str, log: Path) -> Child:
 
 
 def ended(child: Child) -> Callable[[], bool]:
-    return lambda: child.code is not None
+    return lambda: child.exit_code is not None
 
 
 def test_a_child_is_ready_when_it_says_so_itself_and_not_for_what_an_older_run_said(tmp_path: Path) -> None:
@@ -30,14 +30,14 @@ def test_a_child_is_ready_when_it_says_so_itself_and_not_for_what_an_older_run_s
     child.start()
     until("it says that it is ready", child.becomes_ready)
     assert not child.becomes_ready(), "it becomes ready once"
-    child.stop()
-    assert child.wait(10)
+    child.terminate()
+    assert child.wait_or_kill(10)
 
     silent = child_that("print('a traceback'); raise SystemExit(3)", log)
     silent.start()
     until("it has ended", ended(silent))
     assert not silent.becomes_ready()
-    assert (silent.code, silent.last_words()) == (3, ["a traceback"])
+    assert (silent.exit_code, silent.exit_reason()) == (3, ["a traceback"])
 
 
 def test_the_reason_of_a_death_is_the_sentence_for_people_of_this_run(tmp_path: Path) -> None:
@@ -46,7 +46,7 @@ def test_the_reason_of_a_death_is_the_sentence_for_people_of_this_run(tmp_path: 
     )
     child.start()
     until("it has ended", ended(child))
-    assert child.last_words() == ["the disk is full; make room"]
+    assert child.exit_reason() == ["the disk is full; make room"]
 
 
 def test_a_child_that_keeps_dying_is_started_less_and_less_often(
@@ -54,8 +54,8 @@ def test_a_child_that_keeps_dying_is_started_less_and_less_often(
 ) -> None:
     child = child_that("", tmp_path / "log")
     child.start()
-    assert child.wait(10)
-    assert not child.due
-    assert [child.plan() for _ in range(7)] == [1, 2, 4, 8, 16, 30, 30]
-    monkeypatch.setattr(children, "STEADY_S", 0.0)
-    assert child.plan() == 1
+    assert child.wait_or_kill(10)
+    assert not child.restart_due
+    assert [child.schedule_restart() for _ in range(7)] == [1, 2, 4, 8, 16, 30, 30]
+    monkeypatch.setattr(children, "BACKOFF_RESET_S", 0.0)
+    assert child.schedule_restart() == 1

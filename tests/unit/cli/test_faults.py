@@ -15,8 +15,8 @@ import pytest
 from comity.chaos import faults
 from comity.chaos.cluster import Cluster
 from comity.chaos.faults import FAMILIES, Fault, FaultEvent, Nemesis, draw_fault
-from comity.chaos.processes import ProcessFailed, ServerProcess, wait_until
 from comity.chaos.workload_keys import Keys, Kind, kind_of
+from comity.ops.processes import ProcessFailed, ServerProcess, wait_until
 
 
 class FakeNode:

@@ -26,7 +26,6 @@ from typing import Any, ClassVar
 
 from comity.chaos.cluster import NotConverged
 from comity.chaos.faults import Families, Fault
-from comity.chaos.processes import STOP_TIMEOUT_S, ProcessFailed, wait_until
 from comity.chaos.servers import Servers
 from comity.chaos.targets.target import (
     ANSWER_TIMEOUT_S,
@@ -36,6 +35,7 @@ from comity.chaos.targets.target import (
     Target,
     Unusable,
 )
+from comity.ops.processes import STOP_TIMEOUT_S, ProcessFailed, wait_until
 
 ACCESS = "local all,replication postgres trust\nhost all,replication comity samenet trust\n"
 CONFIGURATION = {

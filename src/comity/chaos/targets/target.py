@@ -14,8 +14,8 @@ from typing import ClassVar, Protocol, Self
 from comity.chaos.cluster import NotConverged
 from comity.chaos.faults import FAMILIES, Families
 from comity.chaos.network import Endpoint, Loopback, Network
-from comity.chaos.processes import wait_until
 from comity.chaos.servers import Server, Servers
+from comity.ops.processes import wait_until
 
 START_TIMEOUT_S = 60.0
 ANSWER_TIMEOUT_S = 2

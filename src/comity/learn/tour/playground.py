@@ -8,18 +8,16 @@ import socket
 import subprocess
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import hiredis
 
-from comity.chaos.cluster import serve_command
+from comity.chaos.cluster import Cluster, Node
 from comity.chaos.network import Loopback
-from comity.chaos.processes import ProcessFailed, wait_until
 from comity.formats import resp
 from comity.learn.tour.tcp_proxy import CHUNK_BYTES, PartitionProxy
 from comity.ops.admin_http import ask
-from comity.ops.local.child import Child
+from comity.ops.processes import ProcessFailed, wait_until
 
 NODES = (1, 2, 3)
 READY_TIMEOUT_S = 60.0
@@ -40,18 +38,21 @@ class Playground:
         self.endpoints = {node: network.endpoint(node) for node in NODES}
         self.url = "redis://" + ",".join(each.redis_address for each in self.endpoints.values())
         self.cables = PartitionProxy({node: each.peer_port for node, each in self.endpoints.items()})
-        members = [replace(each, peer_port=self.cables.port(node)) for node, each in self.endpoints.items()]
-        self.children: dict[int, Child] = {}
-        for node, endpoint in self.endpoints.items():
-            command = serve_command(endpoint, members, directory / f"comity-data/node-{node}", "rocksdb")
-            self.children[node] = Child(node, command, directory / f"node-{node}.log")
+        self.cluster = Cluster(
+            len(NODES),
+            network=network,
+            directory=directory / "comity-data",
+            proxy_ports={node: self.cables.port(node) for node in NODES},
+        )
+        for process in self.cluster.nodes:
+            process.stop_with_parent = True
         self.connections: dict[int, socket.socket] = {}
         """They stay open from line to line, as MULTI and AUTH need it."""
 
     @property
     def running(self) -> list[int]:
         """The nodes that have a process."""
-        return [node for node, child in self.children.items() if child.process and child.code is None]
+        return [node for node in NODES if self.cluster.node(node).running]
 
     def mend(self) -> None:
         """Have all nodes serve, and forget logins and open transactions. Raises `ProcessFailed` and
@@ -111,7 +112,7 @@ class Playground:
     def _kill(self, node: int) -> str:
         if node not in self.running:
             raise ValueError(f"node {node} is already down; type start to restart it")
-        self.children[node].wait(0)  # It kills what has not ended by then.
+        self.cluster.node(node).kill()
         self._hang_up(node)
         return f"node {node} was killed with SIGKILL"
 
@@ -119,9 +120,9 @@ class Playground:
         dead = [node for node in NODES if node not in self.running]
         for node in dead:
             self._hang_up(node)
-            self.children[node].start()
+            self.cluster.node(node).start()
         if not self.cables.cut:
-            wait_until(lambda: all(map(_serves, self.children.values())), READY_TIMEOUT_S, "the nodes")
+            wait_until(lambda: all(map(_serves, self.cluster.nodes)), READY_TIMEOUT_S, "the nodes")
         return "\n".join(f"node {node} restarted" for node in dead) or "all nodes are running"
 
     def _comity(self, words: list[str], captured: bool) -> str:
@@ -170,10 +171,10 @@ class Playground:
             self.connections.pop(node).close()
 
 
-def _serves(child: Child) -> bool:
-    if child.code is not None:
-        raise ProcessFailed(f"node {child.node} exited: {' '.join(child.last_words())}")
-    return child.ready or child.becomes_ready()
+def _serves(node: Node) -> bool:
+    if not node.running:
+        raise ProcessFailed(f"{node.name} exited: {' '.join(node.exit_reason())}")
+    return node.ready or node.becomes_ready()
 
 
 def _written(reply: object) -> str:

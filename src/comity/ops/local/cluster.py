@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Sequence
@@ -13,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from comity.ops.admin_http import ask, order
-from comity.ops.local.child import Child
+from comity.ops.local.child import Child, Parent
 from comity.ops.local.data_dir import PORTS, number_at, places_in, running
-from comity.ops.local.parent import Parent
 from comity.ops.local.preflight import taken, vacant
 from comity.ops.login import Login, current
+from comity.ops.processes import ServerProcess
 from comity.ops.redis_connection import DEFAULT_DATA, DEFAULT_NODES
 
 READY_TIMEOUT_S = 60.0
@@ -71,7 +70,7 @@ class LocalCluster:
         self.signalled = False
         self.watches = watch
         """Whether `comity watch` is to see whether the cluster keeps its promises."""
-        self.watcher: subprocess.Popen[bytes] | None = None
+        self.watcher: ServerProcess | None = None
 
     @property
     def stopping(self) -> bool:
@@ -181,11 +180,11 @@ class LocalCluster:
 
     def _lost(self, child: Child) -> bool:
         """Whether there is no use in waiting for a node."""
-        return child.code is not None and (not self._starts_again(child) or child.failures > 1)
+        return child.exit_code is not None and (not self._starts_again(child) or child.failures > 1)
 
     def _status(self, serving: bool = True) -> dict[str, Any]:
         """What a node says that serves, or at least runs; nothing where none answers."""
-        alive = [node for node, child in self.children.items() if child.code is None]
+        alive = [node for node, child in self.children.items() if child.exit_code is None]
         own = [node for node in alive if self.children[node].ready or not serving]
         for node in [*own, *self.beside]:
             if status := ask(self.address(node, 200), "/status"):
@@ -306,19 +305,15 @@ class LocalCluster:
         """As a user would, in a process that ends with this one."""
         urls = ",".join(self.address(node) for node in self.children)
         login = current()
-        environment = {**os.environ, "COMITY_URL": login.url(urls)}
+        environment = {"COMITY_URL": login.url(urls)}
         if login.ca:
             environment["COMITY_CA"] = login.ca
         command = [sys.executable, "-m", "comity", "probe", "--keep", str(self.data / "broken")]
-        with (self.data / "watch.log").open("ab") as log:
-            self.watcher = subprocess.Popen(
-                [*command, "--stop-with-parent", str(os.getpid())],
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        command += ["--stop-with-parent", str(os.getpid())]
+        self.watcher = ServerProcess(
+            "probe", command, self.data / "watch.log", environment=environment, log_command=False
+        )
+        self.watcher.start()
 
     def _watch(self) -> int:
         look_s = time.monotonic() + LOOK_S
@@ -328,11 +323,11 @@ class LocalCluster:
             if time.monotonic() > look_s:
                 look_s = time.monotonic() + LOOK_S
                 self._part_with_strangers()
-            away = [child for child in self.children.values() if child.code is not None]
+            away = [child for child in self.children.values() if child.exit_code is not None]
             if len(away) == len(self.children) and not any(map(self._starts_again, away)):
                 break
             time.sleep(0.1)
-        return 1 if any(child.code is not None for child in self.children.values()) else 0
+        return 1 if any(child.exit_code is not None for child in self.children.values()) else 0
 
     def _start_successors(self) -> None:
         """Of `comity rebuild`: at once, and also where the node before was given up."""
@@ -348,13 +343,13 @@ class LocalCluster:
     def _look_after(self) -> None:
         """Tell of nodes that have died, and start them again when it is time."""
         for node, child in list(self.children.items()):
-            if child.code is None:
+            if child.exit_code is None:
                 if child.becomes_ready() and self.told.pop(node, ""):
                     say(f"node {node} is healthy again")
-            elif child.again_s is None:
-                pause_s = child.plan()
+            elif child.restart_at_s is None:
+                pause_s = child.schedule_restart()
                 self._tell(child, pause_s if self._starts_again(child) else None)
-            elif self._starts_again(child) and child.due:
+            elif self._starts_again(child) and child.restart_due:
                 members = self._members()
                 if members and self.numbers[node] not in members:
                     self._part_with_strangers()
@@ -362,14 +357,14 @@ class LocalCluster:
                     child.start()
 
     def _starts_again(self, child: Child) -> bool:
-        return self.restart and child.code != USAGE
+        return self.restart and child.exit_code != USAGE
 
     def _tell(self, child: Child, pause_s: float | None) -> None:
-        words = child.last_words()
-        reason = f"node {child.node} exited with code {child.code}"
-        if child.code is not None and child.code < 0:
+        words = child.exit_reason()
+        reason = f"node {child.node} exited with code {child.exit_code}"
+        if child.exit_code is not None and child.exit_code < 0:
             with suppress(ValueError):
-                reason += f" ({signal.Signals(-child.code).name})"
+                reason += f" ({signal.Signals(-child.exit_code).name})"
         elif len(words) == 1:
             reason += f": {words[0]}"
         else:
@@ -383,18 +378,15 @@ class LocalCluster:
     def _stop(self) -> None:
         if self.watcher is not None:
             self.watcher.terminate()
-            with suppress(subprocess.TimeoutExpired):
-                self.watcher.wait(WATCHER_TIMEOUT_S)
-            self.watcher.kill()
-            self.watcher.wait()
+            self.watcher.wait_or_kill(WATCHER_TIMEOUT_S)
         self._end(list(self.children.values()))
 
     def _end(self, children: list[Child]) -> None:
         for child in children:
-            child.stop()
+            child.terminate()
         deadline = time.monotonic() + STOP_TIMEOUT_S
         for child in children:
-            if not child.wait(max(0.1, deadline - time.monotonic())):
+            if not child.wait_or_kill(max(0.1, deadline - time.monotonic())):
                 say(f"node {child.node} did not stop in {STOP_TIMEOUT_S:g} s; killed")
 
 
