@@ -1,1 +1,1 @@
-"""Operator tools that work on a running cluster: local clusters, import, probe, doctor and rebuild."""
+"""Operator tools: local clusters, backup and recovery, rebuild, import, probe, doctor and benchmark."""

@@ -1,4 +1,4 @@
-"""Talking to admin ports."""
+"""A JSON client for the admin HTTP port of a node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ADMIN_SCHEME = "admin://"
 
 
 def ask(address: str, path: str, timeout_s: float = 2.0) -> dict[str, Any] | None:
-    """GET JSON; None when there is no answer."""
+    """Send a GET request and return the JSON object in the response, or None on any failure."""
     try:
         with _opened(address, path, None, timeout_s) as answer:
             found = json.loads(answer.read())
@@ -26,14 +26,16 @@ def ask(address: str, path: str, timeout_s: float = 2.0) -> dict[str, Any] | Non
 
 
 def _opened(address: str, path: str, body: bytes | None, timeout_s: float) -> Any:
-    """The answer to a request by whom this process is logged in as."""
+    """Send a request with this process's credentials and return the open response."""
     login = current()
     headers = {**login.for_http, **({"Content-Type": "application/json"} if body is not None else {})}
     return open_url(f"http{'s' * login.secure}://{address}{path}", body, headers, timeout_s, login.context)
 
 
 def order(address: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-    """POST JSON; (HTTP status, answer), status 0 when there is no answer."""
+    """POST a JSON body and return the HTTP status and the JSON response. The status is 0 if no valid response
+    arrived.
+    """
     try:
         with _opened(address, path, json.dumps(body).encode(), TIMEOUT_S) as answer:
             return answer.status, json.loads(answer.read())

@@ -1,7 +1,7 @@
-"""A gateway: a node that clients of one machine speak to, and that has no say in the cluster.
+"""Registers a gateway with its cluster. A gateway is a node that only forwards its clients' commands.
 
-It follows the log of the control group, as whoever has just joined does, and stays so: it does not vote, and
-gets no keyspaces. So it knows at any moment who leads what, and passes commands on as every node does.
+A gateway is a permanent learner of the metadata group: it does not vote and stores no keyspaces. It follows
+the metadata log, so it knows where to forward each command.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ LONGEST_S = 10.0
 
 
 def join(settings: ServerConfig, note: Callable[..., None]) -> None:
-    """Have the cluster know this node, on a thread of its own, once somebody leads. Where there are users an
-    operator has added it, and it has an invitation."""
+    """Add this node to the cluster as a learner, retrying in a background thread until that succeeds.
+
+    Do nothing if the node has a join token or secrets: on a secure cluster, the operator adds the gateway.
+    """
     if settings.invitation or settings.secrets:
         return
     others = [member.redis for member in settings.membership() if member.node != settings.node]
@@ -47,7 +49,7 @@ def _join(url: str, settings: ServerConfig, note: Callable[..., None]) -> None:
 
 
 def _add(url: str, settings: ServerConfig) -> str:
-    """Ask who leads; why it could not be done, "" where this node is known."""
+    """Ask the leader to add this node. Return "" if the node is now a member, or else an error message."""
     try:
         seen = survey(url)
     except (NobodyAnswers, ValueError) as error:

@@ -1,6 +1,6 @@
-"""What a running cluster says of its keyspaces, and the wait for one that is on its way.
+"""Queries a running cluster for the status of its keyspaces, and waits for keyspace changes.
 
-Whoever leads the control group knows how far a move is, so that node is asked first.
+The leader of the metadata group is queried first, because it knows the progress of migrations.
 """
 
 from __future__ import annotations
@@ -18,23 +18,25 @@ from comity.ops.redis_connection import connect
 
 POLL_S = 0.2
 PATIENCE_S = 10.0
-"""So long nobody may answer, or a new keyspace may not be known, before that is told."""
+"""How long `poll_change` tolerates unreachable nodes, or a keyspace that the cluster does not list."""
 
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """A keyspace as a node knows it."""
+    """A keyspace's status according to one node."""
 
     name: str
     replication: str
     level: str
     state: str
     info: dict[str, Any]
-    """The answer to KEYSPACE INFO; of one that is not there only `trouble`."""
+    """The reply to KEYSPACE INFO. For a missing keyspace, it has only the error message, under `trouble`."""
 
     @property
     def shards(self) -> list[dict[str, Any]]:
-        """Each group that has some of its keys."""
+        """The status of each shard. An unsharded keyspace has one entry, and one that is being created has
+        none.
+        """
         info = self.info
         if "number" not in info or self.state == "creating":
             return []
@@ -52,19 +54,21 @@ class Known:
 
     @property
     def count(self) -> int:
-        """Into how many shards it is parted, or will be once it is there."""
+        """The number of shards, or the planned number if the keyspace is being created."""
         return len(self.shards) or int(self.move.get("shards", 1))
 
     @property
     def move(self) -> dict[str, Any]:
-        """What is under way, nothing where that is nothing."""
+        """The status of the running migration, or an empty dictionary."""
         found: dict[str, Any] = self.info.get("move", {})
         return found
 
 
 def known_at(address: str, name: str = "") -> list[Known]:
-    """All keyspaces, or the one of that name, as the node at this Redis address knows them. Raises
-    `redis.RedisError` and `OSError`."""
+    """Query one node for the status of all keyspaces, or of the named one.
+
+    Raise `redis.RedisError` or `OSError` if the query fails.
+    """
     import redis
 
     client = connect(address)
@@ -88,8 +92,10 @@ def known_at(address: str, name: str = "") -> list[Known]:
 
 
 def addresses(url: str) -> dict[int, str]:
-    """Where the nodes that answer are, by number, the leader of the control group first. Raises `ValueError`
-    and `NobodyAnswers`."""
+    """Return the Redis addresses of the responding nodes by node ID, with the metadata group's leader first.
+
+    Raise `ValueError` if the URL is invalid, and `NoNodeReachableError` if no node responds.
+    """
     seen = [each for each in survey(url) if each.status is not None]
     leaders = {each.keyspaces["default"].get("leader") for each in seen}
     return {each.node: each.redis for each in sorted(seen, key=lambda each: each.node not in leaders)}
@@ -123,7 +129,9 @@ def overview(url: str, name: str = "") -> list[Known]:
 
 
 def completed(known: Known, told: Sequence[Known]) -> dict[str, Any]:
-    """What is known of a keyspace, with what other nodes know of the shards that they hold."""
+    """Return a keyspace's info, in which shards without a key count are replaced by the other
+    nodes' entries.
+    """
     held = {shard["number"]: shard for each in told for shard in each.shards if shard["keys"] is not None}
     shards = [held.get(shard["number"], shard) if shard["keys"] is None else shard for shard in known.shards]
     return known.info | {"shards": shards} if shards else known.info
@@ -153,7 +161,7 @@ def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[Known]:
 
 
 def _look(url: str, name: str) -> tuple[Known | None, str]:
-    """The keyspace as it is now, or why that is not known."""
+    """Return the keyspace's current status, or None if the query failed, and any error message."""
     import redis
 
     try:
@@ -164,7 +172,7 @@ def _look(url: str, name: str) -> tuple[Known | None, str]:
 
 
 def progress_of(move: Mapping[str, Any]) -> str:
-    """How far a move is, in a line."""
+    """Format the progress of a migration as one line."""
     if not move:
         return ""
     shards = move["shards"]
@@ -176,5 +184,5 @@ def progress_of(move: Mapping[str, Any]) -> str:
 
 
 def is_watched() -> bool:
-    """Whether somebody sees what is shown meanwhile."""
+    """Return whether standard error is a terminal."""
     return sys.stderr.isatty()

@@ -1,4 +1,4 @@
-"""How commands log in at a cluster: by its address, `rediss://USER:PASSWORD@HOST:PORT`, and COMITY_CA."""
+"""The credentials with which commands connect: from `rediss://USER:PASSWORD@HOST:PORT` and COMITY_CA."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from comity.security.redaction import redact_url
 
 
 class Login(NamedTuple):
-    """secure: whether TLS is spoken. ca: the file with the authority that the nodes' certificates have."""
+    """Credentials and TLS settings. `secure` enables TLS, and `ca` is the path of the cluster's CA
+    certificate.
+    """
 
     secure: bool = False
     user: str = ""
@@ -21,7 +23,7 @@ class Login(NamedTuple):
 
     @property
     def for_redis(self) -> dict[str, Any]:
-        """The arguments that redis-py takes for it."""
+        """The keyword arguments for `redis.Redis`."""
         found: dict[str, Any] = {}
         if self.password:
             found = {"username": self.user or None, "password": self.password}
@@ -30,13 +32,15 @@ class Login(NamedTuple):
         return found
 
     def url(self, hosts: str) -> str:
-        """What another process logs in with at HOST:PORT,..., see `login_in`."""
+        """Return a URL with these credentials for `hosts` (HOST:PORT,...). This is the inverse of
+        `login_in`.
+        """
         who = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}@" if self.password else ""
         return f"redis{'s' * self.secure}://{who}{hosts}"
 
     @property
     def for_http(self) -> dict[str, str]:
-        """Headers of a request to an admin port."""
+        """The HTTP Basic authentication header for the admin port, if there is a password."""
         if not self.password:
             return {}
         said = base64.b64encode(f"{self.user or 'default'}:{self.password}".encode()).decode()
@@ -44,31 +48,33 @@ class Login(NamedTuple):
 
     @property
     def context(self) -> ssl.SSLContext | None:
-        """For HTTPS; None without TLS."""
+        """An SSL context for client connections, or None without TLS."""
         if not self.secure:
             return None
         context = ssl.create_default_context(cafile=self.ca or None)
-        context.check_hostname = False  # A certificate of the cluster names its node, not where it is.
+        context.check_hostname = False  # A node's certificate identifies it by node ID, not by address.
         return context
 
 
 _given = Login()
-"""That of this process: a command speaks with one cluster."""
+"""The credentials of this process. They are global because a command talks to only one cluster."""
 
 
 def current() -> Login:
-    """How to log in."""
+    """Return the credentials that this process uses."""
     return _given
 
 
 def use(login: Login) -> None:
-    """Log in like that from now on."""
+    """Set the credentials for all later connections of this process."""
     global _given  # noqa: PLW0603
     _given = login
 
 
 def login_in(url: str) -> tuple[Login, str]:
-    """(how to log in, HOST:PORT,...) of an address. Raises `ValueError`."""
+    """Split a Redis URL into its credentials and its HOST:PORT,... part. Raise `ValueError` if it
+    is invalid.
+    """
     scheme, _, rest = url.strip().rpartition("://")
     if scheme.lower() not in ("", "redis", "rediss"):
         engine = "; pass an external backend as --option url=..." * scheme.startswith(("etcd", "postgres"))

@@ -1,4 +1,4 @@
-"""What every node of a cluster says of itself, found through the Redis port of any of them."""
+"""Discovers the members of a cluster through any node's Redis port, and fetches each member's status."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ ASKED_AT_ONCE = 16
 
 
 class NobodyAnswers(RuntimeError):
-    """No node answers where the cluster was said to be."""
+    """No node responded at any of the given addresses."""
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """One member."""
+    """The result of querying one member for its status."""
 
     node: int
-    """Its number."""
+    """The node ID."""
     redis: str
-    """Its Redis address, "" where no node knows one."""
+    """The node's Redis address, or "" if the cluster has none for it."""
     status: dict[str, Any] | None
-    """Its answer to COMITY.STATUS, None where there was none."""
+    """The reply to COMITY.STATUS, or None if the node did not respond."""
 
     @property
     def keyspaces(self) -> dict[str, dict[str, Any]]:
-        """What it says of each keyspace, by name; those that it does not hold have no role."""
+        """The node's status for each keyspace, by name. Keyspaces of which it has no replica have no role."""
         return {} if self.status is None else {**self.status.get("elsewhere", {}), **self.status["groups"]}
 
     @property
     def addresses(self) -> dict[int, dict[str, str]]:
-        """Where it says that each member is reached, by number."""
+        """The addresses of all members according to this node, by node ID."""
         return {} if self.status is None else {int(n): at for n, at in self.status["addresses"].items()}
 
     @property
     def admin(self) -> str:
-        """Its admin address as others reach it, "" where it has no admin port."""
+        """The address at which to reach the node's admin port, or "" if it has none or did not respond."""
         admin = self.addresses[self.node]["admin"] if self.status is not None else ""
         host, colon, port = admin.rpartition(":")
         if host in ("0.0.0.0", "[::]"):  # noqa: S104 - it listens everywhere, so also where Redis clients go
@@ -50,8 +50,10 @@ class Seen:
 
 
 def survey(url: str) -> list[Seen]:
-    """The members that the first node to answer knows, by number, and what each says now.
-    Raises `ValueError` for a url that is none, `NobodyAnswers`."""
+    """Query every member that the first responding node knows, and return the results in node ID order.
+
+    Raise `ValueError` if the URL is invalid, and `NoNodeReachableError` if no node responds.
+    """
     addresses = nodes_at(url)
     with ThreadPoolExecutor(ASKED_AT_ONCE) as pool:
         asked = dict(zip(addresses, pool.map(_status, addresses), strict=True))
@@ -72,7 +74,7 @@ def _seen(members: dict[int, str], answers: Iterable[tuple[str, dict[str, Any] |
 
 
 def _status(address: str) -> dict[str, Any] | str:
-    """What a node says of itself, or why it does not."""
+    """Return the status of the node at a Redis address, or an error message."""
     import redis
 
     client = connect(address, STATUS_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Talking to the Redis ports of a cluster, through redis-py."""
+"""Resolves --url and sends commands to a cluster's Redis ports, using redis-py."""
 
 from __future__ import annotations
 
@@ -13,18 +13,21 @@ from comity.ops.login import current, login_in, use
 from comity.security.redaction import redact_url
 
 DEFAULT_NODES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
-"""Those of `comity up`."""
+"""The default Redis addresses of `comity up`."""
 DEFAULT_DATA = Path("comity-data")
 """The default --data of `comity up`."""
 REDIS_PORT = 6379
-"""Of an address without one, as every Redis client has it."""
+"""The port for an address that has none."""
 CONNECT_TIMEOUT_S = 2.0
 ANSWER_TIMEOUT_S = 20.0
 COMPLETION_TIMEOUT_S = 1.0
 
 
 def words_of(options: list[str] | None) -> dict[str, str]:
-    """{name: value} of `name=value`s, names as the protocols spell them. Raises `ValueError`."""
+    """Parse `name=value` options into a dictionary. Raise `ValueError` for a malformed option.
+
+    Names are converted to lower case with underscores, as the protocols spell them.
+    """
     found: dict[str, str] = {}
     for option in options or []:
         name, equals, value = option.partition("=")
@@ -35,12 +38,17 @@ def words_of(options: list[str] | None) -> dict[str, str]:
 
 
 def again(url: str) -> str:
-    """What a suggested command needs too, so that it asks the same cluster: the --url that was given."""
+    """Return the ` --url ...` suffix that makes a suggested command use the same cluster, or "" if none is
+    needed.
+    """
     return f" --url {redact_url(url)}" if url and url != os.environ.get("COMITY_URL") else ""
 
 
 def nodes_at(url: str) -> list[str]:
-    """The Redis addresses that a --url names, host:port; those of `comity up` for "". Raises `ValueError`."""
+    """Return the HOST:PORT addresses in a --url, and use its credentials for later connections.
+
+    An empty URL means the local cluster of `comity up`. Raise `ValueError` if the URL is invalid.
+    """
     url = url.strip() or _local_url()
     if not url:
         return list(DEFAULT_NODES)
@@ -61,7 +69,9 @@ def nodes_at(url: str) -> list[str]:
 
 
 def _local_url() -> str:
-    """The URL of a `comity up` that is running in the default data directory, "" if there is none."""
+    """Return the URL of a `comity up` that is running in the default data directory, or "" if there
+    is none.
+    """
     if not os.path.exists(DEFAULT_DATA):
         return ""
     from comity.ops.local.data_dir import runner_of, url_of
@@ -79,7 +89,7 @@ def _address(url: str, part: str) -> str:
 
 
 def _behind_admin_ports(admins: str) -> list[str]:
-    """What the nodes with these admin ports say is their Redis address."""
+    """Query each of the comma-separated admin addresses, and return those nodes' Redis addresses."""
     wanted = [part.strip() for part in admins.split(",") if part.strip()]
     answers = [admin_http.ask(address, "/status") for address in wanted]
     found = [answer["addresses"][str(answer["node"])]["redis"] for answer in answers if answer]
@@ -93,7 +103,9 @@ def _behind_admin_ports(admins: str) -> list[str]:
 
 
 def connect(address: str, answer_timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
-    """A client of the node at this Redis address, which asks once: what was asked for may have happened."""
+    """Return a client for a Redis address. It never retries, because a failed command may have been
+    executed.
+    """
     import redis
     from redis.backoff import NoBackoff
     from redis.retry import Retry
@@ -151,7 +163,7 @@ def execute(url: str, *args: str) -> Any:
 
 
 def explained(error: Exception) -> str:
-    """Why a node cannot be asked, and what to do, where that is known."""
+    """Return advice for a known connection or authentication error, or else the error's own message."""
     text = str(error)
     said = text.lower()
     for sign, advice in _ADVICE.items():
@@ -173,11 +185,13 @@ _ADVICE = {
     "record layer failure": "the server does not use TLS; use redis:// instead of rediss://",
     "connection closed by server": "the server closed the connection; if it uses TLS, use rediss://",
 }
-"""Words of an error -> what to do."""
+"""Maps a lowercase fragment of an error message to advice for the operator."""
 
 
 def nobody(addresses: list[str], trouble: str = "") -> str:
-    """What to say where no node can be asked. trouble: why, of one that is there."""
+    """Return the error message for a cluster in which no node could be queried. `cause` is one
+    node's error.
+    """
     if trouble and "refused" not in trouble:
         return f"cannot query any node: {trouble}"
     return (
@@ -187,7 +201,9 @@ def nobody(addresses: list[str], trouble: str = "") -> str:
 
 
 def keyspaces_at(url: str) -> list[str]:
-    """Their names, for a shell that completes one: nothing where no node answers at once."""
+    """Return the keyspace names for shell completion, or an empty list if the first node does not respond
+    quickly.
+    """
     import redis
 
     try:

@@ -1,1 +1,1 @@
-"""`comity doctor`: what is wrong with this `machine` and with the `cluster`, and what to do."""
+"""`comity doctor`: diagnoses problems on this machine and in the cluster, and suggests remedies."""

@@ -1,4 +1,4 @@
-"""Checks of a cluster that runs, from where this command is."""
+"""The checks that `comity doctor` runs against a live cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from comity.ops.redis_connection import connect
 from comity.version import __version__
 
 APART_MS = 500
-"""Clocks that are kept in time are much closer."""
+"""The clock skew above which to warn. Synchronized clocks are much closer."""
 ALL_OFF_MS = 5_000
 
 
@@ -23,7 +23,7 @@ def _lost_state(node: Seen) -> bool:
 
 
 def nodes(seen: Sequence[Seen]) -> Iterator[Finding]:
-    """Whether all members serve."""
+    """Check that every member is reachable and ready, and does not run with --insecure."""
     for each in seen:
         if each.status is None and not each.redis:
             text = f"node {each.node} cannot be checked, because the cluster has no Redis address for it"
@@ -45,7 +45,9 @@ def nodes(seen: Sequence[Seen]) -> Iterator[Finding]:
 
 
 def links(seen: Sequence[Seen]) -> Iterator[Finding]:
-    """Whether the nodes that answer reach one another, and their admin ports are reached from here."""
+    """Check that the responding nodes can reach each other, and that this machine can reach their admin
+    ports.
+    """
     answering = [(each, each.status) for each in seen if each.status is not None]
     found = []
     for each, status in answering:
@@ -68,7 +70,7 @@ def links(seen: Sequence[Seen]) -> Iterator[Finding]:
 
 
 def versions(seen: Sequence[Seen]) -> Iterator[Finding]:
-    """Whether all run the same."""
+    """Check that all nodes run the same version as this command."""
     running = {__version__: ["this command"]}
     for each in seen:
         if each.status is not None:
@@ -78,7 +80,7 @@ def versions(seen: Sequence[Seen]) -> Iterator[Finding]:
 
 
 def clocks_and_alerts(seen: Sequence[Seen]) -> Iterator[Finding]:
-    """One answer of each node has both."""
+    """Check the clocks and report active alerts. One COMITY.CLUSTER reply per node provides both."""
     ahead_ms: dict[int, tuple[float, float]] = {}
     alerts: dict[str, Finding] = {}
     logs_ahead_ms: dict[str, int] = {}
@@ -109,8 +111,11 @@ def clocks_and_alerts(seen: Sequence[Seen]) -> Iterator[Finding]:
 
 
 def clocks(ahead_ms: Mapping[int, tuple[float, float]]) -> Finding:
-    """ahead_ms: by node, how far its clock is ahead of this machine's, at least and at most. A slow answer
-    makes that range wide, and is not taken for a wrong clock."""
+    """Check the clock skew between nodes.
+
+    `ahead_ms` has, by node ID, the lower and upper bound of that node's clock offset from this machine. A
+    slow reply widens the range, so it is not mistaken for skew.
+    """
     first = max(ahead_ms, key=lambda node: ahead_ms[node][0])
     last = min(ahead_ms, key=lambda node: ahead_ms[node][1])
     if (apart_ms := ahead_ms[first][0] - ahead_ms[last][1]) > APART_MS:

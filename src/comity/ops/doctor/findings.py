@@ -1,4 +1,4 @@
-"""What a check says."""
+"""The result type of the checks of `comity doctor`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ FINE, WARNING, PROBLEM = "ok", "warning", "problem"
 
 
 class Finding(NamedTuple):
-    """A problem keeps a node from serving or puts data at risk; a warning can wait."""
+    """The result of a check. A problem stops a node from serving or puts data at risk; a warning can wait."""
 
     level: str
     subject: str
@@ -17,5 +17,7 @@ class Finding(NamedTuple):
 
 
 def judged(wrong: bool, level: str, subject: str, text: str, remedy: str) -> Finding:
-    """Of a figure that is told either way."""
+    """Return a finding with `level` and `remedy` if the check failed, or else an OK finding with the same
+    text.
+    """
     return Finding(level, subject, text, remedy) if wrong else Finding(FINE, subject, text)

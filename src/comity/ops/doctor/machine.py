@@ -1,4 +1,4 @@
-"""Checks of this machine, and of the data directories on it. They need no node that runs."""
+"""The checks of this machine and its data directories. They need no running node."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ SYNCS_S = 1.0
 SLOW_SYNC_MS = 10.0
 LARGE_LOG_BYTES = 100_000_000
 FORGETFUL = ("tmpfs", "ramfs", "overlay")
-"""File systems that end with their machine or container."""
+"""File systems that lose their data when the machine or container stops."""
 
 
 def ports(addresses: Collection[str]) -> Iterator[Finding]:
-    """Whether nodes that do not run could listen."""
+    """Check that the addresses of stopped nodes are free."""
     reasons = {address: reason for address in addresses if (reason := taken(*split_address(address)))}
     for address, reason in reasons.items():
         remedy = "stop the process that uses it (see `ss -ltnp`), or choose another address or --base-port"
@@ -38,7 +38,9 @@ def ports(addresses: Collection[str]) -> Iterator[Finding]:
 
 
 def limits(process: int, clients: int) -> Iterator[Finding]:
-    """Those of a node's process; for 0, those that a node would inherit from here."""
+    """Check the resource limits of a node's process or, for process 0, those that a new node would
+    inherit.
+    """
     lines = Path(f"/proc/{process or 'self'}/limits").read_text(encoding="ascii").splitlines()
     said = {line[:26].strip(): line[26:].split() for line in lines}
     most, size = int(said["Max open files"][1]), said["Max file size"][0]
@@ -50,7 +52,9 @@ def limits(process: int, clients: int) -> Iterator[Finding]:
 
 
 def disk(data: Path) -> Iterator[Finding]:
-    """The room, kind and speed of the disk that a directory is on, or will be."""
+    """Check the free space, file system type and fsync latency of the disk that holds, or will
+    hold, `data`.
+    """
     there = next(path for path in (data.resolve(), *data.resolve().parents) if path.exists())
     room = shutil.disk_usage(there)
     text = f"{room.free / 1e9:.1f} of {room.total / 1e9:.1f} GB are free at {there}"
@@ -81,7 +85,9 @@ def disk(data: Path) -> Iterator[Finding]:
 
 
 def log(directory: Path, rebuild: str) -> Iterator[Finding]:
-    """Whether a node that does not run could read its log. rebuild: the command that would rebuild it."""
+    """Check that a stopped, unencrypted node's WAL is intact. `rebuild` is the command to suggest if it is
+    not.
+    """
     path = str(directory)
     if user_of(path) or is_sealed(path) or not (directory / "wal").is_dir():
         return
@@ -89,7 +95,7 @@ def log(directory: Path, rebuild: str) -> Iterator[Finding]:
     try:
         WriteAheadLog.recover(segments, written_in(path))
     except CorruptLog as error:
-        if not user_of(path):  # A node that has started meanwhile was writing.
+        if not user_of(path):  # A node that has started since may have been writing to the WAL.
             text = f"{directory}/wal/{error.name} is damaged: {error.reason}"
             yield Finding(PROBLEM, "data", text, rebuild)
     else:
@@ -101,7 +107,10 @@ def log(directory: Path, rebuild: str) -> Iterator[Finding]:
 
 
 def leftovers(directory: Path, rebuild: str, members: Collection[int]) -> Iterator[Finding]:
-    """What takes room and is of no use, or was left half done. members: empty where they are not known."""
+    """Report an unfinished rebuild, a former member's data, and old files from a rebuild or recovery.
+
+    `members` is empty if the membership is unknown.
+    """
     successor, node = successor_in(directory), identity_of(str(directory)).get("node")
     if successor is not None and (not successor.begun or successor.replaces in members):
         yield Finding(PROBLEM, "leftovers", f"the rebuild of {directory} is not finished", rebuild)
@@ -118,7 +127,7 @@ def leftovers(directory: Path, rebuild: str, members: Collection[int]) -> Iterat
 
 
 def large_logs(data: Path) -> Iterator[Finding]:
-    """`comity up` appends to them for ever."""
+    """Report large log files, which `comity up` never rotates."""
     for path in sorted(data.glob("*.log")):
         if (size := path.stat().st_size) > LARGE_LOG_BYTES:
             yield Finding(WARNING, "leftovers", f"{path} has {size / 1e6:.0f} MB", f"truncate -s 0 {path}")

@@ -1,4 +1,4 @@
-"""From a Redis that runs, while it is being written."""
+"""Imports keys from a running Redis server that keeps accepting writes."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from typing import Any
 from comity.ops.importer.target import WORKERS, Target
 
 AT_ONCE = 250
-"""Keys of one round trip."""
+"""The number of keys in one pipeline."""
 SAMPLE = 1000
-"""Keys that are compared at the end."""
+"""The number of keys that are compared after the import."""
 ELEMENTS = 100
 SHIFT_MS = 2000
-"""Two readings of when a key expires may differ by so much."""
+"""Two expiry times that differ by less than this count as equal, since each is computed from a PTTL reply."""
 LISTEN_S = 0.2
 LOGS = (b"raft", b"chain", b"primary-backup")
 
@@ -37,11 +37,13 @@ CONTENTS = {
     "list": ("LRANGE", (0, ELEMENTS - 1)),
     "stream": ("XRANGE", ("-", "+", "COUNT", ELEMENTS)),
 }
-"""Values whose beginning is the same everywhere; of others, except sorted sets, only the size is compared."""
+"""The commands that read the start of an ordered value. Other types, except sorted sets, are compared by
+size.
+"""
 
 
 class Changes:
-    """The keys that somebody writes meanwhile, as the source tells it; of use only while it does."""
+    """Tracks the keys that change on the source, using keyspace notifications if the source allows that."""
 
     def __init__(self, source: Any) -> None:
         self.source = source
@@ -55,7 +57,7 @@ class Changes:
     def __enter__(self) -> Changes:
         import redis
 
-        with suppress(redis.RedisError):  # Else every pass looks at every key.
+        with suppress(redis.RedisError):  # Without notifications, every pass scans all keys.
             before = str(self.source.config_get("notify-keyspace-events")["notify-keyspace-events"])
             self.source.config_set("notify-keyspace-events", f"{before}EA")
             self._before = before
@@ -86,13 +88,13 @@ class Changes:
                     with self._lock:
                         self._keys.add(message["data"])
         except (redis.RedisError, OSError):
-            self.told = False  # What was written since is not known.
+            self.told = False  # Later changes are no longer tracked.
 
     def take(self) -> set[bytes] | None:
-        """The keys written since this was last asked, None where they are not known."""
+        """Return the keys that changed since the last call, or None if changes are not being tracked."""
         if not self.told:
             return None
-        time.sleep(2 * LISTEN_S)  # What was written before it was asked is told by then.
+        time.sleep(2 * LISTEN_S)  # Wait for the notifications of writes that preceded this call.
         with self._lock:
             keys, self._keys = self._keys, set()
         return keys if self.told else None
@@ -100,23 +102,25 @@ class Changes:
 
 @dataclass
 class Copy:
-    """Copies in passes: what has changed since the last one is copied again."""
+    """Copies keys in passes. Each pass copies the keys that have changed since the previous one."""
 
     source: Any
     target: Target
     match: str
     copied: dict[bytes, tuple[int, int]] = field(default_factory=dict)
-    """key -> (hash of its value, when it expires)."""
+    """For each copied key, the hash of its value and its expiry in Unix milliseconds."""
     patterns: list[str] = field(default_factory=list)
-    """Of all its keys: another cluster lists each keyspace by itself."""
+    """The SCAN patterns that cover all keys of a comity source, which scans each keyspace separately."""
 
     def prepare(self) -> None:
-        """Bring functions, and the keyspaces that another cluster has. Those without a log cannot be copied
-        so, and are named among what was refused."""
+        """Copy the functions and, from a comity source, create the keyspaces on the target.
+
+        Keyspaces whose replication mode is not in `IMPORTABLE_PROTOCOLS` are reported as rejected.
+        """
         import redis
 
         target = self.target.clients[0]
-        with suppress(redis.ResponseError):  # An old Redis has none.
+        with suppress(redis.ResponseError):  # Old Redis versions have no functions.
             target.execute_command(
                 "FUNCTION", "RESTORE", self.source.execute_command("FUNCTION", "DUMP"), "REPLACE"
             )
@@ -132,12 +136,15 @@ class Copy:
                 )
                 continue
             self.patterns.append(f"{name.decode()}:*")
-            with suppress(redis.ResponseError):  # It is there, or this is a Redis.
+            with suppress(redis.ResponseError):  # The keyspace exists, or the target is Redis.
                 words = ("REPLICATION", protocol, "CONSISTENCY", level)
                 target.execute_command("KEYSPACE", "CREATE", name, *words)
 
     def once(self, keys: Iterable[bytes], advance: Callable[[int], None]) -> int:
-        """Copy these keys; how many were new, changed or deleted. advance: told how many were read."""
+        """Copy the given keys, and return how many were new, changed or deleted.
+
+        `advance` is called with the size of each batch.
+        """
         changed = 0
         with ThreadPoolExecutor(WORKERS) as pool:
             under_way: list[Future[int]] = []
@@ -149,7 +156,9 @@ class Copy:
             return changed + sum(each.result() for each in under_way)
 
     def everything(self, advance: Callable[[int], None]) -> int:
-        """The same of all keys that there are, and of those that are no more."""
+        """Copy every matching key, and delete copied keys that the source no longer has. Return the number of
+        changes.
+        """
         seen: dict[bytes, None] = {}
 
         def fresh() -> Iterator[bytes]:
@@ -163,7 +172,7 @@ class Copy:
         return changed + self.once([key for key in self.copied if key not in seen], lambda _: None)
 
     def _some(self, keys: list[bytes]) -> int:
-        """Copy those of some keys that have changed; how many."""
+        """Copy or delete the keys of a batch that have changed, and return their number."""
         with self.source.pipeline(transaction=False) as pipe:
             for key in keys:
                 pipe.execute_command("DUMP", key, NEVER_DECODE=True)
@@ -187,7 +196,7 @@ class Copy:
         return len(items) + len(gone)
 
     def differences(self) -> list[bytes]:
-        """Keys of a sample that are not the same in both."""
+        """Return the keys of a random sample that differ between source and target."""
         keys = random.sample(sorted(self.copied), min(SAMPLE, len(self.copied)))
         here, there = _shown(self.source, keys), _shown(self.target.clients[0], keys)
         return [key for key, one, other in zip(keys, here, there, strict=True) if one != other]
@@ -200,7 +209,7 @@ def _parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
 
 
 def _shown(client: Any, keys: list[bytes]) -> list[object]:
-    """Of each key the type, the size, and the beginning where that is the same everywhere."""
+    """Return each key's type, size and, for ordered types, first elements."""
     with client.pipeline(transaction=False) as pipe:
         for key in keys:
             pipe.type(key)

@@ -1,4 +1,4 @@
-"""From the file in which a Redis keeps its data, `dump.rdb`."""
+"""Imports keys from a Redis RDB file."""
 
 from __future__ import annotations
 
@@ -21,28 +21,32 @@ AT_ONCE = 250
 AT_ONCE_BYTES = 1 << 20
 SAMPLE = 1000
 SAMPLED_BYTES = 64 << 10
-"""Longer values are not compared at the end."""
+"""Larger values are left out of the verification sample."""
 FOOTER_BYTES = 10
 
 
 @dataclass
 class File:
-    """One file, and what becomes of it."""
+    """The import of one RDB file."""
 
     path: Path
     target: Target
     match: str
     database: int
     keys: int = 0
-    """How many are there now."""
+    """The number of keys imported so far."""
     elsewhere: int = 0
-    """How many belong to other databases."""
+    """The number of keys skipped because they belong to another database."""
     sample: list[tuple[bytes, bytes]] = field(default_factory=list)
     _seen: int = 0
-    """Among how many it was drawn."""
+    """The number of keys that were candidates for the sample."""
 
     def copy(self, advance: Callable[[int], None]) -> None:
-        """Copy all that has not expired. advance: told how many bytes were read. Raises `FormatError`."""
+        """Copy the matching, unexpired keys and all function libraries. Raise `FormatError` for an invalid
+        file.
+
+        `advance` is called with the number of bytes read since its last call.
+        """
         matches = matcher(self.match.encode())
         now_ms = int(time.time() * 1000)
         if not self.path.stat().st_size:
@@ -82,7 +86,7 @@ class File:
             self.target.refused[entry.dump.partition(b"\n")[0]] = str(error)
 
     def _remember(self, entry: Entry) -> None:
-        """Keep some keys, any with the same chance, to compare them at the end."""
+        """Offer a key to the reservoir sample that is verified after the import."""
         if len(entry.dump) > SAMPLED_BYTES:
             return
         self._seen += 1
@@ -92,7 +96,7 @@ class File:
             self.sample[chosen] = entry.key, entry.dump
 
     def differences(self) -> list[bytes]:
-        """Keys of a sample that are not as they are in the file."""
+        """Return the sampled keys whose values in the target differ from those in the file."""
         client = self.target.clients[0]
         return [
             key
@@ -102,7 +106,9 @@ class File:
 
 
 def _content(dump: bytes | None) -> object:
-    """What a value holds, whatever form it was written in."""
+    """Decode a DUMP payload into a form that does not depend on its encoding. Streams are compared only by
+    type.
+    """
     if dump is None:
         return None
     if dump[0] in (15, 19, 21):

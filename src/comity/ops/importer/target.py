@@ -1,4 +1,4 @@
-"""The cluster that values come into: by several connections, many at a time."""
+"""Writes imported keys to the target server, in pipelines over several connections."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from comity.store.rdb.crc64 import crc64
 
 WORKERS = 4
 MOST_BYTES = 15 << 20
-"""Of a value: a request of a cluster has at most 16 MB."""
+"""The maximum size of a serialized value. It leaves room within the 16 MB limit of a request."""
 UNCHECKED = b"\0" * 8
-"""In place of a checksum: what has come here needs none."""
+"""An all-zero DUMP checksum, which comity accepts without verifying it."""
 
 Item = tuple[bytes, int, bytes]
-"""(key, when it expires, its value as DUMP gives it)."""
+"""A key, its expiry in Unix milliseconds (0 for none), and its value in DUMP format."""
 
 
 @dataclass
 class Target:
-    """Takes values, from any thread."""
+    """The import's destination. Up to one thread per client may call `restore` at a time."""
 
     clients: list[Any]
     refused: dict[bytes, str] = field(default_factory=dict)
-    """Why keys are not there."""
+    """The error message for each key that could not be imported."""
     checked: bool | None = None
-    """Whether it wants checksums: a Redis does. None until it was asked."""
+    """Whether the server requires checksums, as Redis does. None until the first `restore`."""
     _free: list[Any] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -35,7 +35,7 @@ class Target:
         self._free = list(self.clients)
 
     def restore(self, items: Sequence[Item]) -> list[bytes]:
-        """Keep these, in place of what is there; the keys that are."""
+        """Write the items with RESTORE, replacing existing keys. Return the keys that were written."""
         with self._lock:
             client = self._free.pop()
         try:

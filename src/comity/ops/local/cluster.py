@@ -1,4 +1,4 @@
-"""The nodes of one `comity up`, from its start to its end."""
+"""Starts, supervises and stops the nodes of `comity up`."""
 
 from __future__ import annotations
 
@@ -24,17 +24,21 @@ STOP_TIMEOUT_S = 15.0
 WATCHER_TIMEOUT_S = 2.0
 KEYSPACES_TIMEOUT_S = 15.0
 PATIENT_S = 3.0
-"""A cluster that has all its nodes serves sooner."""
+"""If startup takes longer than this, check for members whose data directory is missing."""
 LOOK_S = 5.0
-"""How often the cluster is asked who belongs to it."""
+"""The interval between checks for nodes that were removed from the cluster."""
 DEFAULT_BASE_PORT = 7001
 CLUSTER_PORT = ("cluster", 300)
 USAGE = 2
-"""How a node ends that was given settings it cannot use. Starting it again would not help."""
+"""The exit code of a node with invalid settings. Such a node is not restarted."""
 
 
 class LocalCluster:
-    """The child processes of one `comity up`. shared: options of `comity serve` that all nodes are given."""
+    """The child processes of `comity up`. `shared` holds the `comity serve` options that every node gets.
+
+    Nodes are indexed by their configured ID, the N of DATA/node-N, which also determines their ports. A
+    rebuilt node keeps that index but has a new node ID in the cluster.
+    """
 
     def __init__(
         self,
@@ -50,9 +54,9 @@ class LocalCluster:
         watch: bool = False,
     ) -> None:
         self.ports = (*PORTS, CLUSTER_PORT) if clustered else PORTS
-        """What each node listens on, and how far from its Redis port."""
+        """The name of each port of a node, and its offset from the Redis port."""
         self.secrets = secrets
-        """What the nodes start with that speak TLS, see `server.keeping`."""
+        """The PKI directory (see `server.pki_dir`), or None without TLS."""
         self.host = host
         self.base_port = base_port
         self.data = data
@@ -60,31 +64,34 @@ class LocalCluster:
         self.restart = restart
         self.parent = Parent(parent)
         self.children: dict[int, Child] = {}
-        """By place, which is a node's number until it is rebuilt."""
+        """The node processes, by configured ID."""
         self.numbers: dict[int, int] = {}
-        """By place, the number that its node has in the cluster."""
+        """Each node's current ID in the cluster, by configured ID."""
         self.beside: list[int] = []
-        """Nodes of this cluster that another process has started."""
+        """The configured IDs of nodes that another process has started."""
         self.told: dict[int, str] = {}
-        """Why each node that is away has ended, as it was said: the same is not said twice."""
+        """The last exit message printed for each node that is down, to suppress duplicates."""
         self.signalled = False
         self.watches = watch
-        """Whether `comity watch` is to see whether the cluster keeps its promises."""
+        """Whether to run `comity probe` against the cluster."""
         self.watcher: ServerProcess | None = None
 
     @property
     def stopping(self) -> bool:
-        """Whether a signal came, or the parent is gone that this process was to end with."""
+        """Whether a stop signal has arrived, or the parent process or terminal is gone."""
         return self.signalled or self.parent.gone
 
     def address(self, node: int, offset: int = 0) -> str:
-        """host:port of a node; offset 0 Redis, 100 peers, 200 admin, 300 cluster clients."""
+        """Return a node's HOST:PORT. The offset is 0 for Redis, 100 for peers, 200 for admin and 300 for
+        cluster clients.
+        """
         return f"{self.host}:{self.base_port + offset + node - 1}"
 
     def run(self, numbers: Sequence[int]) -> int:
-        """Until a signal; the exit code, 0 unless a node could not run."""
+        """Run the nodes until a stop is requested. Return the exit code, which is 0 unless a node failed."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            # A shell has its background commands ignore SIGINT, and nohup means SIGHUP.
+            # Always handle SIGINT, which shells ignore for background commands. Respect nohup, which ignores
+            # SIGHUP.
             if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, self._on_signal)
         own = vacant(self.data, numbers, lambda: self.stopping, say)
@@ -93,7 +100,7 @@ class LocalCluster:
         self.beside = [node for node in numbers if node not in own]
         try:
             for node in own:
-                # All of them before any begins: who has none later has lost it.
+                # Create all directories before any node starts, so that a missing one always means lost data.
                 (self.data / f"node-{node}").mkdir(parents=True, exist_ok=True)
         except OSError as error:
             say(f"{self.data} cannot be created: {error.strerror}; choose another with --data")
@@ -137,7 +144,7 @@ class LocalCluster:
             command += ["--cluster-port", self.address(node, CLUSTER_PORT[1]).rpartition(":")[2]]
         return [*command, "--admin", self.address(node, 200), *self.shared]
 
-    # -- before the start
+    # -- startup checks
 
     def _ports_free(self, numbers: Sequence[int]) -> bool:
         for name, offset in self.ports:
@@ -152,10 +159,13 @@ class LocalCluster:
                     return False
         return True
 
-    # -- until it serves
+    # -- waiting for readiness
 
     def _wait_ready(self) -> bool:
-        """Wait for every node that is a member and can run. False where too few can, or on a signal."""
+        """Wait until every member that can run is ready.
+
+        Return False if at least half of the nodes have failed, on a timeout, or if a stop is requested.
+        """
         deadline_s = time.monotonic() + READY_TIMEOUT_S
         patient_s = time.monotonic() + PATIENT_S
         asked = looked = False
@@ -179,11 +189,14 @@ class LocalCluster:
         return False
 
     def _lost(self, child: Child) -> bool:
-        """Whether there is no use in waiting for a node."""
+        """Return whether a node has exited, and either will not be restarted or has failed repeatedly."""
         return child.exit_code is not None and (not self._starts_again(child) or child.failures > 1)
 
     def _status(self, serving: bool = True) -> dict[str, Any]:
-        """What a node says that serves, or at least runs; nothing where none answers."""
+        """Return the /status of the first node that responds, or an empty dictionary.
+
+        With `serving`, skip child nodes that are not ready yet.
+        """
         alive = [node for node, child in self.children.items() if child.exit_code is None]
         own = [node for node in alive if self.children[node].ready or not serving]
         for node in [*own, *self.beside]:
@@ -192,11 +205,11 @@ class LocalCluster:
         return {}
 
     def _members(self) -> set[int]:
-        """Who belongs to the cluster; nobody where no node answers."""
+        """Return the IDs of the cluster's members, or an empty set if no node responds."""
         return _members_in(self._status())
 
     def _tell_missing(self) -> None:
-        """Say which members run neither here nor elsewhere, for there is no data of them to run them with."""
+        """Warn about members that are unreachable and have no data directory here."""
         status = self._status(serving=False)
         known = {*self.numbers, *self.numbers.values()}
         for node in sorted(_members_in(status) - known):
@@ -208,9 +221,9 @@ class LocalCluster:
                 )
 
     def _tell_addresses(self) -> None:
-        """Tell the cluster where its nodes listen now, if it knows them elsewhere.
+        """Update the cluster's record of each node whose addresses have changed.
 
-        That is so with another --base-port, or where other ports were chosen when a node was added.
+        That happens with another --base-port, or if a node was added with other ports.
         """
         status = self._status()
         known = status.get("addresses", {})
@@ -229,7 +242,7 @@ class LocalCluster:
                 )
 
     def _part_with_strangers(self) -> bool:
-        """Stop nodes that were removed from the cluster while their data stayed; False if nobody knows."""
+        """Stop the nodes that are no longer members. Return False if the membership is unknown."""
         members = self._members()
         for node in [node for node in self.children if members and self.numbers[node] not in members]:
             say(
@@ -240,13 +253,15 @@ class LocalCluster:
         return bool(members)
 
     def _wait_keyspaces(self) -> dict[str, str]:
-        """Wait until every node serves the keyspaces of the settings; {name: replication:level} of those it
-        does. What is wrong with the others is said."""
+        """Wait until the configured keyspaces are active on every node, and report those that are not.
+
+        Return "replication:level" for each active keyspace, by name.
+        """
         deadline = time.monotonic() + KEYSPACES_TIMEOUT_S
         while True:
             found = [each for node in self.children for each in self._settled(node).items()]
             said = dict(found)
-            # Who cannot be created is known to the leader alone.
+            # Only the leader knows why a keyspace cannot be created.
             errors = {name: each["error"] for name, each in found if each["error"]}
             late = {name: "not created yet, see /status" for name, each in found if each["state"] != "active"}
             late = {name: reason for name, reason in late.items() if name not in errors}
@@ -262,7 +277,7 @@ class LocalCluster:
         }
 
     def _settled(self, node: int) -> dict[str, dict[str, str]]:
-        """What a node says of the keyspaces of its settings."""
+        """Return a node's status for each configured keyspace, or an empty dictionary if it is not ready."""
         status = ask(self.address(node, 200), "/status", 5.0) if self.children[node].ready else None
         settings: dict[str, dict[str, str]] = status["catalogue"]["settings"] if status else {}
         return settings
@@ -275,7 +290,7 @@ class LocalCluster:
         )
         if keyspaces:
             said += " keyspaces=" + ",".join(f"{name}={kind}" for name, kind in keyspaces.items())
-        self._say_login(nodes[0])  # First, for --detach passes nothing on after 'ready'.
+        self._say_login(nodes[0])  # Print this first, because --detach shows nothing after 'ready'.
         _print(f"ready {said} data={self.data}", sys.stdout)
 
     def _say_login(self, node: int) -> None:
@@ -299,10 +314,10 @@ class LocalCluster:
             f"COMITY_URL='rediss://{login.user}:{login.password}@{address}'"
         )
 
-    # -- while it serves
+    # -- supervision
 
     def _begin_to_watch(self) -> None:
-        """As a user would, in a process that ends with this one."""
+        """Start `comity probe` in a child process that stops with this one."""
         urls = ",".join(self.address(node) for node in self.children)
         login = current()
         environment = {"COMITY_URL": login.url(urls)}
@@ -330,7 +345,9 @@ class LocalCluster:
         return 1 if any(child.exit_code is not None for child in self.children.values()) else 0
 
     def _start_successors(self) -> None:
-        """Of `comity rebuild`: at once, and also where the node before was given up."""
+        """Start the replacements that `comity rebuild` has registered, even if the old node was not being
+        restarted.
+        """
         for place in places_in(self.data):
             number = number_at(self.data, place)
             if number > self.numbers.get(place, place) and place not in self.beside:
@@ -341,7 +358,7 @@ class LocalCluster:
                 self._start(place)
 
     def _look_after(self) -> None:
-        """Tell of nodes that have died, and start them again when it is time."""
+        """Report nodes that have exited or recovered, and restart those whose backoff has elapsed."""
         for node, child in list(self.children.items()):
             if child.exit_code is None:
                 if child.becomes_ready() and self.told.pop(node, ""):
@@ -373,7 +390,7 @@ class LocalCluster:
             self.told[child.node] = reason
             say(reason + (f"\ncomity up: restarting node {child.node} in {pause_s:g} s" if pause_s else ""))
 
-    # -- the end
+    # -- shutdown
 
     def _stop(self) -> None:
         if self.watcher is not None:
@@ -391,7 +408,7 @@ class LocalCluster:
 
 
 def _members_in(status: dict[str, Any]) -> set[int]:
-    """Who belongs to the cluster, as a node says; nobody where it does not know."""
+    """Return the member IDs in a node's status, or an empty set if it has no membership."""
     members = status["groups"]["default"].get("members") if status else None
     if not members:
         return set()
@@ -399,7 +416,7 @@ def _members_in(status: dict[str, Any]) -> set[int]:
 
 
 def say(text: str) -> None:
-    """A line for whoever started the cluster."""
+    """Print a message of `comity up` to standard error."""
     _print(f"comity up: {text}", sys.stderr)
 
 

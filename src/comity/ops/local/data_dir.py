@@ -1,9 +1,9 @@
-"""What other commands find in the --data of `comity up`.
+"""The layout of the --data directory of `comity up`.
 
-DATA/node-N/    the data directory of the node in place N, which also decides its ports
-DATA/up.lock    the process id of `comity up`, which keeps the file open
-DATA/up.url     where its nodes listened last, the base port first
-DATA/up.log     what it says with --detach
+DATA/node-N/    the data of the node with configured ID N, which also determines its ports
+DATA/up.lock    the process ID of `comity up`, which keeps the file open
+DATA/up.url     the nodes' latest Redis addresses, starting with the base port
+DATA/up.log     the output of `comity up --detach`
 """
 
 from __future__ import annotations
@@ -26,27 +26,29 @@ PORTS = (("Redis", 0), ("peer", 100), ("admin", 200))
 
 
 def places_in(data: Path) -> dict[int, Path]:
-    """The directories of nodes, by the number in their names."""
+    """Return the node directories in `data`, by configured node ID."""
     found = [path for path in data.glob("node-*") if re.fullmatch(r"node-[1-9]\d{0,3}", path.name)]
     return dict(sorted((int(path.name.removeprefix("node-")), path) for path in found if path.is_dir()))
 
 
 def number_at(data: Path, place: int) -> int:
-    """The number of a node in its cluster: that of its place, until it is rebuilt."""
-    with suppress(StartError):  # The node says so when it starts.
+    """Return a node's current ID in the cluster. It differs from the configured ID after a rebuild."""
+    with suppress(StartError):  # The node reports this error when it starts.
         if successor := successor_in(data / f"node-{place}"):
             return successor.node
     return place
 
 
 def runner_of(data: Path) -> int:
-    """The process of the `comity up` that runs there, 0 for none."""
+    """Return the process ID of the `comity up` that is running in `data`, or 0."""
     return user_of(str(data), LOCK)
 
 
 @contextmanager
 def running(data: Path, url: str) -> Iterator[None]:
-    """Be that process, unless there is one. Raises `OSError`."""
+    """Record this process as the `comity up` of `data`, unless one is already running. May raise
+    `OSError`.
+    """
     if runner_of(data):
         yield
         return
@@ -57,13 +59,15 @@ def running(data: Path, url: str) -> Iterator[None]:
 
 
 def addresses_at(url: str, place: int) -> dict[str, str]:
-    """Where the node in a place listens, by the names of its settings. url: as `url_of` has it."""
+    """Return a local node's redis, peer and admin addresses, given the cluster's URL from `url_of`."""
     host, _, base_port = login_in(url)[1].split(",")[0].rpartition(":")
     return {name.lower(): f"{host}:{int(base_port) + offset + place - 1}" for name, offset in PORTS}
 
 
 def url_of(data: Path) -> str:
-    """A --url for the cluster there, "" where there is none. For a secure one this sets COMITY_CA."""
+    """Return the URL of the local cluster in `data`, or "" if there is none. For a TLS cluster, also set
+    COMITY_CA.
+    """
     from comity.server import pki_dir, tls
 
     try:

@@ -1,4 +1,4 @@
-"""Whether the data and the ports of a cluster are free, before any of its nodes is started."""
+"""Checks that a local cluster's data directories and ports are free before its nodes start."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from pathlib import Path
 from comity.server.datadir import user_of
 
 HAND_OVER_S = 10.0
-"""How long the nodes of a `comity up` that was killed may take to stop before the next does without them."""
+"""How long to wait for the nodes of a killed `comity up` to exit before starting without them."""
 
 
 def vacant(
     data: Path, nodes: Sequence[int], stopping: Callable[[], bool], say: Callable[[str], None]
 ) -> list[int]:
-    """The nodes whose data nobody uses, once those that are stopping have had time to."""
+    """Return the nodes whose data directories are not in use, after waiting for exiting processes."""
     deadline_s = time.monotonic() + HAND_OVER_S
     said = False
     while True:
@@ -44,7 +44,7 @@ def _running(users: dict[int, int]) -> str:
 
 
 def taken(host: str, port: int) -> str:
-    """Why a port cannot be listened on, "" if it can."""
+    """Try to bind a port. Return the error message, or "" if the port is free."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -1,5 +1,4 @@
-"""One keyspace under watch: what clients at all nodes see of a few keys, and what that says of its
-promise."""
+"""Probes one keyspace: reads and writes a few keys through several nodes, and checks the history."""
 
 from __future__ import annotations
 
@@ -19,28 +18,31 @@ from comity.ops.probe.sessions import Refused, Session, Traveller, Unknown
 Client = Session | Traveller
 KEYS = 4
 WRITES = 2
-"""Of a burst, one after the other, at one node."""
+"""The number of sequential writes in a burst, all through one node."""
 READS = 12
-"""So often at most each other node is read meanwhile,"""
+"""The maximum number of reads through each other node while a burst's writes are running."""
 PAUSE_S = 0.001
-"""at first after so short a pause, then after twice as long: a write that takes long shows most."""
+"""The first pause between those reads. It doubles each time, so that the reads also span a slow write."""
 TRAVELLED = 3
-"""For each node that a session goes to: a connection, and two commands about what it has seen."""
+"""The extra cost, in operations, of moving a session to a node: a connection and two token commands."""
 AT_ONCE = 3
-"""So many nodes take part in one."""
+"""The number of nodes that take part in a burst."""
 MOST_OPERATIONS = 400
-"""Of one history; then another begins, with other keys."""
+"""The length at which a history ends and a new one starts with fresh keys."""
 KEPT_S = 600
-"""What is left of old keys goes by itself."""
+"""The TTL of the probe's keys, which removes those of earlier histories."""
 REMEMBERED_S = 3600
-"""So long a broken promise is told after it was last broken."""
+"""How long the verdict stays negative after the latest violation."""
 CHECK_LIMIT_NS = 5_000_000_000
 LATENCIES = 1000
 FLUSHES = ("flushall", "flushdb")
 
 
 class KeyspaceProbe:
-    """See the module."""
+    """Generates operations on one keyspace and checks them against its consistency level.
+
+    Histories with a violation are saved in `directory`.
+    """
 
     def __init__(self, name: str, level: str, directory: Path) -> None:
         self.name = name
@@ -49,16 +51,16 @@ class KeyspaceProbe:
         self.since_s = time.time()
         self.broken_s = 0.0
         self.analysis: Analysis | None = None
-        """Of the last promise that was broken."""
+        """The analysis of the latest violation."""
         self.kept: Path | None = None
-        """Where its history is."""
+        """The file with the history of the latest violation."""
         self._away_s = 0.0
-        """How long in all nobody could write, but for now."""
+        """The total duration of past write outages."""
         self._away_since_s = 0.0
-        """Since when nobody can, 0 where somebody could last time."""
+        """The start of the current write outage, or 0 if the last burst could write."""
         self.stale_ms = 0.0
         self.trouble = ""
-        """Why the last operation that failed did."""
+        """The error message of the last failed operation."""
         self._prefix = (
             f"{'' if name == 'default' else name + ':'}comity-watch-{time.time_ns() // 1_000_000:x}"
         )
@@ -73,35 +75,37 @@ class KeyspaceProbe:
         self._begin()
 
     def _remember(self) -> None:
-        """What an earlier watcher has found."""
+        """Load the latest violation that an earlier probe saved for this keyspace."""
         for path in self._directory.glob("*.jsonl"):
             name, _, when = path.stem.rpartition("-")
             if name == self.name and when.isdigit() and float(when) > self.broken_s:
                 self.broken_s, self.kept = float(when), path
 
     def _begin(self) -> None:
-        """Another history. Its keys are new: what is not known of the old ones does not matter."""
+        """Start a new history with fresh keys, so that unknown outcomes on the old keys do not affect it."""
         self._generation += 1
         self._recorder = Recorder()
         self._count = 0
         self._began_s = time.monotonic()
         self._removed: dict[int, int] = {}
-        """By node, how many keys were removed there by who removes many, when the history began."""
+        """Each node's count of flushes and evictions at the start of the history."""
         self._written = 0
         self._times: dict[str, list[tuple[str, float]]] = {}
         self._writers: dict[str, int] = {}
 
-    # -- clients
+    # -- workload
 
     def burst(self, sessions: Sequence[Session], pool: Executor) -> int:
-        """Write at one node and read others until that is done, then read all; how many operations that were.
-        What is wrong for a moment only shows to who asks in that moment."""
+        """Write a key through one node while reading it through others, then read it through all of them.
+
+        The concurrent reads catch transient violations. Return the cost in operations.
+        """
         self._sessions = sessions
         if not self._count:
             self._removed = self._removals()
         chosen = self._draw.sample(list(sessions), min(AT_ONCE, len(sessions)))
         key = f"{self._prefix}-{self._generation}-{self._draw.randrange(KEYS)}"
-        if self._draw.random() < 0.5:  # Who has written it last may take short cuts.
+        if self._draw.random() < 0.5:  # Prefer the key's last writer, which may use a fast path.
             chosen.sort(key=lambda session: session.node != self._writers.get(key))
         writer, *readers = chosen
         self._writers[key] = writer.node
@@ -111,14 +115,15 @@ class KeyspaceProbe:
         done = Event()
         under_way = [pool.submit(self._read_until, done, reader, key) for reader in readers]
         try:
-            if self._draw.random() < 0.5:  # Who is cut off could answer no read, and then write nothing.
-                self._read(writer, key)  # What was there must be there still.
+            # Read only sometimes: a read that times out on a partitioned node would delay the writes.
+            if self._draw.random() < 0.5:
+                self._read(writer, key)  # The earlier value must still be there.
             written = [self._write(writer, key, value) for value in values]
         finally:
             done.set()
         for each in under_way:
             each.result()
-        if not any(written):  # Is it this node alone?
+        if not any(written):  # Try the other nodes, to tell a failed node from an outage.
             self._written += 1
             written = [any(self._write(reader, key, str(self._written)) for reader in readers)]
         for each in [pool.submit(self._read, session, key) for session in (writer, *readers)]:
@@ -128,8 +133,10 @@ class KeyspaceProbe:
         return self._count - count + travelled
 
     def _travel(self, sessions: Sequence[Session], key: str) -> int:
-        """What a session has written at one node it sees at the next, where a keyspace promises no more than
-        that. How much more than these operations it has cost."""
+        """Write through one node and read through another in the same session, to test session guarantees.
+
+        Return the extra cost in operations, beyond the write and the read.
+        """
         first, *others = self._draw.sample(list(sessions), min(2, len(sessions)))
         self._written += 1
         self._traveller.arrive(first)
@@ -141,7 +148,7 @@ class KeyspaceProbe:
         return TRAVELLED * (1 + len(others))
 
     def _write(self, session: Client, key: str, value: str) -> bool:
-        """Whether it was acknowledged."""
+        """Write a value and return whether the write was acknowledged."""
         if self._ask(session, "write", key, value) is None:
             return False
         self._times.setdefault(key, []).append((value, time.monotonic()))
@@ -163,7 +170,9 @@ class KeyspaceProbe:
             self.stale_ms = max(self.stale_ms, 1000 * (began_s - newer[0]))
 
     def _ask(self, session: Client, f: str, key: str, value: str | None) -> tuple[str | None] | None:
-        """One operation, recorded; its result, None where there is none."""
+        """Execute and record a read or write. Return its result in a 1-tuple, or None if it failed or timed
+        out.
+        """
         with self._counting:
             self._count += 1
         recorder = self._recorder
@@ -186,7 +195,9 @@ class KeyspaceProbe:
         return (result,)
 
     def _note_writes(self, began_s: float, written: bool) -> None:
-        """Whether anybody could write in the burst that began then."""
+        """Update the outage time, given whether any write succeeded in the burst that started at
+        `began_s`.
+        """
         if not written:
             self._away_since_s = self._away_since_s or began_s
         elif self._away_since_s:
@@ -195,12 +206,12 @@ class KeyspaceProbe:
 
     @property
     def unavailable_s(self) -> float:
-        """How long in all nobody could write."""
+        """The total time during which no write succeeded, including a current outage."""
         since_s = self._away_since_s
         return self._away_s + (time.monotonic() - since_s if since_s else 0.0)
 
     def _removals(self) -> dict[int, int]:
-        """By node that answers, how often it was told to remove all keys, and how many it has evicted."""
+        """Return the number of FLUSHALL and FLUSHDB calls plus evicted keys for each responding node."""
         found = {}
         for session in self._sessions:
             try:
@@ -211,23 +222,23 @@ class KeyspaceProbe:
             found[session.node] = flushes + int(told.get("evicted_keys", 0))
         return found
 
-    # -- the judge
+    # -- checking
 
     def judge(self) -> bool:
-        """Look at all that was seen since the history began; False where a promise has just been broken."""
+        """Check the current history. If it has a violation, save the history and return False."""
         history = self._recorder.history()
         models = LEVELS.get(self.level, (self.level,))
         analysis = analyse(history, "register", models=models, limits=Limits(time_ns=CHECK_LIMIT_NS))
         broken = Status.VIOLATION in analysis.models.values()
         if broken and self._removals().items() - self._removed.items():
-            self._begin()  # Somebody has emptied the store, or it has made room: no promise speaks of that.
+            self._begin()  # A flush or eviction may have removed the keys, which is not a violation.
             return True
         if broken:
             self.analysis, self.broken_s = analysis, time.time()
             self._directory.mkdir(parents=True, exist_ok=True)
             self.kept = self._directory / f"{self.name}-{int(self.broken_s)}.jsonl"
             write_history(history, self.kept)
-        late = time.monotonic() - self._began_s > KEPT_S / 2  # Before its keys expire.
+        late = time.monotonic() - self._began_s > KEPT_S / 2  # Start a new history before the keys expire.
         if broken or late or self._count >= MOST_OPERATIONS:
             self.operations += self._count
             self._begin()
@@ -235,7 +246,7 @@ class KeyspaceProbe:
 
     @property
     def verdict(self) -> Verdict:
-        """As it is told to the cluster."""
+        """The verdict to report to the nodes."""
         now_s = time.time()
         holds = now_s - self.broken_s > REMEMBERED_S
         latencies = sorted(self._latencies)

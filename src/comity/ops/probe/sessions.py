@@ -1,4 +1,4 @@
-"""Connections to the nodes of a cluster, one each: what a client of that node is told."""
+"""The probe's client connections, which distinguish definite failures from unknown outcomes."""
 
 from __future__ import annotations
 
@@ -15,29 +15,33 @@ from comity.ops.outcomes import connection_usable, outcome_of
 
 GO_ON = "COMITY.SESSION"
 TIMEOUT_S = 1.0
-"""A node that does not answer is soon asked something else: what it does while it is cut off shows then."""
+"""Short, so that the probe sends more requests to a partitioned node while the partition lasts."""
 
 
 class Refused(Exception):
-    """It was certainly not done."""
+    """The command was definitely not executed."""
 
 
 class Unknown(Exception):
-    """Nobody knows whether it was."""
+    """The command may or may not have been executed."""
 
 
 class Session:
-    """At one node; a new session after each loss of its connection."""
+    """A connection to one node. Each reconnect starts a new client session."""
 
     def __init__(self, node: int, address: str) -> None:
         self.node = node
         self.address = address
         self.number = 0
-        """How many connections there were before: what one has seen counts for that one alone."""
+        """A counter that changes on each reconnect, because session guarantees hold only within one
+        connection.
+        """
         self._client: Any = None
 
     def ask(self, *words: str) -> Any:
-        """One command. Raises `Refused` or `Unknown`."""
+        """Send a command and return the reply. Raise `DefiniteFailureError` or `IndeterminateError` if it
+        fails.
+        """
         try:
             if self._client is None:
                 self._client = self._connected()
@@ -67,15 +71,15 @@ class Session:
 
     @property
     def client(self) -> Hashable:
-        """Who it is in a history."""
+        """The session's client identity in a history."""
         return self.node, self.number
 
     def another(self) -> Session:
-        """At the same node."""
+        """Return a new session with the same node."""
         return Session(self.node, self.address)
 
     def close(self) -> None:
-        """End it; the next command begins another."""
+        """Close the connection. The next command starts a new session."""
         client, self._client = self._client, None
         self.number += 1
         if client is not None:
@@ -83,7 +87,7 @@ class Session:
 
 
 class Traveller:
-    """One session that goes on at another node each time, and takes with it what it has seen."""
+    """A client session that moves between nodes and carries its session token along."""
 
     client = "traveller"
 
@@ -92,22 +96,22 @@ class Traveller:
         self._here: Session | None = None
 
     def arrive(self, session: Session) -> None:
-        """It goes on at the node of another."""
+        """Continue this session on a new connection to the node of `session`."""
         self.leave()
         self._here = session.another()
 
     def leave(self) -> None:
-        """End the connection that it has, if any."""
+        """Close the current connection, if there is one."""
         if self._here is not None:
             self._here.close()
 
     @property
     def node(self) -> int:
-        """Where it is."""
+        """The ID of the current node, or 0 before the first move."""
         return self._here.node if self._here is not None else 0
 
     def ask(self, *words: str) -> Any:
-        """One command, as `Session` does."""
+        """Send the session token and a command, then fetch the new token. Return the command's reply."""
         assert self._here is not None, "it has arrived nowhere"
         if self._seen:
             self._here.ask(GO_ON, self._seen)
@@ -115,5 +119,5 @@ class Traveller:
         try:
             self._seen = self._here.ask(GO_ON)
         except Refused as error:
-            raise Unknown(str(error)) from error  # What it has just seen it cannot take along.
+            raise Unknown(str(error)) from error  # The command ran, but the session token does not cover it.
         return answer

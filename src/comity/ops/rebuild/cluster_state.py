@@ -1,4 +1,4 @@
-"""How a cluster stands at one moment, and what follows from that for a rebuild. Nothing here acts."""
+"""Decides the next step of a rebuild from a snapshot of the cluster's status. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -13,39 +13,48 @@ from comity.protocols import load
 
 PROTOCOLS = load()
 RAFT = PROTOCOLS["raft"]
-"""Stands for a protocol from outside the tree: it is taken to need a majority."""
+"""The stand-in for a protocol plugin, which is assumed to need a majority."""
 STEP = 1000
-"""A successor's number is so much higher: node 3 becomes 1003, then 2003. Nobody has had it before, it says
-whose place it is, and 4 stays free for the next member."""
+"""The increment of a node's ID in each rebuild: node 3 becomes 1003, then 2003.
+
+The new ID has never been used, shows which node it replaces, and leaves 4 free for the next member.
+"""
 CLOSE_ENTRIES = 1000
-"""A successor that has applied all but so many entries has caught up."""
+"""A replacement counts as caught up when it is at most this many entries behind the leader."""
 
 
 @dataclass(frozen=True)
 class Standing:
-    """What the members say."""
+    """A snapshot of the status of the responding members and of all keyspaces."""
 
     leader: Seen
-    """Of the control group."""
+    """The leader of the metadata group."""
     answering: Mapping[int, Seen]
     keyspaces: Sequence[Known]
 
     def in_place(self, place: int) -> list[int]:
-        """The members in the place of a node, the oldest first: itself, and successors at its address."""
+        """Return the members that are the configured node or its replacements at the same address, oldest
+        first.
+        """
         addresses = self.leader.addresses
         line = sorted(node for node in addresses if node >= place and (node - place) % STEP == 0)
         return [node for node in line if addresses[node]["peer"] == addresses[line[0]]["peer"]]
 
     def works(self, node: int) -> bool:
-        """Whether it answers, and the leader listens to it. One that is back with an empty disk still hears
-        the leader, but its own link is refused."""
+        """Return whether a node responds, and either is the leader or is connected to the leader.
+
+        A node that restarted with an empty disk still receives the leader's messages, but the leader rejects
+        its outgoing connection.
+        """
         status = self.answering[node].status if node in self.answering else None
         return status is not None and (
             node == self.leader.node or bool(status["links"].get(str(self.leader.node)))
         )
 
     def objections(self, leaving: Collection[int]) -> Iterator[str]:
-        """Why the others cannot do without these members."""
+        """Yield a message for each group that would have too few working replicas without the `leaving`
+        members.
+        """
         options = {each.name: each.info.get("options", {}) for each in self.keyspaces}
         current = {each.name: each.replication for each in self.keyspaces}
         for name, replication, nodes in self._holders():
@@ -63,7 +72,7 @@ class Standing:
                 )
 
     def warnings(self) -> Iterator[str]:
-        """What a rebuild does not bring back."""
+        """Yield a warning for each keyspace that a rebuild may not fully repair."""
         for each in self.keyspaces:
             protocol = PROTOCOLS.get(each.replication)
             if protocol is None:
@@ -84,7 +93,7 @@ class Standing:
                     )
 
     def _holders(self) -> Iterator[tuple[str, str, Sequence[int]]]:
-        """(name, protocol, nodes) of each group; of one that is moving, also the nodes that it leaves."""
+        """Yield each group's name, protocol and replicas. Outgoing replicas are yielded as a separate set."""
         deleted = {each.name for each in self.keyspaces if each.move.get("to") == "nothing"}
         for name, group in self.leader.keyspaces.items():
             if (
@@ -98,7 +107,10 @@ class Standing:
             yield each.name, each.replication, each.info.get("view", {}).get("outgoing", ())
 
     def logs(self) -> list[str]:
-        """The keyspaces whose members are changed by orders, `default` last. Others follow unasked."""
+        """Return the Raft keyspaces that need explicit membership changes, with `default` last.
+
+        The controller repairs the other keyspaces automatically.
+        """
         raft = [
             each
             for each in self.keyspaces
@@ -110,8 +122,11 @@ class Standing:
         ]
 
     def next_order(self, log: str, place: int, node: int) -> tuple[Seen, dict[str, Any]] | str:
-        """Who has to be told what, so that a node replaces the others of its place in a log; or else what
-        has to be waited for; or "" where it is done."""
+        """Return the next step that makes `node` replace its predecessors in the Raft keyspace `log`.
+
+        The result is the leader and the membership change to send to it, or a description of what to wait
+        for, or "" if the replacement is complete.
+        """
         leader = leader_among(self.answering.values(), log)
         if leader is None:
             return f"keyspace {log!r} has no leader"
@@ -132,16 +147,16 @@ class Standing:
         return leader, {"action": "replace", "voters": sorted({*voters, node}.difference(leaving))}
 
     def homes(self, place: int, node: int) -> Iterator[tuple[str, list[int]]]:
-        """Keyspaces whose NODES name a node that was replaced, each with those that it is to have."""
+        """Yield each keyspace whose NODES constraint names a replaced node, with its new list of nodes."""
         members = self.leader.addresses
         for each in self.keyspaces:
-            # To alter one that is being dropped would create it again.
+            # Altering a keyspace that is being dropped would create it again.
             homes = () if each.move.get("to") == "nothing" else each.info.get("homes", ())
             if any(home not in members and (home - place) % STEP == 0 for home in homes):
                 yield each.name, sorted({node, *(home for home in homes if home in members)})
 
     def unfinished(self) -> list[str]:
-        """Keyspaces that count on a node that is no member, or are on their way to one that works."""
+        """Return the keyspaces that still have a replica on a former member, or are still moving replicas."""
         members = self.leader.addresses.keys()
         names = {name.partition(":")[0] for name, _, nodes in self._holders() if set(nodes) - members}
         for each in self.keyspaces:
@@ -154,7 +169,7 @@ class Standing:
 
 
 def leader_among(seen: Collection[Seen], log: str) -> Seen | None:
-    """The node that says that it leads a keyspace of Raft, in the latest term."""
+    """Return the node that claims to lead a Raft keyspace in the highest term, or None."""
     leaders = [each for each in seen if each.keyspaces.get(log, {}).get("leader") == each.node]
     return max(leaders, key=lambda each: each.keyspaces[log]["term"], default=None)
 
