@@ -22,7 +22,7 @@ from comity.formats.handshake import (
     encode_proof,
     prove,
 )
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.keyspaces.catalogue import FIRST_NUMBER
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD, Forward, encode
 from comity.protocols.primary_backup import messages as primary_backup
@@ -48,7 +48,7 @@ class Liar:
             peer=f"127.0.0.1:{node.peer}",
             directory=identity["name"],
             nonce=b"n" * 16,
-            formats=READ,
+            formats=SUPPORTED,
         )
         self.socket = socket.create_connection(("127.0.0.1", receiver.peer), 10)
         self.parser = FrameParser(HANDSHAKE_BYTES)

@@ -12,7 +12,7 @@ from tests.support.cli_output import run_cli
 
 import comity
 from comity.chaos.cluster import Cluster, Node
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.ops.processes import wait_until
 
 pytestmark = pytest.mark.slow
@@ -25,7 +25,7 @@ def earlier(tmp_path: Path) -> Path:
     """This code, told to read one format less."""
     package = shutil.copytree(Path(comity.__file__).parent, tmp_path / "earlier" / "comity")
     with (package / "formats" / "versions.py").open("a") as file:
-        file.write("READ = Formats(READ.oldest, READ.newest - 1)\n")
+        file.write("SUPPORTED = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)\n")
     return package.parent
 
 
@@ -53,7 +53,7 @@ def test_an_operator_finalizes_and_then_has_a_history_of_settings(
         install(second, None)
         cluster.wait_ready()
         assert json.loads(typed("upgrade status --json"))["state"] == "upgraded"
-        assert f"finalized: cluster format version {READ.newest}" in typed("upgrade finalize")
+        assert f"finalized: cluster format version {SUPPORTED.newest}" in typed("upgrade finalize")
         assert "nothing to finalize" in typed("upgrade finalize")
 
         typed("config set slowlog-log-slower-than -1")
@@ -81,7 +81,7 @@ def test_an_embedded_store_goes_on_to_the_newest_format_by_itself(earlier: Path)
         node.stop()
         with comity.open(str(node.data)) as store:
             assert store.node.shell is not None
-            assert store.node.shell.host.context.format == READ.newest
+            assert store.node.shell.host.context.format == SUPPORTED.newest
 
 
 @pytest.mark.parametrize("source", ["nothing.whl", "no-such-revision"])
@@ -95,7 +95,7 @@ def rolled(source: str, written: int, faults: str, directory: Path) -> str:
     options = ("--faults", faults, "--minutes", "0.3", "--history", str(directory / "history.jsonl"))
     done = run("chaos", "--earlier", source, *options, timeout_s=600)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert f"from format {written} to {READ.newest}" in done.stdout
+    assert f"from format {written} to {SUPPORTED.newest}" in done.stdout
     return done.stdout
 
 
@@ -114,4 +114,4 @@ def test_nothing_is_lost_in_an_upgrade_that_changes_the_format(faults: str, tmp_
 @pytest.mark.soak
 def test_nodes_of_this_version_stop_without_an_error_to_a_client(earlier: Path, tmp_path: Path) -> None:
     wheel = Path(shutil.make_archive(str(earlier), "zip", earlier)).rename(tmp_path / "comity.whl")
-    assert "TRYAGAIN" not in rolled(str(wheel), READ.newest - 1, "none", tmp_path)
+    assert "TRYAGAIN" not in rolled(str(wheel), SUPPORTED.newest - 1, "none", tmp_path)

@@ -164,7 +164,7 @@ class Deployment:
                 continue
             if group.logged and any(place.endswith(key) for place, _ in group.machine.context.walk(0)):
                 return True
-            if group.keyed and any(marker in cell for _, _, cell in group.machine.look()):
+            if group.keyed and any(marker in cell for _, _, cell in group.machine.peek_walk()):
                 return True
         return marker.decode() in repr(vars(self.cluster.foreign))
 

@@ -124,7 +124,7 @@ def compare(port: int, kind: str, protocol: int, entries: int, batches: int, see
         others = [template for template in others if not template.startswith(("APPEND", "STRLEN", "GET"))]
     chooser = random.Random(f"{kind} {protocol} {entries}{seed or ''}")
     theirs, ours = Redis(port, protocol), Ours(protocol)
-    ours.machine._context.rows.allow(entries)
+    ours.machine._context.rows.set_inline_limit(entries)
     theirs.run([[b"FLUSHALL"]])
     for _ in range(batches):
         commands = [

@@ -3,7 +3,7 @@
 import pytest
 from tests.releases import sources
 
-from comity.formats.versions import ONCE_FINAL
+from comity.formats.versions import REQUIRES_FINALIZE
 from comity.node.clients.wording import reworded
 from comity.node.txn import coordinator, multi
 from comity.store import client_sessions
@@ -17,7 +17,7 @@ from comity.store import client_sessions
         (b"in no transaction", coordinator.NO_LOG),
         (b"in no transaction", coordinator.LOSES),
         (b"CLIENT ", multi.NOT_ONCE),
-        (b"once every node", ONCE_FINAL.encode()),
+        (b"once every node", REQUIRES_FINALIZE.encode()),
     ],
 )
 def test_the_error_that_a_client_receives_has_the_phrase(phrase, error):

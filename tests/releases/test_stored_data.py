@@ -18,7 +18,7 @@ from tools.fixtures.archive import FIXTURES, unpack
 from tools.fixtures.cluster import CLUSTER_NAME
 from tools.fixtures.connections import EmbeddedStore, wait_for
 
-from comity.formats.versions import FIRST, READ
+from comity.formats.versions import FIRST, SUPPORTED
 from comity.simulator.settings import decode_case, encode_case
 
 FIRST_SET = {"cluster-killed", "cluster-stopped", "embedded-killed", "embedded-closed", "case"}
@@ -29,7 +29,7 @@ FULL_SET = FIRST_SET | {
 FIRST_MODES = {"raft", "paxos", "primary-backup", "chain", "quorum", "gossip"}
 
 
-@pytest.mark.parametrize("version", range(FIRST, READ.newest + 1))
+@pytest.mark.parametrize("version", range(FIRST, SUPPORTED.newest + 1))
 def test_every_format_version_has_a_data_directory(version):
     covered = {manifest["format"] for manifest in MANIFESTS.values() if manifest["kind"] == "cluster"}
     assert version in covered, "commit the new format, then run: python -m tools.fixtures --plain HEAD"
@@ -78,8 +78,8 @@ def test_data_directories_keep_everything_through_writes_finalize_and_restart(fi
         expected = change_every_keyspace(nodes[0], expected)
         assert {format_in_force(node) for node in nodes} == {manifest["format"]}
 
-        wait_for("the upgrade is finalized", lambda: nodes[0].call("COMITY.FINALIZE") == READ.newest)
-        wait_for("the newest format", lambda: {format_in_force(node) for node in nodes} == {READ.newest})
+        wait_for("the upgrade is finalized", lambda: nodes[0].call("COMITY.FINALIZE") == SUPPORTED.newest)
+        wait_for("the newest format", lambda: {format_in_force(node) for node in nodes} == {SUPPORTED.newest})
         write_hash(nodes[0], expected)
         if fixture.name.endswith("killed"):
             cluster.stop()
@@ -90,7 +90,7 @@ def test_data_directories_keep_everything_through_writes_finalize_and_restart(fi
         nodes = cluster.start(login)
         assert_contents(nodes, expected)
         assert_logins(cluster, expected)
-        assert {format_in_force(node) for node in nodes} == {READ.newest}
+        assert {format_in_force(node) for node in nodes} == {SUPPORTED.newest}
         cluster.stop()
 
     if logs := sorted(tmp_path.glob("node-*/audit")):
@@ -105,7 +105,7 @@ def test_embedded_store_keeps_everything_through_writes_and_reopening(fixture, t
     with EmbeddedStore(TODAY, tmp_path / "store") as store:
         assert_contents([store], expected)
         expected = change_every_keyspace(store, expected)
-        wait_for("the newest format", lambda: format_in_force(store) == READ.newest)
+        wait_for("the newest format", lambda: format_in_force(store) == SUPPORTED.newest)
         write_hash(store, expected)
         store.close()
     with EmbeddedStore(TODAY, tmp_path / "store") as store:

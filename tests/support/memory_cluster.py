@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from comity.formats.versions import READ, Formats
+from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.creation import KeyspaceSpec
 from comity.node import Host, HostConfig, Job, KeyspaceConfig, NodeLimits, Turn, WriteAheadLog
 from comity.node.runtime.turn import EngineCall
@@ -29,7 +29,7 @@ class Cluster:
         bounds: NodeLimits | None = None,
         wanted: dict[int, tuple[KeyspaceSpec, ...]] | None = None,
         proposals: dict[int, str] | None = None,
-        formats: Formats = READ,
+        formats: Formats = SUPPORTED,
         limits: StoreLimits | None = None,
         clustered: bool = False,
         zones: str = "",

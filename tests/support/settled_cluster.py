@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 
 
 def settled_cluster(cluster: Cluster) -> Cluster:
     """Once all nodes may write what is new."""
     for one, host in cluster.hosts.items():
         for other in cluster.hosts.keys() - {one}:
-            assert host.peers.introduced(other, "", 1, "", READ) == ""
+            assert host.peers.introduced(other, "", 1, "", SUPPORTED) == ""
     cluster.elect()
     cluster.run(1000)
-    assert cluster.hosts[1].context.format == READ.newest
+    assert cluster.hosts[1].context.format == SUPPORTED.newest
     return cluster

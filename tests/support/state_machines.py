@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.store.batches import Answer, encode_batch, encode_proposal
 from comity.store.engines import Engine
 from comity.store.engines.memory import MemoryEngine
@@ -20,7 +20,7 @@ class Log:
 
     entries: list[tuple[str, bytes]] = field(default_factory=list)
     now_ms: int = START_MS
-    format: int = READ.newest
+    format: int = SUPPORTED.newest
     sequences: dict[tuple[int, int], int] = field(default_factory=dict)
 
     def batch(
@@ -79,7 +79,7 @@ class Replica:
         assert replies is not None
         return replies
 
-    def flush(self, version: int = READ.newest) -> None:
+    def flush(self, version: int = SUPPORTED.newest) -> None:
         job = self.machine.begin_flush(version)
         if job is not None:
             job.run()

@@ -21,7 +21,7 @@ from xxhash import xxh3_128
 from comity.backup.errors import BackupError, DamageError, when
 from comity.backup.format import DATA, WHOLE, Name, Pack, name_of
 from comity.backup.targets import Target
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.security.ciphers import KEY_BYTES, START_BYTES, Cipher, WrongKeyError
 
 if sys.version_info >= (3, 14):
@@ -118,7 +118,7 @@ class Archive:
         pack = self._read(str(name), Pack)
         if pack is None:
             raise DamageError(f"{self.url}/{name} is missing")
-        if objection := READ.objection(pack.format, f"{self.url}/{name}"):
+        if objection := SUPPORTED.unsupported_reason(pack.format, f"{self.url}/{name}"):
             raise BackupError(objection)
         return pack
 

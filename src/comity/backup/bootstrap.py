@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
 from comity.backup.replay import Advance
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import Catalogue, DesiredState, decided, with_groups
 from comity.keyspaces.options import is_lattice
@@ -35,7 +35,7 @@ from comity.server.config import ServerConfig
 from comity.server.driver import AsyncioDriver
 from comity.server.node import Node
 from comity.store import layout
-from comity.store.commands.migration import brought, element_by_element
+from comity.store.commands.migration import as_element_commands, copy_commands
 from comity.store.meta import EMPTY, encode_meta
 
 SKIPPED_GROUPS = 1 << 20
@@ -79,7 +79,7 @@ def successor(image: Image, node: int, version: int) -> Catalogue:
         numbers=old.numbers + (shift if groups else SKIPPED_GROUPS),
         keyspaces=groups,
         cluster_key=secrets.token_hex(32),
-        format=READ.newest,
+        format=SUPPORTED.newest,
         settings={name: value for name, value in old.settings.items() if name not in (OF, RUN)},
         libraries=old.libraries,
         users=old.users,
@@ -141,7 +141,7 @@ def _begin(node: Node, image: Image, record: list[Line]) -> None:
     catalogue = decided(successor(image, node.settings.node, index), record[0].at_ms, record[0].what)
     meta = replace(
         EMPTY,
-        version=READ.newest,
+        version=SUPPORTED.newest,
         applied=index,
         term=1,
         catalogue_version=index,
@@ -163,7 +163,7 @@ def _portions(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[byte
     keys, size, last = 0, 0, None
     for machine, key, cell in image.cells(keyspace):
         keys += 1
-        for args in brought(key, cell):
+        for args in copy_commands(key, cell):
             if commands and (machine is not last or len(commands) >= AT_ONCE or size >= AT_ONCE_BYTES):
                 yield keys, commands
                 commands, keys, size = [], 0, 0
@@ -175,7 +175,7 @@ def _portions(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[byte
 
 async def _bring(shell: AsyncioDriver, served: GroupHandle, commands: list[list[bytes]]) -> None:
     if is_lattice(served.protocol):
-        commands = [each for args in commands for each in element_by_element(args)]
+        commands = [each for args in commands for each in as_element_commands(args)]
     replies: list[bytes] = []
     answered = asyncio.Event()
 

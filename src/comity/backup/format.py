@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.node.runtime.backup_messages import Group, Position, Values
 from comity.replica import Committed
 from comity.store.snapshots import SnapshotChunkData
@@ -154,6 +154,6 @@ class Packer:
         self._close(Name(self.run, self._number, first, moment.at_ms, kind), moment)
 
     def _close(self, name: Name, moment: RestorePoint | None) -> None:
-        self._write(name, Pack(READ.newest, self.pieces, moment))
+        self._write(name, Pack(SUPPORTED.newest, self.pieces, moment))
         self.pieces, self._size = [], 0
         self._number += 1

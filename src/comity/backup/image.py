@@ -36,7 +36,7 @@ def apply(machine: StateMachine, entry: Committed) -> None:
 def carry_out(machine: StateMachine, commands: list[list[bytes]]) -> None:
     """Apply commands as a synthetic next log entry, proposed by the unused node ID 0."""
     index = machine.applied + 1
-    batch = encode_batch(0, 1, index, 0, 2, commands, machine.sealed)
+    batch = encode_batch(0, 1, index, 0, 2, commands, machine.frozen_version)
     machine.apply(index, machine.applied_term, encode_proposal(0, [batch]))
 
 
@@ -92,7 +92,7 @@ class Image:
 
     def decide(self) -> None:
         """Resolve in-doubt transactions: commit if all participants prepared or one committed, else abort."""
-        ledgers = {number: machine.context.ledger for number, machine in self.machines.items()}
+        ledgers = {number: machine.context.txns for number, machine in self.machines.items()}
         votes = {
             name: vote.participants for ledger in ledgers.values() for name, vote in ledger.votes.items()
         }

@@ -94,7 +94,7 @@ class Replay:
                     if entry.index > machine.applied:
                         apply(machine, entry)
                         self._compare(machine)
-                        self._spend(len(entry.payload) + machine.made)
+                        self._spend(len(entry.payload) + machine.generated_bytes)
 
     def _compare(self, machine: StateMachine) -> None:
         digest = self._samples.pop((machine.group, (machine.applied_term, machine.applied)), None)

@@ -12,7 +12,7 @@ from comity.backup.image import Image
 from comity.keyspaces.catalogue import DEFAULT
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
-from comity.store.commands.migration import TAKE, element_by_element, parts
+from comity.store.commands.migration import TAKE, as_element_commands, parts
 from comity.store.layout import Cell
 from comity.store.state_machine import StateMachine
 from comity.store.types.elements import HASH_BYTES
@@ -68,7 +68,7 @@ def _commands(machine: StateMachine, old: bytes, key: bytes, cell: Cell) -> Iter
     else:
         for part in parts(value):
             part.trees = [each for each in part.trees if not each[0]]
-            yield from element_by_element([TAKE, key, b"0", msgspec.msgpack.encode(part)])
+            yield from as_element_commands([TAKE, key, b"0", msgspec.msgpack.encode(part)])
         for places, times in value.trees[1].spans() if value.kind is HASH and value.trees[1:] else ():
             for place, at_ms in zip(places, times, strict=True):
                 yield [b"HPEXPIREAT", key, b"%d" % at_ms, b"FIELDS", b"1", place[HASH_BYTES:]]

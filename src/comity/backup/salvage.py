@@ -22,7 +22,7 @@ from comity.replica import Committed
 from comity.replica.logged.log import Log
 from comity.server.config import ServerConfig
 from comity.server.node import Node
-from comity.store.commands.migration import GIVE, given
+from comity.store.commands.migration import GIVE, decode_give_reply
 from comity.store.engines import Engine
 from comity.store.keyed_store import CLIENT
 from comity.store.state_machine import StateMachine
@@ -127,7 +127,7 @@ def _may_be_cleared(image: Image, machine: StateMachine) -> bool:
     """
     moves = image.catalogue.moves.values()
     sealed = any(move.stage == SEALED and machine.group in move.staying for move in moves)
-    ahead = machine.sealed > image.catalogue.version
+    ahead = machine.frozen_version > image.catalogue.version
     return sealed or (ahead and machine.group in image.placed[DEFAULT].groups)
 
 
@@ -136,10 +136,10 @@ def _registers(number: int, replicas: Sequence[Replica], engine: Engine) -> Stat
     for served in reversed(replicas):
         assert isinstance(served, KeyedReplica)
         semantics = served.semantics
-        for _, name, cell in served.machine.look():
+        for _, name, cell in served.machine.peek_walk():
             if name[:1] == CLIENT:
                 reply = semantics.read([[GIVE, name[1:]]], name[1:], served.core.client_value(cell))
-                carry_out(machine, given(reply))
+                carry_out(machine, decode_give_reply(reply))
             if machine.dirty_bytes() > FLUSH_BYTES:
                 flush(machine)
     flush(machine)

@@ -15,7 +15,7 @@ import redis
 
 from comity.chaos.cluster import Cluster, Node
 from comity.chaos.faults import FaultEvent, Nemesis
-from comity.formats.versions import READ, WITH_REVISIONS
+from comity.formats.versions import SUPPORTED, WITH_REVISIONS
 
 BUILD_TIMEOUT_S = 300.0
 FINALIZE_TIMEOUT_S = 10.0
@@ -124,9 +124,9 @@ class Upgrade(Nemesis):
             )
 
     def _finalize(self) -> None:
-        event, said = self._begin("finalize", f"format {READ.newest}"), ""
+        event, said = self._begin("finalize", f"format {SUPPORTED.newest}"), ""
         deadline = time.monotonic() + FINALIZE_TIMEOUT_S
-        while self._formats() != {READ.newest}:
+        while self._formats() != {SUPPORTED.newest}:
             if time.monotonic() > deadline:
                 self.recoveries_missed.append(f"the upgrade could not be finalized: {said}")
                 break

@@ -28,7 +28,7 @@ class CorruptLog(FormatError):
         )
 
 
-class CutLog(CorruptLog):
+class TruncatedLog(CorruptLog):
     """A write-ahead log that ends before data that was known to be durable."""
 
 

@@ -38,7 +38,7 @@ PART_BYTES = 1 << 20
 _LONG_ARRAY = b"\xdd"
 """The msgpack marker of an array with more than `MAX_MESSAGES` elements."""
 
-APART_BYTES = 1 << 16
+ZERO_COPY_BYTES = 1 << 16
 """Messages this long are framed and parsed without copying. Their msgpack length field has 4 bytes."""
 
 _HEADER = struct.Struct(">II")
@@ -61,7 +61,7 @@ def encode_frame(messages: Sequence[Message]) -> bytes:
 def frame_pieces(messages: Sequence[Message]) -> Sequence[bytes | memoryview]:
     """Encode a frame as buffers for a vectored write, without copying the last message if it is large."""
     last = messages[-1][2]
-    if len(last) < APART_BYTES:
+    if len(last) < ZERO_COPY_BYTES:
         return (encode_frame(messages),)
     group, kind, _ = messages[-1]
     head = _encode([*messages[:-1], (group, kind, b"")])[:-2] + b"\xc6" + len(last).to_bytes(4, "big")
@@ -92,11 +92,11 @@ def encode_parts(message: Message) -> Iterator[bytes]:
         yield encode_frame([(group, PART_KIND, part)])
 
 
-class Joiner:
+class MessageAssembler:
     """Reassembles the split messages of one peer connection, each of at most `max_bytes`."""
 
-    def __init__(self, most_bytes: int) -> None:
-        self._parts = Parts(most_bytes)
+    def __init__(self, max_bytes: int) -> None:
+        self._parts = Parts(max_bytes)
 
     def join(self, frame: list[Message]) -> list[Message]:
         """Return the messages that this frame contains or completes. Raise `FrameError` for an
@@ -147,7 +147,7 @@ class FrameParser:
                 if end > len(buffer):
                     break
                 whole, decode = (
-                    (memoryview(buffer), _decode_long) if length >= APART_BYTES else (buffer, _decode)
+                    (memoryview(buffer), _decode_long) if length >= ZERO_COPY_BYTES else (buffer, _decode)
                 )
                 body = whole[offset + HEADER_BYTES : end]
                 if crc32c(body) != checksum:

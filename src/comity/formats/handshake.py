@@ -19,7 +19,7 @@ import msgspec
 
 from comity.formats.errors import FrameError
 from comity.formats.frames import Message, encode_frame
-from comity.formats.versions import UNTOLD, Formats
+from comity.formats.versions import UNANNOUNCED, Formats
 
 PROTOCOL_VERSION = 2
 HANDSHAKE_BYTES = 1 << 10
@@ -29,9 +29,9 @@ NONCE_BYTES = 16
 HELLO_KIND = 255
 CHALLENGE_KIND = 254
 PROOF_KIND = 253
-REFUSAL_KIND = 252
+REJECTION_KIND = 252
 
-PROVED_OF_HELLO, PROVED_OF_CHALLENGE = 9, 4
+SIGNED_HELLO_FIELDS, SIGNED_CHALLENGE_FIELDS = 9, 4
 """The number of leading fields of each message that the HMAC covers."""
 
 DIALLER = b"comity dialler"
@@ -53,7 +53,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A random value that is never reused."""
     asks: bytes = b""
     """The nonce of another hello, to verify that the listener sent it. Empty if there is no such query."""
-    formats: Formats = UNTOLD
+    formats: Formats = UNANNOUNCED
     """The cluster formats that the connecting node can read."""
     invitation: str = ""
     """The join token of a new node; see `comity.node.control.join_tokens`."""
@@ -68,7 +68,7 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether the listener has the cluster key and requires proof of it."""
     sent: bool = False
     """Whether the listener sent the hello whose nonce is in `Hello.asks`."""
-    formats: Formats = UNTOLD
+    formats: Formats = UNANNOUNCED
     """The cluster formats that the listener can read."""
 
 
@@ -103,9 +103,9 @@ def encode_proof(proof: bytes) -> bytes:
     return encode_frame([(0, PROOF_KIND, _encode(proof))])
 
 
-def encode_refusal(reason: str) -> bytes:
+def encode_rejection(reason: str) -> bytes:
     """Encode the frame with which the listener rejects a connection."""
-    return encode_frame([(0, REFUSAL_KIND, _encode(reason[: HANDSHAKE_BYTES // 4]))])
+    return encode_frame([(0, REJECTION_KIND, _encode(reason[: HANDSHAKE_BYTES // 4]))])
 
 
 def prove(key: bytes, role: bytes, hello: Hello, challenge: Challenge) -> bytes:
@@ -113,8 +113,8 @@ def prove(key: bytes, role: bytes, hello: Hello, challenge: Challenge) -> bytes:
 
     Only the leading fields are covered, because nodes older than format 2 do not know the later ones.
     """
-    said = msgspec.structs.astuple(hello)[:PROVED_OF_HELLO]
-    answered = msgspec.structs.astuple(challenge)[:PROVED_OF_CHALLENGE]
+    said = msgspec.structs.astuple(hello)[:SIGNED_HELLO_FIELDS]
+    answered = msgspec.structs.astuple(challenge)[:SIGNED_CHALLENGE_FIELDS]
     return hmac.digest(key, _encode((role, said, answered)), "sha256")
 
 
@@ -144,15 +144,15 @@ def decode_proof(frame: Sequence[Message]) -> bytes:
     return _read(_proof, _only(frame, PROOF_KIND, "the peer did not authenticate"), "proof")
 
 
-def decode_refusal(frame: Sequence[Message]) -> str:
+def decode_rejection(frame: Sequence[Message]) -> str:
     """Return the reason in a rejection frame, or an empty string for any other frame."""
-    if len(frame) != 1 or frame[0][:2] != (0, REFUSAL_KIND):
+    if len(frame) != 1 or frame[0][:2] != (0, REJECTION_KIND):
         return ""
     return _read(_refusal, frame[0][2], "refusal")
 
 
 def _only(frame: Sequence[Message], kind: int, complaint: str) -> bytes | memoryview:
-    if reason := decode_refusal(frame):
+    if reason := decode_rejection(frame):
         raise FrameError(reason)
     if len(frame) != 1 or frame[0][:2] != (0, kind):
         raise FrameError(complaint)

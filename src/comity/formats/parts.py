@@ -11,10 +11,10 @@ class Parts:
     `max_bytes` limits the size of a message. `missing` is the bytes still expected, or 0 between messages.
     """
 
-    __slots__ = ("_parts", "_received", "missing", "most_bytes")
+    __slots__ = ("_parts", "_received", "max_bytes", "missing")
 
-    def __init__(self, most_bytes: int) -> None:
-        self.most_bytes = most_bytes
+    def __init__(self, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
         self.missing = 0
         self._received = 0
         self._parts: list[bytes] = []
@@ -25,9 +25,9 @@ class Parts:
         Raise `FormatError` if the part is out of order or has an invalid size.
         """
         if not self.missing:
-            if size > self.most_bytes:
+            if size > self.max_bytes:
                 raise FormatError(
-                    f"a multi-part message of {size} bytes is over the limit of {self.most_bytes}"
+                    f"a multi-part message of {size} bytes is over the limit of {self.max_bytes}"
                 )
             self._received, self.missing = 0, size
         if offset != self._received or size != self._received + self.missing:

@@ -18,7 +18,7 @@ import hiredis
 from comity.formats.errors import ProtocolError
 from comity.formats.inline import split_inline
 
-LONGEST_STRING_BYTES = 512 << 20
+MAX_BULK_BYTES = 512 << 20
 """Redis's limit on a bulk string. Only longer strings are rejected with Redis's own error text."""
 LINE_BYTES = 64 << 10
 """The longest header or inline command (Redis: PROTO_INLINE_MAX_SIZE)."""
@@ -26,8 +26,8 @@ LINE_BYTES = 64 << 10
 _ARRAY, _NEWLINE = b"*\n"
 _COUNT = re.compile(rb"\*(0|-?[1-9][0-9]{0,18})\r.", re.DOTALL).match
 _LENGTH = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r.", re.DOTALL).match
-_LEAST_COUNT = -(2**63)
-_LEAST_ARGUMENT_BYTES = len(b"$0\r\n\r\n")
+_MIN_COUNT = -(2**63)
+_MIN_ARGUMENT_BYTES = len(b"$0\r\n\r\n")
 # Type markers that hiredis reads as strings or arrays at a line start, but that are invalid in a request.
 _FOREIGN = re.compile(rb"\n[+=(>~|%]").search
 _FOREIGN_COUNT = re.compile(rb"\n[>~|%]\d\d").search
@@ -65,14 +65,14 @@ class RequestParser:
         "error",
         "max_arguments",
         "max_request_bytes",
-        "stranger",
+        "unauthenticated",
     )
 
     def __init__(self, max_request_bytes: int = 16 << 20, max_arguments: int = 1 << 20) -> None:
         self.max_request_bytes = max_request_bytes
         self.max_arguments = max_arguments
         self.error: ProtocolError | None = None
-        self.stranger = False
+        self.unauthenticated = False
         """Whether the reduced limits for unauthenticated clients apply, which changes the error texts."""
         self._short_bytes = min(_SHORT_BYTES, max_request_bytes + 1) if max_arguments > 2 else 0
         self._reader = hiredis.Reader()
@@ -87,9 +87,13 @@ class RequestParser:
         self._searched = 0  # The offset up to which that header was searched for its line end.
         self._missing = 0  # The number of arguments still to read.
 
-    def limit(self, max_request_bytes: int, max_arguments: int, *, stranger: bool) -> None:
+    def limit(self, max_request_bytes: int, max_arguments: int, *, unauthenticated: bool) -> None:
         """Change the request limits. Both must be at least 10."""
-        self.max_request_bytes, self.max_arguments, self.stranger = max_request_bytes, max_arguments, stranger
+        self.max_request_bytes, self.max_arguments, self.unauthenticated = (
+            max_request_bytes,
+            max_arguments,
+            unauthenticated,
+        )
 
     @property
     def pending_bytes(self) -> int:
@@ -106,12 +110,12 @@ class RequestParser:
                     return [words]  # The common case.
         commands: list[list[bytes]] = []
         easy = data and data[-1] == _NEWLINE and not self._buffer and not _begins_long(data)
-        if easy and self._whole(data, commands):
+        if easy and self._parse_fast(data, commands):
             return commands
         if self.error is None:
             try:
                 while data:
-                    data = self._carefully(data, commands)
+                    data = self._parse_slow(data, commands)
             except ProtocolError as error:
                 # The traceback would keep the buffer alive.
                 self.error = error.with_traceback(None)
@@ -120,13 +124,13 @@ class RequestParser:
 
     # -- fast path: complete arrays, parsed by hiredis
 
-    def _whole(self, data: bytes, commands: list[list[bytes]]) -> bool:
+    def _parse_fast(self, data: bytes, commands: list[list[bytes]]) -> bool:
         """Parse complete arrays into the empty list `commands`. For other input, return False and leave it
         empty.
         """
         if data[0] != _ARRAY or len(data) > self.max_request_bytes or self.error is not None:
             return False
-        if self._large_count(data) is not None and not self._backed(data):
+        if self._large_count(data) is not None and not self._counts_are_plausible(data):
             return False
         # Testing for single bytes as integers is nearly free, so do that before the regular expression.
         foreign = (
@@ -162,29 +166,29 @@ class RequestParser:
         commands.clear()
         return False
 
-    def _backed(self, data: bytes) -> bool:
+    def _counts_are_plausible(self, data: bytes) -> bool:
         """Return True if every array count in `data` is within the limit and small enough to fit in
         `data`.
         """
         counts = [int(count) for count in self._large_counts(data)]
-        return max(counts) <= self.max_arguments and sum(counts) * _LEAST_ARGUMENT_BYTES <= len(data)
+        return max(counts) <= self.max_arguments and sum(counts) * _MIN_ARGUMENT_BYTES <= len(data)
 
     # -- slow path: any input, parsed in Python
 
-    def _carefully(self, data: bytes, commands: list[list[bytes]]) -> bytes:
+    def _parse_slow(self, data: bytes, commands: list[list[bytes]]) -> bytes:
         """Parse a prefix of `data` into `commands`, and return the unparsed rest."""
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed:
                 return b""
-            end = self._one(self._buffer, 0, commands)
+            end = self._parse_command(self._buffer, 0, commands)
             if end < 0:
                 return b""
             rest = bytes(memoryview(self._buffer)[end:])
             self._buffer = bytearray()
             return rest
         if _begins_long(data):
-            end = self._one(data, 0, commands)
+            end = self._parse_command(data, 0, commands)
             if end < 0:
                 self._buffer += data
                 return b""
@@ -192,19 +196,19 @@ class RequestParser:
         # A chunk often ends in a partial array. The arrays before it can take the fast path.
         start = data.rfind(b"\r\n*") + 2
         whole: list[list[bytes]] = []
-        if start > 2 and self._whole(data[:start], whole):
+        if start > 2 and self._parse_fast(data[:start], whole):
             commands += whole
         else:
             start = 0
         while start < len(data):
-            end = self._one(data, start, commands)
+            end = self._parse_command(data, start, commands)
             if end < 0:
                 self._buffer += memoryview(data)[start:]
                 break
             start = end
         return b""
 
-    def _one(self, buffer: bytes | bytearray, start: int, commands: list[list[bytes]]) -> int:
+    def _parse_command(self, buffer: bytes | bytearray, start: int, commands: list[list[bytes]]) -> int:
         """Parse the command at `start`, and return its end offset, or -1 if it is incomplete."""
         if buffer[start] == _ARRAY:
             return self._array(buffer, start, commands)
@@ -235,10 +239,10 @@ class RequestParser:
                 return self._no_header(buffer, start, start)
             position = header.end()
             count = int(header[1])
-            least = position - start + count * _LEAST_ARGUMENT_BYTES
-            if count > self.max_arguments or least > limit or count < _LEAST_COUNT:
+            least = position - start + count * _MIN_ARGUMENT_BYTES
+            if count > self.max_arguments or least > limit or count < _MIN_COUNT:
                 raise _error(
-                    "unauthenticated multibulk length" if self.stranger else "invalid multibulk length"
+                    "unauthenticated multibulk length" if self.unauthenticated else "invalid multibulk length"
                 )
             missing = max(count, 0)
         while missing:
@@ -249,10 +253,10 @@ class RequestParser:
             length = int(header[1])
             begin = header.end()
             after = begin + length + 2
-            if after - start + (missing - 1) * _LEAST_ARGUMENT_BYTES > limit:
-                if self.stranger:
+            if after - start + (missing - 1) * _MIN_ARGUMENT_BYTES > limit:
+                if self.unauthenticated:
                     raise _error("unauthenticated bulk length")
-                longest = max(limit, LONGEST_STRING_BYTES)
+                longest = max(limit, MAX_BULK_BYTES)
                 raise _error(
                     "invalid bulk length" if length > longest else f"request larger than {limit} bytes"
                 )

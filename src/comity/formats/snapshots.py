@@ -46,15 +46,15 @@ _decode_part = msgspec.msgpack.Decoder(Part).decode
 
 def encode_chunk(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
     """Encode a chunk of complete key-value pairs."""
-    return _sealed(WHOLE, _encode(pairs))
+    return _with_header(WHOLE, _encode(pairs))
 
 
 def encode_part(part: Part) -> bytes:
     """Encode a chunk that holds one part of a large value."""
-    return _sealed(PART, _encode(part))
+    return _with_header(PART, _encode(part))
 
 
-def _sealed(version: int, body: bytes) -> bytes:
+def _with_header(version: int, body: bytes) -> bytes:
     return _HEADER.pack(version, crc32c(body)) + body
 
 

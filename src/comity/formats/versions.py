@@ -39,7 +39,7 @@ WITH_REVISIONS = 6
 WITH_ENGINES = 7
 WITH_ENTRY_FORMATS = 8
 
-ONCE_FINAL = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
+REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""
 
 
@@ -57,7 +57,7 @@ class Formats(NamedTuple):
         """Return True if format `number` is in this range."""
         return self.oldest <= number <= self.newest
 
-    def objection(self, number: int, what: str, reader: str = "this version of comity") -> str:
+    def unsupported_reason(self, number: int, what: str, reader: str = "this version of comity") -> str:
         """Return why `reader` cannot read `what` in format `number` and how to fix that, or "" if it can."""
         if self.include(number):
             return ""
@@ -65,8 +65,8 @@ class Formats(NamedTuple):
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 
-READ = Formats(FIRST, 8)
+SUPPORTED = Formats(FIRST, 8)
 """The formats that this version of comity can read."""
 
-UNTOLD = Formats(FIRST, FIRST)
+UNANNOUNCED = Formats(FIRST, FIRST)
 """The formats assumed for a peer that announces none, because it predates format 2."""

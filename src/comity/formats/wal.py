@@ -52,7 +52,7 @@ _RUNS = [bytes([mask * 0x11]) * BLOCK_BYTES for mask in range(16)]
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[int, int, bytes]]).decode
 
-_SEALED = 0xC1
+_ENCRYPTED = 0xC1
 """The first byte of an encrypted body. msgpack never produces it."""
 
 LogRecord = tuple[int, int, bytes]
@@ -94,13 +94,13 @@ def first_sequence(name: str) -> int:
     return int(digits)
 
 
-def encode_frame(sequence: int, records: Sequence[LogRecord], seal: Convert | None = None) -> bytes:
+def encode_frame(sequence: int, records: Sequence[LogRecord], encrypt: Convert | None = None) -> bytes:
     """Encode records as one frame, encrypted by `encrypt` if given. Raise `ValueError` if they are
     too large.
     """
     body = _encode(records)
-    if seal is not None:
-        body = seal(body, _place(sequence))
+    if encrypt is not None:
+        body = encrypt(body, _associated_data(sequence))
     mask = 0
     if _RUNS[0] in body:
         mask = next((mask for mask, run in enumerate(_RUNS) if run not in body), 0)
@@ -115,11 +115,11 @@ def encode_frame(sequence: int, records: Sequence[LogRecord], seal: Convert | No
     return b"".join((head, _CRC.pack(crc32c(head)), body, end))
 
 
-def _place(sequence: int) -> bytes:
+def _associated_data(sequence: int) -> bytes:
     return b"frame %d" % sequence
 
 
-def scan(name: str, data: bytes, expected: int | None, is_last: bool, unseal: Convert | None = None) -> Scan:
+def scan(name: str, data: bytes, expected: int | None, is_last: bool, decrypt: Convert | None = None) -> Scan:
     """Read and verify a segment. Raise `CorruptLog` with the file name and offset of any corruption.
 
     `expected` is the sequence of its first frame, or None for the oldest segment. Only the last segment
@@ -137,7 +137,7 @@ def scan(name: str, data: bytes, expected: int | None, is_last: bool, unseal: Co
             if len(data) - offset >= HEADER_BYTES:
                 reason = "header checksum mismatch"
             torn = _header_torn(data, offset, sequence)
-            _judge(name, data, offset, sequence, offset + 1, reason, torn, is_last)
+            _check_torn_tail(name, data, offset, sequence, offset + 1, reason, torn, is_last)
             return Scan(frames, offset, len(data) - offset)
         length, at_sequence, checksum = header
         end = offset + HEADER_BYTES + length
@@ -150,9 +150,9 @@ def scan(name: str, data: bytes, expected: int | None, is_last: bool, unseal: Co
             cut = len(body) < length
             reason = "the body is truncated" if cut else "body checksum mismatch"
             torn = cut or _has_unwritten_block(data, offset + HEADER_BYTES, end)
-            _judge(name, data, offset, sequence, end, reason, torn, is_last)
+            _check_torn_tail(name, data, offset, sequence, end, reason, torn, is_last)
             return Scan(frames, offset, len(data) - offset)
-        frames.append(LogFrame(sequence, offset, _records(name, offset, sequence, body, unseal)))
+        frames.append(LogFrame(sequence, offset, _records(name, offset, sequence, body, decrypt)))
         sequence += 1
         offset = end
     return Scan(frames, offset, 0)
@@ -167,16 +167,16 @@ def _header_at(data: bytes, offset: int) -> tuple[int, int, int] | None:
     return (length, sequence, checksum) if magic == MAGIC else None
 
 
-def _records(name: str, offset: int, sequence: int, body: bytes, unseal: Convert | None) -> list[LogRecord]:
+def _records(name: str, offset: int, sequence: int, body: bytes, decrypt: Convert | None) -> list[LogRecord]:
     try:
         if not body or body[-1] < _PLAIN:
             raise msgspec.DecodeError("invalid trailer byte")
         mask = body[-1] - _PLAIN
         plain = body[:-1].translate(_MASKS[mask]) if mask else memoryview(body)[:-1]
-        if plain[:1] == bytes((_SEALED,)):
-            if unseal is None:
+        if plain[:1] == bytes((_ENCRYPTED,)):
+            if decrypt is None:
                 raise ValueError("they are encrypted, and this node has no encryption key")
-            plain = unseal(bytes(plain), _place(sequence))
+            plain = decrypt(bytes(plain), _associated_data(sequence))
         return _decode(plain)
     except ValueError as error:  # This includes msgspec's errors.
         raise CorruptLog(
@@ -184,7 +184,7 @@ def _records(name: str, offset: int, sequence: int, body: bytes, unseal: Convert
         ) from error
 
 
-def _judge(
+def _check_torn_tail(
     name: str, data: bytes, offset: int, sequence: int, behind: int, reason: str, torn: bool, is_last: bool
 ) -> None:
     """Raise `CorruptLog` unless the invalid frame at `offset` can be a torn tail.

@@ -64,7 +64,7 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
 
 def _reason(semantics: Semantics, protocol: KeyedProtocol, entry: Command) -> str | None:
     """Return why the simplest form of a command is rejected, or None if it is supported."""
-    reason = semantics.refusal(protocol.atomic, [entry.name, b"key", b"value", b"value"])
+    reason = semantics.rejection(protocol.atomic, [entry.name, b"key", b"value", b"value"])
     if reason is None and "script" in entry.flags:
         return _SCRIPTS
     if reason is None and _fewest_keys(entry) > 1:
@@ -76,8 +76,8 @@ def _reason(semantics: Semantics, protocol: KeyedProtocol, entry: Command) -> st
 
 def _fewest_keys(entry: Command) -> int:
     """Return the minimum number of keys that a command takes."""
-    if entry.counted:
-        return 1 + (entry.first_key < entry.counted)
+    if entry.numkeys_at:
+        return 1 + (entry.first_key < entry.numkeys_at)
     if "streams" in entry.flags or entry.last_key == entry.first_key:
         return 1
     last = entry.last_key if entry.last_key > 0 else abs(entry.arity) + entry.last_key
@@ -88,5 +88,5 @@ def _conditions(semantics: Semantics, protocol: KeyedProtocol) -> tuple[str, str
     """Return the SET options that the protocol cannot support and the reason, or None if it supports all."""
     if protocol.semantics == "lattice":
         return _CONDITIONS, (_reason(semantics, protocol, TABLE[b"SETNX"]) or "")
-    reason = semantics.refusal(protocol.atomic, [b"SET", b"key", b"value", b"NX"])
+    reason = semantics.rejection(protocol.atomic, [b"SET", b"key", b"value", b"NX"])
     return None if reason is None else (_SET_LOOKS, reason)

@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from comity.formats.versions import ONCE_FINAL, WITH_ENGINES
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_ENGINES
 from comity.keyspaces.catalogue import (
     DEFAULT,
     ENGINE,
@@ -67,7 +67,7 @@ def wish(catalogue: Catalogue, name: str, wanted: DesiredState) -> Catalogue:
     if name != DEFAULT:
         check_name(name)
     if wanted.replication == ENGINE and catalogue.format < WITH_ENGINES:
-        raise KeyspaceError(f"a keyspace with an external backend {ONCE_FINAL}")
+        raise KeyspaceError(f"a keyspace with an external backend {REQUIRES_FINALIZE}")
     # A keyspace dropped with KEEP counts, because its groups still exist. It can be created again and then
     # dropped fully.
     known = catalogue.placed().keys() | catalogue.wishes.keys()

@@ -45,7 +45,7 @@ class Host(Components):
         limits: StoreLimits | None = None,
         hooks: DriverHooks | None = None,
     ) -> None:
-        if objection := config.formats.objection(journal.format or config.formats.oldest, "the log"):
+        if objection := config.formats.unsupported_reason(journal.format or config.formats.oldest, "the log"):
             raise StateError(objection)
         journal.begin(config.formats.oldest)
         context = NodeContext(config, journal.incarnation, journal.format, note or (lambda *_, **__: None))

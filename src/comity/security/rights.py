@@ -9,7 +9,7 @@ from typing import NamedTuple
 from comity.security.names import name_of
 from comity.security.users import ANYTHING, READS, WRITES, Selector, User
 from comity.store.command import Command
-from comity.store.command_table import arity_fits, carried, find, keys_of
+from comity.store.command_table import arity_fits, find, keys_of, nested_command
 from comity.store.glob import matcher
 
 COMMAND, KEY, CHANNEL = "command", "key", "channel"
@@ -161,8 +161,8 @@ class Rights:
         return self._judged(command, args)
 
     def _judged(self, command: Command, args: list[bytes]) -> Denial | None:
-        inner = carried(args)
-        entry = find(inner[0]) if inner and not carried(inner) else None
+        inner = nested_command(args)
+        entry = find(inner[0]) if inner and not nested_command(inner) else None
         if entry is not None and arity_fits(entry, len(inner)):
             denied = self.denial(entry, inner)
             if denied is not None:
@@ -188,7 +188,7 @@ class Rights:
             return
         if scope.all_keys and scope.all_channels:
             self._free.add(command.name)
-        elif (command.first_key, command.last_key, command.counted) == (1, 1, 0) and not (
+        elif (command.first_key, command.last_key, command.numkeys_at) == (1, 1, 0) and not (
             command.flags & {"streams", "stores"}
         ):
             full = [pattern for may, pattern in scope.keys if may == ANYTHING]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from comity.formats.errors import CorruptLog, CutLog
+from comity.formats.errors import CorruptLog, TruncatedLog
 from comity.node import DriverHooks, Host, HostConfig, WriteAheadLog
 from comity.protocols.plugins import with_outside
 from comity.replica import ReplicaError, UnusableRecord
@@ -262,7 +262,7 @@ class Node:
         try:
             segments = directory.segments()
             journal = WriteAheadLog.recover(segments, directory.written(), self.cipher())
-        except CutLog as error:
+        except TruncatedLog as error:
             raise directory.cut_short(error.name, error.reason) from error
         except CorruptLog as error:
             raise directory.corrupt(error.name, error.offset, error.reason) from error

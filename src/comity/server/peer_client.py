@@ -28,12 +28,12 @@ from comity.formats.handshake import (
     Hello,
     decode_challenge,
     decode_proof,
-    decode_refusal,
+    decode_rejection,
     encode_hello,
     encode_proof,
     prove,
 )
-from comity.formats.versions import UNTOLD
+from comity.formats.versions import UNANNOUNCED
 from comity.server.listener import split_address
 from comity.server.peer_auth import PeerAuthenticator
 
@@ -91,7 +91,7 @@ class Outbound(asyncio.Protocol):
         self.writable = asyncio.Event()
         """Set while the write buffer is below its limit."""
         self.writable.set()
-        self.formats = UNTOLD
+        self.formats = UNANNOUNCED
         """The cluster format versions that the peer supports."""
         self._ended = False
         self._parser = FrameParser(HANDSHAKE_BYTES)
@@ -124,7 +124,7 @@ class Outbound(asyncio.Protocol):
         assert self.transport is not None
         secret = self.own.secret
         if self.proved.done():
-            self._give_up(decode_refusal(frame) or "unexpected handshake message")
+            self._give_up(decode_rejection(frame) or "unexpected handshake message")
         elif self._challenge is None:
             self._challenge = challenge = decode_challenge(frame)
             if challenge.node != self.peer:

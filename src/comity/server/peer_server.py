@@ -14,7 +14,14 @@ from collections.abc import Mapping, Sequence
 from typing import cast
 
 from comity.formats.errors import FrameError
-from comity.formats.frames import MAX_FRAME_BYTES, PART_BYTES, FrameParser, Joiner, Message, frame_pieces
+from comity.formats.frames import (
+    MAX_FRAME_BYTES,
+    PART_BYTES,
+    FrameParser,
+    Message,
+    MessageAssembler,
+    frame_pieces,
+)
 from comity.formats.handshake import (
     DIALLER,
     HANDSHAKE_BYTES,
@@ -28,7 +35,7 @@ from comity.formats.handshake import (
     encode_challenge,
     encode_hello,
     encode_proof,
-    encode_refusal,
+    encode_rejection,
     prove,
 )
 from comity.node import Envelope
@@ -53,7 +60,7 @@ class Inbound(asyncio.Protocol):
     def __init__(self, port: PeerPort) -> None:
         self.port = port
         self.parser = FrameParser(HANDSHAKE_BYTES)
-        self.joiner = Joiner(MAX_STORED_BYTES + port.introductions.frame_bytes)
+        self.joiner = MessageAssembler(MAX_STORED_BYTES + port.introductions.frame_bytes)
         self.peer = 0
         """The peer's node ID once it is authenticated; 0 before."""
         self.transport: asyncio.Transport | None = None
@@ -163,7 +170,7 @@ class Inbound(asyncio.Protocol):
         node = self._hello.node if self._hello is not None else 0
         planned = {"planned": True} if reason == not_added(node, self.port.introductions.node) else {}
         self.port.shell.note("peer link refused", peer=node, reason=reason, **planned)
-        self.transport.write(encode_refusal(reason))
+        self.transport.write(encode_rejection(reason))
         self.transport.close()
 
     # -- after the handshake

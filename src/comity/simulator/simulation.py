@@ -238,7 +238,7 @@ class Simulation:
             return "there is no leader"
         for process in live:
             for served in process.host.directory.replicas.values() if process.host is not None else ():
-                if served.logged and served.machine.context.ledger.votes:
+                if served.logged and served.machine.context.txns.votes:
                     return f"node {process.number} has undecided transactions in {served.name}"
         reason = self._format_blocker(live) or self._leaderless_blocker(live)
         if reason is not None:

@@ -295,8 +295,8 @@ class _ComityScenario(_Scenario):
         """Apply a protocol step at a participant, and return its vote."""
         ledger, name, now_ms = self.txn_tables[node], request.name, self.world.now_ns // MILLISECOND_NS
         participants = list(self.txn_tables)
-        if request.step is Step.PREPARE and name not in ledger.votes and not ledger.refuses(name):
-            ledger.keep(name, PreparedTxn(participants, [], [b"%d" % node], [], now_ms, 0))
+        if request.step is Step.PREPARE and name not in ledger.votes and not ledger.rejects(name):
+            ledger.prepare(name, PreparedTxn(participants, [], [b"%d" % node], [], now_ms, 0))
             self.lock(node)
             self.world.after(PARTICIPANT_TIMEOUT_MS * MILLISECOND_NS, self._on_timeout, node, name)
         elif request.step is Step.ASK and name not in ledger.votes:

@@ -4,35 +4,35 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-FEWEST = 1000
+MIN_GENERATION_KEYS = 1000
 
 
 class AccessTracker:
     """Read counts per key, in two generations. A key in neither has not been read recently."""
 
-    __slots__ = ("before", "most", "older", "recent", "since")
+    __slots__ = ("before", "generation_keys", "older", "recent", "since")
 
     def __init__(self) -> None:
         self.recent: dict[bytes, int] = {}
         self.older: dict[bytes, int] = {}
-        self.most = FEWEST
+        self.generation_keys = MIN_GENERATION_KEYS
         """The number of distinct keys at which a new generation starts."""
         self.since = 0
         """The log index at which `recent` started. Keys written after it count as recently used."""
         self.before = 0
         """The log index at which `older` started."""
 
-    def note(self, commands: Sequence[list[bytes]], index: int) -> None:
+    def record_reads(self, commands: Sequence[list[bytes]], index: int) -> None:
         """Count the keys of read commands that were executed at log index `index`."""
         recent = self.recent
         for args in commands:
             for key in args[1:] if args[0].upper() == b"MGET" else args[1:2]:
                 recent[key] = recent.get(key, 0) + 1
-        if len(recent) > self.most:
+        if len(recent) > self.generation_keys:
             self.older, self.recent = recent, {}
             self.before, self.since = self.since, index
 
-    def age(self, key: bytes, written: int) -> tuple[int, int]:
+    def lru_rank(self, key: bytes, written: int) -> tuple[int, int]:
         """Return a sort key that puts the least recently used key first. `written` is the index of its last
         write.
         """
@@ -40,6 +40,6 @@ class AccessTracker:
             return 2, written
         return int(key in self.older or written > self.before), written
 
-    def count(self, key: bytes, written: int) -> tuple[int, int]:
+    def lfu_rank(self, key: bytes, written: int) -> tuple[int, int]:
         """Return a sort key that puts the least frequently used key first."""
         return 2 * self.recent.get(key, 0) + self.older.get(key, 0), written

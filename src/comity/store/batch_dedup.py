@@ -13,7 +13,7 @@ import msgspec
 from comity.store.batches import Batch
 from comity.store.limits import ReplicatedLimits
 
-SESSIONS = 1 << 62
+FIRST_SESSION_ORIGIN = 1 << 62
 """Origin IDs from this value up are sessions of Byzantine-mode clients, which are evicted before any node."""
 
 
@@ -65,12 +65,12 @@ class BatchDedupTable:
             row.used = index
             self.changed[batch.origin] = None
             if len(self.rows) > self._limits.origins:
-                self._forget_one(batch.origin)
+                self._evict_one(batch.origin)
         elif batch.incarnation < row.incarnation:
             return None
         return row
 
-    def applied(self, row: OriginRow, batch: Batch, index: int) -> None:
+    def record_applied(self, row: OriginRow, batch: Batch, index: int) -> None:
         """Record that `batch` was applied at log index `index`."""
         row.last = batch.sequence
         row.used = index
@@ -80,11 +80,13 @@ class BatchDedupTable:
         """Return True if `session` may have applied a batch after `index` and then been evicted."""
         if session in self.rows or len(self.rows) < self._limits.origins:
             return False
-        return all(row.used > index for origin, row in self.rows.items() if origin >= SESSIONS)
+        return all(row.used > index for origin, row in self.rows.items() if origin >= FIRST_SESSION_ORIGIN)
 
-    def _forget_one(self, spared: int) -> None:
+    def _evict_one(self, spared: int) -> None:
         *_, origin = min(
-            (origin < SESSIONS, row.used, origin) for origin, row in self.rows.items() if origin != spared
+            (origin < FIRST_SESSION_ORIGIN, row.used, origin)
+            for origin, row in self.rows.items()
+            if origin != spared
         )
         del self.rows[origin]
         self.changed[origin] = None

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from comity.formats.versions import READ, WITH_ENGINES, WITH_ENTRY_FORMATS
+from comity.formats.versions import SUPPORTED, WITH_ENGINES, WITH_ENTRY_FORMATS
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
@@ -53,7 +53,7 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     """The leader's wall clock, unix milliseconds."""
     batches: list[memoryview]
     """Encoded `Batch`es, as views into the entry's payload."""
-    format: Annotated[int, msgspec.Meta(ge=WITH_ENGINES, le=READ.newest)] = WITH_ENGINES
+    format: Annotated[int, msgspec.Meta(ge=WITH_ENGINES, le=SUPPORTED.newest)] = WITH_ENGINES
     """The cluster format under whose rules the entry is applied. Entries before format 8 name none."""
     rewind_ttl_ms: Natural | None = None
     """If set, the log's time goes back to `stamp_ms`, and TTLs up to this length are kept. Since format 8."""
@@ -72,13 +72,13 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     replies: list[bytes] | None
 
 
-SEALED: list[bytes] = []
+FROZEN: list[bytes] = []
 LOCKED: list[bytes] = []
 
 PLAIN_SET = frozenset({b"SET", b"set", b"Set"})
 """Spellings of SET that take the fast path when the command has only a key and a value."""
 
-FEW = 4
+MIN_COMPACT_COMMANDS = 4
 """Batches with fewer commands do not use the compact encoding of plain SETs."""
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -115,7 +115,7 @@ def encode_batch(
     """Encode a `Batch`, using the compact form if all commands are plain SETs."""
     head = (origin, incarnation, sequence, after, version, protocol)
     last = (refusals,) if refusals else ()
-    if len(commands) >= FEW and _all_plain(commands):
+    if len(commands) >= MIN_COMPACT_COMMANDS and _all_plain(commands):
         keys = [args[1] for args in commands]
         values = [args[2] for args in commands]
         return _encode((*head, (), keys, values, *last))
@@ -128,7 +128,7 @@ def _all_plain(commands: Sequence[Sequence[bytes]]) -> bool:
 
 
 def encode_proposal(
-    stamp_ms: int, batches: Sequence[bytes | memoryview], cluster_format: int = READ.newest
+    stamp_ms: int, batches: Sequence[bytes | memoryview], cluster_format: int = SUPPORTED.newest
 ) -> bytes:
     """Encode a `Proposal` as the payload of a log entry."""
     if cluster_format < WITH_ENTRY_FORMATS:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from comity.formats.versions import WITH_ENGINES, WITH_TRANSACTIONS
-from comity.store.batch_dedup import SESSIONS
+from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Answer, Batch
 from comity.store.change_feed import ChangeFeed
 from comity.store.command_table import INTERNAL
@@ -23,7 +23,7 @@ from comity.store.execution import execute_within
 from comity.store.flush import FlushJob
 from comity.store.limits import StoreLimits
 from comity.store.snapshots import CheckpointSender, SnapshotChunkData
-from comity.store.state_machine import MANY, StateMachine
+from comity.store.state_machine import UNBOUNDED, StateMachine
 
 FORMAT = WITH_TRANSACTIONS
 """The storage format of Byzantine groups, whichever cluster format is active."""
@@ -31,7 +31,7 @@ SESSIONS_PER_ORIGIN = 16
 """The deduplication table is this many times larger than in other groups, because it holds client
 sessions.
 """
-ANSWER_BYTES = 32 << 20
+MAX_REPLY_BYTES = 32 << 20
 """The limit on the read replies of one block, all of which every replica has to build."""
 
 _FORBIDDEN = frozenset(INTERNAL) - {b"COMITY.EFFECTS"}
@@ -53,7 +53,7 @@ class ByzantineStateMachine(StateMachine):
         origins = SESSIONS_PER_ORIGIN * limits.replicated.origins
         replicated = msgspec.structs.replace(limits.replicated, origins=origins)
         super().__init__(group, engine, msgspec.structs.replace(limits, replicated=replicated), own, changes)
-        self._sender = CheckpointSender(engine, group, MANY)
+        self._sender = CheckpointSender(engine, group, UNBOUNDED)
         self._own = own
 
     def _load(self) -> None:
@@ -66,15 +66,15 @@ class ByzantineStateMachine(StateMachine):
 
         The `after` field of a session batch is a log index that was applied before the batch was created.
         """
-        self._follow(index, term)
-        self._left, self._reading = ANSWER_BYTES, (1 << 41, 0, 0)
+        self._advance_applied(index, term)
+        self._left, self._reading = MAX_REPLY_BYTES, (1 << 41, 0, 0)
         return self._apply_batches(index, stamp_ms, batches)
 
     def _apply_batch(self, context: CommandContext, batch: Batch, index: int) -> Answer | None:
         batch.commands[:] = [
             _REFUSED if args and args[0].upper() in _FORBIDDEN else args for args in batch.commands
         ]
-        if batch.origin < SESSIONS:
+        if batch.origin < FIRST_SESSION_ORIGIN:
             self.answers_for, self._answer_bytes = self._own, self._replicated.answer_bytes
             return super()._apply_batch(context, batch, index)
         if not batch.commands:
@@ -82,11 +82,11 @@ class ByzantineStateMachine(StateMachine):
         if batch.after >= index or self._origins.may_have_forgotten(batch.origin, batch.after):
             return Answer(batch.origin, 0, batch.sequence, None)
         # Signed replies must not depend on the reads that this node alone ran for ordinary Redis clients.
-        own, context.reading = context.reading, self._reading
+        own, context.read_counters = context.read_counters, self._reading
         self.answers_for, self._answer_bytes = None, self._left
-        context.left = self._left
+        context.reply_budget = self._left
         answer = super()._apply_batch(context, msgspec.structs.replace(batch, after=0), index)
-        self._left, self._reading, context.reading = context.left, context.reading, own
+        self._left, self._reading, context.read_counters = context.reply_budget, context.read_counters, own
         return answer
 
     def begin_flush(self, version: int = FORMAT) -> FlushJob | None:
@@ -99,5 +99,5 @@ class ByzantineStateMachine(StateMachine):
         """Return a chunk of the snapshot at exactly `index`, and close the checkpoints that are not in
         `kept`.
         """
-        self._sender.keep(kept)
+        self._sender.retain(kept)
         return self._sender.chunk(cursor, index, max_bytes, self.stamp_ms)

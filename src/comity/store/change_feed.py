@@ -19,10 +19,10 @@ EXPIRED = [b"COMITY.EXPIRED"]
 class ChangeFeed:
     """Collects the key changes of each log entry, and notifies listeners once the entry is applied."""
 
-    __slots__ = ("commands", "done", "emptied", "entry", "listeners", "locked", "touched", "wanted")
+    __slots__ = ("commands", "done", "emptied", "enabled", "entry", "listeners", "locked", "touched")
 
     def __init__(self) -> None:
-        self.wanted = False
+        self.enabled = False
         """Whether there are listeners. Changes are collected only while this is true."""
         self.listeners: list[Callable[[], None]] = []
         self.commands = 0
@@ -42,20 +42,20 @@ class ChangeFeed:
         """Add `listener` if `wanted` is true, and otherwise remove it."""
         if wanted != (listener in self.listeners):
             (self.listeners.append if wanted else self.listeners.remove)(listener)
-        self.wanted = bool(self.listeners)
+        self.enabled = bool(self.listeners)
 
     def touch(self, key: bytes, before: Cell, now: Cell) -> None:
         """Record a write to `key`, keeping the cell from before the command's first write."""
         first = self.touched.get(key)
         self.touched[key] = (before if first is None else first[0], now)
 
-    def did(self, args: list[bytes]) -> None:
+    def end_command(self, args: list[bytes]) -> None:
         """Attribute the writes since the previous command to the command `args`."""
         if self.touched:
             self.done.append((args, self.touched))
             self.touched = {}
 
-    def tell(self) -> None:
+    def publish(self) -> None:
         """Notify listeners of the current entry's changes, and reset. Call after the entry's replies were
         delivered.
         """
@@ -67,11 +67,11 @@ class ChangeFeed:
         self.commands = 0
         self.entry += 1
 
-    def lose(self) -> None:
+    def invalidate_all(self) -> None:
         """Notify listeners that any key may have changed."""
-        if self.wanted:
+        if self.enabled:
             self.emptied = True
-            self.tell()
+            self.publish()
 
 
 UNWATCHED = ChangeFeed()

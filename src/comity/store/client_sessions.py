@@ -33,7 +33,7 @@ TOO_MANY_FORGOTTEN = (
 )
 ANSWER_DROPPED = b"INDETERMINATE the request was carried out once, but its answer is no longer kept"
 
-Kept = tuple[int, bytes | None]
+StoredReply = tuple[int, bytes | None]
 """A stored reply as (RESP version, bytes). The bytes are None if the reply was too large to keep."""
 
 
@@ -42,7 +42,7 @@ class ClientRecord(msgspec.Struct, array_like=True, gc=False):
 
     last: int
     used: int
-    answers: dict[int, Kept]
+    answers: dict[int, StoredReply]
     receipts: StoredReceipts | None = None
 
 
@@ -59,7 +59,7 @@ class ClientRow:
     def __init__(self) -> None:
         self.last = 0
         self.used = 0
-        self.answers: dict[int, Kept] = {}
+        self.answers: dict[int, StoredReply] = {}
         self.size = 0
         self.receipts: Receipts | None = None
         self.checked = -1
@@ -79,11 +79,11 @@ class SessionTable:
     that order.
     """
 
-    __slots__ = ("changed", "forgotten", "limits", "rows", "size", "uses")
+    __slots__ = ("changed", "expired", "limits", "rows", "size", "uses")
 
     def __init__(self, limits: ReplicatedLimits, forgotten: ExpiredSessions) -> None:
         self.limits = limits
-        self.forgotten = forgotten
+        self.expired = forgotten
         self.rows: OrderedDict[bytes, ClientRow] = OrderedDict()
         self.uses = 0
         self.size = 0
@@ -92,23 +92,23 @@ class SessionTable:
     def __len__(self) -> int:
         return len(self.rows)
 
-    def find(self, client: bytes, sequence: int, now_ms: int) -> Kept | None:
+    def find(self, client: bytes, sequence: int, now_ms: int) -> StoredReply | None:
         """Return the stored reply to a request, or None if the request is new and should be executed.
 
         Raise `CommandError` if it must not be executed, for example because its earlier outcome is unknown.
         """
         row = self.rows.get(client)
         if row is None:
-            if sequence != 1 or (self.limits.refuses_forgotten and self.forgotten.holds(client, now_ms)):
+            if sequence != 1 or (self.limits.refuses_forgotten and self.expired.contains(client, now_ms)):
                 raise CommandError(UNKNOWN_CLIENT)
-            if self.forgotten.full:
+            if self.expired.full:
                 raise CommandError(TOO_MANY_FORGOTTEN)
             return None
         if row.receipts is not None:
             raise CommandError(BELOW_WINDOW)  # Without a digest, a retry looks like a new request.
         return self._find_answer(row, sequence)
 
-    def _find_answer(self, row: ClientRow, sequence: int) -> Kept | None:
+    def _find_answer(self, row: ClientRow, sequence: int) -> StoredReply | None:
         kept = row.answers.get(sequence)
         if kept is not None:
             if kept[1] is None:
@@ -125,7 +125,7 @@ class SessionTable:
 
     def find_request(
         self, client: bytes, sequence: int, scope: int, digest: bytes, now_ms: int
-    ) -> Kept | None:
+    ) -> StoredReply | None:
         """Look up a request like `find`, under format 8: any sequence may be the first, and digests must
         match.
         """
@@ -145,11 +145,11 @@ class SessionTable:
         if row.last and (kept := self._find_answer(row, sequence)) is not None:
             return kept
         # The row may be incomplete: one source of a migration knew the client, and another had forgotten it.
-        self.forgotten.expire(now_ms)
-        if row.checked != self.forgotten.imports:
-            if self.forgotten.holds(client, now_ms):
+        self.expired.expire(now_ms)
+        if row.checked != self.expired.imports:
+            if self.expired.contains(client, now_ms):
                 raise CommandError(UNKNOWN_CLIENT)
-            row.checked = self.forgotten.imports
+            row.checked = self.expired.imports
         return None
 
     def record(self, client: bytes, receipt: Receipt, now_ms: int) -> None:
@@ -174,28 +174,28 @@ class SessionTable:
         self.changed[client] = None
         return row
 
-    def keep(self, client: bytes, sequence: int, protocol: int, answer: bytes, now_ms: int) -> None:
+    def store_reply(self, client: bytes, sequence: int, protocol: int, answer: bytes, now_ms: int) -> None:
         """Store the reply to a request that was just executed, without a digest (before format 8)."""
         row = self.rows.get(client)
         oldest, kept = sequence - self.limits.client_answers, (protocol, answer)
         if row is None or sequence != row.last + 1 or row.answers.get(oldest) != kept:
-            self._keep(client, {sequence: kept}, sequence, now_ms)
+            self._store_replies(client, {sequence: kept}, sequence, now_ms)
             return
         # Fast path for a steady writer: the reply replaces an equal one, so no size changes.
         self.rows.move_to_end(client)
         row.used = self.uses = self.uses + 1
         row.last, row.answers[sequence], self.changed[client] = sequence, row.answers.pop(oldest), None
 
-    def _keep(self, client: bytes, answers: dict[int, Kept], last: int, now_ms: int) -> None:
+    def _store_replies(self, client: bytes, answers: dict[int, StoredReply], last: int, now_ms: int) -> None:
         row = self._use(client)
         before = row.size
         row.answers.update(answers)
         for _, answer in answers.values():
             row.size += len(answer or b"")
         if last > row.last:
-            self._slide(row, last)
+            self._advance_window(row, last)
         if row.size > self.limits.client_answer_bytes:
-            self._forget_answers(row)
+            self._drop_replies(row)
         self.size += row.size - before
         self._enforce_limits(now_ms)
 
@@ -204,9 +204,9 @@ class SessionTable:
         while len(self.rows) > limits.clients or (
             self.size > limits.clients_answer_bytes and len(self.rows) > 1
         ):
-            self._forget_client(now_ms)
+            self._evict_client(now_ms)
 
-    def take(self, client: bytes, record: ClientRecord, now_ms: int) -> None:
+    def merge(self, client: bytes, record: ClientRecord, now_ms: int) -> None:
         """Merge a client's session from a migration source into this table."""
         row = self.rows.get(client) or ClientRow()
         last = max([row.last, *record.answers])
@@ -219,7 +219,7 @@ class SessionTable:
                 if sequence > passed and sequence not in row.answers
             }
         if new:
-            self._keep(client, new, last, now_ms)
+            self._store_replies(client, new, last, now_ms)
         if record.receipts is not None:
             receipts = self._use_receipts(client)
             before = receipts.size
@@ -235,7 +235,7 @@ class SessionTable:
         ]
         return found[::-1]
 
-    def _slide(self, row: ClientRow, last: int) -> None:
+    def _advance_window(self, row: ClientRow, last: int) -> None:
         window = self.limits.client_answers
         passed: Iterable[int] = range(row.last - window + 1, last - window + 1)
         if last - row.last > 1:
@@ -245,7 +245,7 @@ class SessionTable:
             row.size -= len(answer or b"")
         row.last = last
 
-    def _forget_answers(self, row: ClientRow) -> None:
+    def _drop_replies(self, row: ClientRow) -> None:
         for sequence, (protocol, answer) in row.answers.items():
             if answer is not None:
                 row.answers[sequence] = (protocol, None)
@@ -253,11 +253,11 @@ class SessionTable:
                 if row.size <= self.limits.client_answer_bytes:
                     return
 
-    def _forget_client(self, now_ms: int) -> None:
+    def _evict_client(self, now_ms: int) -> None:
         client, row = self.rows.popitem(last=False)
         self.size -= row.size + (0 if row.receipts is None else row.receipts.size)
         self.changed[client] = None
-        self.forgotten.add(client, now_ms)
+        self.expired.add(client, now_ms)
 
     # -- persistence
 

@@ -17,7 +17,7 @@ ALL_KEYS = (1, -1, 1)
 PAIRS = (1, -1, 2)
 
 READ = ("RO access",)
-LOOK = ("RO",)
+PEEK = ("RO",)
 CHANGE = ("RW access update",)
 OVERWRITE = ("OW update",)
 INSERT = ("OW insert",)
@@ -96,9 +96,9 @@ class Command:
     tips: tuple[str, ...] = ()
     """Redis command tips for proxies, as COMMAND INFO reports them."""
     subcommands: tuple[Command, ...] = ()
-    counted: int = 0
+    numkeys_at: int = 0
     """The position of the numkeys argument, or 0 if the command has none."""
-    waits: int = 0
+    timeout_at: int = 0
     """The position of a blocking command's timeout in seconds, or 0 if it has none."""
 
     @property
@@ -129,15 +129,15 @@ def command(
     slow_on: str = "",
     tips: str = "",
     subcommands: tuple[Command, ...] = (),
-    counted: int = 0,
-    waits: int = 0,
+    numkeys_at: int = 0,
+    timeout_at: int = 0,
 ) -> Command:
     """Build a table entry from a `usage` string, which is the name followed by the syntax.
 
     `key` is (first, last, step). `flags` and `tips` are separated by spaces.
     """
-    if counted:
-        key = (key[0] or counted + 1, -1, 1)
+    if numkeys_at:
+        key = (key[0] or numkeys_at + 1, -1, 1)
     name, _, syntax = usage.partition(" ")
     return Command(
         name=name.encode(),
@@ -156,12 +156,12 @@ def command(
         key_access=access,
         tips=tuple(tips.split()),
         subcommands=subcommands,
-        counted=counted,
-        waits=waits,
+        numkeys_at=numkeys_at,
+        timeout_at=timeout_at,
     )
 
 
-def elsewhere(ctx: CommandContext, args: list[bytes]) -> bytes:
+def node_only(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Reject a command that the client's node handles, and that must therefore never be in the log."""
     raise CommandError(b"ERR '%b' concerns a connection and cannot be in the log" % args[0].lower())
 
@@ -178,7 +178,7 @@ def subcommand(usage: str, arity: int, flags: str, since: str, summary: str, tip
         f"{container}|{rest}",
         arity,
         f"connection {flags}",
-        elsewhere,
+        node_only,
         group,
         since,
         summary,

@@ -57,7 +57,7 @@ __all__ = [
     "wrong_arity",
 ]
 
-MOST_DIGITS = 10
+MAX_DIGITS = 10
 """A numkeys argument must have fewer digits than this."""
 
 TABLE: Mapping[bytes, Command] = MappingProxyType(
@@ -141,12 +141,12 @@ def arity_fits(entry: Command, count: int) -> bool:
 _ONE_KEY = frozenset(
     name
     for name, entry in TABLE.items()
-    if (entry.first_key, entry.last_key, entry.counted) == (1, 1, 0)
+    if (entry.first_key, entry.last_key, entry.numkeys_at) == (1, 1, 0)
     and entry.flags.isdisjoint({"streams", "stores"})
 )
 
 
-def carried(args: list[bytes]) -> list[bytes]:
+def nested_command(args: list[bytes]) -> list[bytes]:
     """Return the command nested in CLIENT ONCE or COMITY.AT, or an empty list if there is none."""
     name = args[0].upper()
     if name == b"CLIENT":
@@ -162,15 +162,15 @@ def keys_of(entry: Command, args: list[bytes]) -> list[bytes]:
         return args[1:2]
     if not entry.first_key:
         return []
-    if counted := entry.counted:
-        told = args[counted]
-        count = int(told) if told.isdigit() and len(told) < MOST_DIGITS else 0
+    if counted := entry.numkeys_at:
+        numkeys = args[counted]
+        count = int(numkeys) if numkeys.isdigit() and len(numkeys) < MAX_DIGITS else 0
         return [*args[entry.first_key : counted], *args[counted + 1 : counted + 1 + count]]
     if "streams" in entry.flags:
         at = next((at for at, word in enumerate(args) if word.upper() == b"STREAMS"), len(args)) + 1
         return args[at : at + (len(args) - at) // 2]
     if "stores" in entry.flags:
-        return [args[entry.first_key], *_stored(args)]
+        return [args[entry.first_key], *_store_destination(args)]
     last = entry.last_key if entry.last_key >= 0 else len(args) + entry.last_key
     return args[entry.first_key : last + 1 : entry.step]
 
@@ -179,7 +179,7 @@ _VALUES = {b"BY": 1, b"GET": 1, b"LIMIT": 2, b"COUNT": 1, b"STORE": 1, b"STOREDI
 """The number of arguments that each option of SORT and GEORADIUS takes."""
 
 
-def _stored(args: list[bytes]) -> list[bytes]:
+def _store_destination(args: list[bytes]) -> list[bytes]:
     """Return the destination key of SORT or GEORADIUS as a list. If there are several, the last one wins."""
     found: list[bytes] = []
     at = 2

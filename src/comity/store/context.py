@@ -7,7 +7,7 @@ from typing import Any
 
 from xxhash import xxh3_64_intdigest
 
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.store.client_sessions import SessionTable
 from comity.store.engines import Engine
 from comity.store.errors import CommandError
@@ -16,7 +16,7 @@ from comity.store.layout import ABSENT, FAMILY_FIELDS, Cell
 from comity.store.limits import MAX_STRING_BYTES
 from comity.store.ordered_index import OrderedIndex
 from comity.store.txn_table import TxnTable
-from comity.store.values.field_ttl import drop_due, next_due
+from comity.store.values.field_ttl import drop_expired, first_expiry_ms
 from comity.store.values.value import HASH, Kind, Value, new_value
 from comity.store.write_back_cache import WriteBackCache
 
@@ -30,19 +30,21 @@ WRONG_TYPE = b"WRONGTYPE Operation against a key holding the wrong kind of value
 TOO_LONG = b"ERR string exceeds maximum allowed size (proto-max-bulk-len)"
 
 
-TOO_MUCH_MADE = (
+ENTRY_OUTPUT_EXCEEDED = (
     b"TRYAGAIN commands sent at once would make too much data of too little: nothing was done; send this one "
     b"again, after the answers to those before it"
 )
 
-TOO_MUCH_AT_ONCE = b"ERR this would make more than %d bytes at once; do it in parts"
+COMMAND_OUTPUT_EXCEEDED = b"ERR this would make more than %d bytes at once; do it in parts"
 
 TOO_MANY_VISITED = (
     b"TRYAGAIN commands sent at once would look at too many keys or elements: nothing was done; send this "
     b"one again, by itself"
 )
 
-NOT_REMEMBERED = b"ERR what may differ between nodes is not remembered by CLIENT ONCE: send this by itself"
+NOT_ALLOWED_IN_ONCE = (
+    b"ERR what may differ between nodes is not remembered by CLIENT ONCE: send this by itself"
+)
 
 Counters = tuple[int, int, int]
 """The (random_counter, generated_bytes, visited) counters of a `CommandContext`."""
@@ -66,13 +68,11 @@ class CommandContext(WriteBackCache):
     """
 
     __slots__ = (
-        "arrived",
-        "awaited",
+        "blocked_keys",
         "buckets",
         "catalogue",
         "catalogue_version",
         "clients",
-        "draw",
         "evicted",
         "execute",
         "expired",
@@ -80,13 +80,12 @@ class CommandContext(WriteBackCache):
         "field_expiry",
         "flush_all",
         "format",
+        "frozen_version",
+        "generated_bytes",
         "index",
         "keys",
         "keys_in",
-        "ledger",
-        "left",
         "limits",
-        "made",
         "now_ms",
         "null",
         "null_array",
@@ -94,13 +93,16 @@ class CommandContext(WriteBackCache):
         "order",
         "prefix",
         "protocol",
-        "reading",
-        "sealed",
-        "try_out",
+        "random_counter",
+        "read_counters",
+        "ready_keys",
+        "reply_budget",
+        "speculate",
+        "txns",
         "visited",
     )
 
-    whole = True
+    has_all_keys = True
     """Whether this context holds all keys of a group, rather than a fetched subset."""
 
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int, clients: SessionTable) -> None:
@@ -113,29 +115,29 @@ class CommandContext(WriteBackCache):
         self.buckets = [0] * WATCH_BUCKETS
         self.catalogue = b""
         self.catalogue_version = 0
-        self.sealed = 0
-        self.ledger = TxnTable()
+        self.frozen_version = 0
+        self.txns = TxnTable()
         """The locks and outcomes of cross-shard transactions."""
         self.keys = 0
         self.now_ms = 0
         self.index = 0
-        self.format = READ.newest
+        self.format = SUPPORTED.newest
         """The cluster format of the entry being applied, see `Proposal.format`."""
         self.expired = self.evicted = 0
         """The numbers of keys expired and evicted since this replica started."""
-        self.draw = 0
+        self.random_counter = 0
         self.limits = clients.limits
-        self.rows.allow(self.limits.node_entries)
-        self.left = self.limits.answer_bytes
-        self.made = 0
+        self.rows.set_inline_limit(self.limits.node_entries)
+        self.reply_budget = self.limits.answer_bytes
+        self.generated_bytes = 0
         self.visited = 0
-        self.reading: Counters = (0, 0, 0)
+        self.read_counters: Counters = (0, 0, 0)
         self.once = False
         self.order: OrderedIndex | None = None
         """The keys in byte order. Maintained only in range-partitioned keyspaces."""
-        self.awaited: set[bytes] = set()
+        self.blocked_keys: set[bytes] = set()
         """Keys on which clients of this node are blocked."""
-        self.arrived: dict[bytes, None] = {}
+        self.ready_keys: dict[bytes, None] = {}
         """The blocked keys that have changed, so that their clients should retry."""
         self.protocol = 2
         self.null = b"$-1\r\n"
@@ -143,10 +145,10 @@ class CommandContext(WriteBackCache):
         self.execute: Callable[[CommandContext, list[bytes]], bytes]
         self.keys_in: Callable[[list[bytes]], list[bytes]]
         self.flush_all: Callable[[], None]
-        self.try_out: Callable[[CommandContext, Sequence[list[bytes] | bytes], int, int], Any]
+        self.speculate: Callable[[CommandContext, Sequence[list[bytes] | bytes], int, int], Any]
         """Runs commands without applying them; see `scripts.overlay.speculate`."""
 
-    def speak(self, protocol: int) -> None:
+    def set_protocol(self, protocol: int) -> None:
         """Set the RESP version of subsequent replies."""
         if protocol != self.protocol:
             self.protocol = protocol
@@ -202,19 +204,19 @@ class CommandContext(WriteBackCache):
             if not 0 < cell[2] <= now_ms:
                 yield place, cell
 
-    def make(self, size: int) -> None:
+    def charge_bytes(self, size: int) -> None:
         """Count `size` generated bytes, or raise `CommandError` if they exceed the command's or the entry's
         limit.
 
         Call this before changing any state, so that a rejected command has no effect.
         """
         if size > self.limits.answer_bytes:
-            raise CommandError(TOO_MUCH_AT_ONCE % self.limits.answer_bytes)
-        if self.made and self.made + size > self.limits.made_per_entry:
-            raise CommandError(TOO_MUCH_MADE)
-        self.made += size
+            raise CommandError(COMMAND_OUTPUT_EXCEEDED % self.limits.answer_bytes)
+        if self.generated_bytes and self.generated_bytes + size > self.limits.made_per_entry:
+            raise CommandError(ENTRY_OUTPUT_EXCEEDED)
+        self.generated_bytes += size
 
-    def visit(self, count: int) -> None:
+    def charge_visits(self, count: int) -> None:
         """Count `count` scanned keys or elements, or raise `CommandError` if the entry has used up its limit.
 
         Call this before changing any state, so that a rejected command has no effect.
@@ -223,23 +225,23 @@ class CommandContext(WriteBackCache):
             raise CommandError(TOO_MANY_VISITED)
         self.visited += count
 
-    def survey(self, count: int) -> None:
+    def charge_local_visits(self, count: int) -> None:
         """Count scanned keys for a command whose reply may differ between replicas, and so cannot be in
         CLIENT ONCE.
         """
         if self.once:
-            raise CommandError(NOT_REMEMBERED)
-        self.visit(count)
+            raise CommandError(NOT_ALLOWED_IN_ONCE)
+        self.charge_visits(count)
 
     def begin(self) -> None:
         """Reset the work counters at the start of a log entry or a run of reads."""
-        self.draw = self.made = self.visited = 0
-        self.reading = (1 << 40, 0, 0)
+        self.random_counter = self.generated_bytes = self.visited = 0
+        self.read_counters = (1 << 40, 0, 0)
 
     def random_word(self) -> int:
         """Return a 64-bit pseudo-random number determined by the log index and `random_counter`."""
-        self.draw += 1
-        return xxh3_64_intdigest(b"%d %d" % (self.index, self.draw))
+        self.random_counter += 1
+        return xxh3_64_intdigest(b"%d %d" % (self.index, self.random_counter))
 
     # -- writing
 
@@ -259,28 +261,28 @@ class CommandContext(WriteBackCache):
         if old[0] is None:
             self.keys += 1
         elif old[0].__class__ is not bytes and old[0] is not data:
-            self._forgotten(key, old[0])
+            self._free_value(key, old[0])
             if old[0].kind.may_be_empty:
-                self.arrive(key)  # Wake clients blocked on the stream that was replaced.
+                self.signal_ready(key)  # Wake clients blocked on the stream that was replaced.
         if data.__class__ is not bytes and old[0] is not data:
             if data.kind is HASH and data.facts:
                 self.field_expiry.add(data.facts, key)
-            self.arrive(key)
+            self.signal_ready(key)
         if old[2] != expires_ms:
             if old[2]:
                 self.expiry.remove(old[2], key)
             if expires_ms:
                 self.expiry.add(expires_ms, key)
 
-    def arrive(self, key: bytes) -> None:
+    def signal_ready(self, key: bytes) -> None:
         """Mark a key as changed, so that clients blocked on it retry."""
-        if key in self.awaited:
-            self.arrived[key] = None
+        if key in self.blocked_keys:
+            self.ready_keys[key] = None
 
     def discard(self, value: Value) -> None:
         """Free the rows of a newly built collection that will not be stored."""
         if value.rows.number:
-            self.rows.forget(value.rows.number)
+            self.rows.delete_value(value.rows.number)
 
     def put_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Store plain strings in order. Equivalent to calling `put` for each pair, but faster."""
@@ -289,9 +291,9 @@ class CommandContext(WriteBackCache):
         grown = 0
         for key, data in zip(keys, values, strict=True):
             old = dirty.get(key)
-            if changes.wanted:
+            if changes.enabled:
                 self.put(key, data)
-                changes.did([b"SET", key, data])
+                changes.end_command([b"SET", key, data])
             elif old is None or old[2] or old[0].__class__ is not bytes:
                 self.put(key, data)
             else:
@@ -300,7 +302,7 @@ class CommandContext(WriteBackCache):
         self.dirty_bytes += grown
         self.weight += grown
 
-    def change(self, key: bytes, kind: Kind) -> Value:
+    def for_update(self, key: bytes, kind: Kind) -> Value:
         """Return a mutable version of the collection at a key, or a new empty one. Call `save` after changing
         it.
         """
@@ -309,28 +311,28 @@ class CommandContext(WriteBackCache):
             self.delete(key)  # The key may be expired but not yet reclaimed.
             return new_value(kind, self.rows)
         if value.epoch != self.rows.epoch:
-            value = value.owned()
+            value = value.writable()
         if kind is HASH and 0 < (value.facts or 0) <= self.now_ms:
-            drop_due(value, self.now_ms, len(value.trees[2]))
-            self.keep(key, value)
-            return self.change(key, kind)
+            drop_expired(value, self.now_ms, len(value.trees[2]))
+            self.save(key, value)
+            return self.for_update(key, kind)
         return value
 
-    def keep(self, key: bytes, value: Value) -> None:
+    def save(self, key: bytes, value: Value) -> None:
         """Store a collection obtained from `for_update`. An empty collection is deleted, unless it is a
         stream.
         """
         old = self.dirty.get(key) or self.load(key)
         root = value.trees[0].root
         if not (root.values or root.keys or value.kind.may_be_empty):
-            self._forgotten(key, value)
+            self._free_value(key, value)
             self._remove(key, forgets=False)
             self.buckets[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
             return
         if value.kind is HASH and len(value.trees) > 1:
-            self._expire_fields(key, value, next_due(value))
+            self._expire_fields(key, value, first_expiry_ms(value))
         if old[0] is value and old[1] == self.index:
-            if self.changes.wanted:
+            if self.changes.enabled:
                 self.changes.touch(key, old, old)
             return  # Already saved by this entry. A later entry updates its weight.
         self.store(key, (value, self.index, old[2]))
@@ -352,14 +354,14 @@ class CommandContext(WriteBackCache):
                 self.field_expiry.add(first_ms, key)
             value.facts = first_ms
 
-    def _forgotten(self, key: bytes, value: Value) -> None:
+    def _free_value(self, key: bytes, value: Value) -> None:
         """Free the rows and the field expiry entry of a deleted collection."""
         if value.rows.number:
-            self.rows.forget(value.rows.number)
+            self.rows.delete_value(value.rows.number)
         if value.kind is HASH and value.facts:
             self.field_expiry.remove(value.facts, key)
 
-    def take(self, key: bytes) -> Cell:
+    def detach(self, key: bytes) -> Cell:
         """Remove a key and return its cell, keeping the value's rows so that RENAME can reuse them."""
         cell = self._remove(key, forgets=False)
         if cell[0].__class__ is Value and cell[0].kind is HASH and cell[0].facts:
@@ -372,12 +374,12 @@ class CommandContext(WriteBackCache):
         old = self.dirty.get(key) or self.load(key)
         if old[0] is not None:
             if forgets and old[0].__class__ is not bytes:
-                self._forgotten(key, old[0])
+                self._free_value(key, old[0])
             self.keys -= 1
             if self.order is not None:
                 self.order.remove(key)
             if old[0].__class__ is not bytes and old[0].kind.may_be_empty:
-                self.arrive(key)  # Wake clients blocked on the deleted stream.
+                self.signal_ready(key)  # Wake clients blocked on the deleted stream.
             if old[2]:
                 self.expiry.remove(old[2], key)
             self.store(key, ABSENT)
@@ -391,27 +393,27 @@ class CommandContext(WriteBackCache):
         self.buckets[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
         return not 0 < old[2] <= self.now_ms
 
-    def reclaim(self, most: int) -> int:
+    def reclaim(self, limit: int) -> int:
         """Delete up to `limit` expired keys, earliest first, stopping at a locked key. Return the number
         deleted.
         """
-        for count in range(most):
+        for count in range(limit):
             first = self.expiry.first()
-            if first is None or first[0] > self.now_ms or self.ledger.blocks(first[1:], writes=True):
+            if first is None or first[0] > self.now_ms or self.txns.blocks(first[1:], writes=True):
                 return count
             self.delete(first[1])
             self.expired += 1
-        return most
+        return limit
 
-    def reclaim_fields(self, most: int) -> None:
+    def reclaim_fields(self, limit: int) -> None:
         """Remove up to `limit` expired hash fields, earliest first, stopping at a locked key."""
-        while most > 0:
+        while limit > 0:
             first = self.field_expiry.first()
-            if first is None or first[0] > self.now_ms or self.ledger.blocks(first[1:], writes=True):
+            if first is None or first[0] > self.now_ms or self.txns.blocks(first[1:], writes=True):
                 return
-            value = (self.dirty.get(first[1]) or self.load(first[1]))[0].owned()
-            most -= drop_due(value, self.now_ms, most)
-            self.keep(first[1], value)
+            value = (self.dirty.get(first[1]) or self.load(first[1]))[0].writable()
+            limit -= drop_expired(value, self.now_ms, limit)
+            self.save(first[1], value)
 
     def restart(self, engine: Engine) -> None:
         """Drop all keys and continue on `engine`, which must be empty."""
@@ -423,7 +425,7 @@ class CommandContext(WriteBackCache):
             self.order = OrderedIndex(self.rows)
         self.buckets = [self.index] * WATCH_BUCKETS
 
-    def settle(self, engine: Engine) -> None:
+    def complete_flush(self, engine: Engine) -> None:
         """Finish a flush, and read from `engine` from now on. It must hold exactly the flushed state."""
         self.engine = self.expiry.engine = self.field_expiry.engine = self.rows.engine = engine
         self.end_flush()
@@ -454,7 +456,7 @@ class CommandContext(WriteBackCache):
         return self.version(key) == (0, deleted)
 
 
-def checked_length(size: int, most: int = MAX_STRING_BYTES) -> None:
+def check_length(size: int, limit: int = MAX_STRING_BYTES) -> None:
     """Raise `CommandError` if a string of `size` bytes would exceed `limit`."""
-    if size > most:
+    if size > limit:
         raise CommandError(TOO_LONG)

@@ -29,13 +29,13 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
             for entry in cell[0].content():
                 state.update(encode(entry))
     state.update(encode_buckets(context.buckets))
-    state.update(encode((context.catalogue_version, context.catalogue, context.sealed)))
-    state.update(context.ledger.encode())
+    state.update(encode((context.catalogue_version, context.catalogue, context.frozen_version)))
+    state.update(context.txns.encode())
     for origin, row in origins.records():
         state.update(encode((origin, row)))
     for client, record in context.clients.records():
         state.update(encode((client, record)))
-    state.update(encode(context.clients.forgotten.periods()))
+    state.update(encode(context.clients.expired.periods()))
     return state.digest()
 
 

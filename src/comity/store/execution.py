@@ -33,12 +33,14 @@ TOO_MUCH_READ = (
 )
 _UNBOUNDED = 1 << 62
 
-FAULT = b"-ERR this command failed in a way nobody expected, and may have been carried out in part\r\n"
+INTERNAL_ERROR = (
+    b"-ERR this command failed in a way nobody expected, and may have been carried out in part\r\n"
+)
 
-ENVIRONMENT = (MemoryError, OSError, StoreError)
+ENVIRONMENT_ERRORS = (MemoryError, OSError, StoreError)
 """Exceptions that can occur on one replica and not on another, and so must not become replies."""
 
-Failed = Callable[[list[bytes], Exception], bytes]
+FailureHandler = Callable[[list[bytes], Exception], bytes]
 """Returns the reply to a command that raised an unexpected exception, or re-raises an environment error."""
 
 _Callable = tuple[Apply, int, int, bool]
@@ -48,13 +50,13 @@ _Callable = tuple[Apply, int, int, bool]
 def _callables(commands: list[tuple[bytes, Command]]) -> dict[bytes, _Callable]:
     found = {}
     for name, command in commands:
-        least = abs(command.arity)
-        most = least if command.arity > 0 else _UNBOUNDED
+        min_args = abs(command.arity)
+        max_args = min_args if command.arity > 0 else _UNBOUNDED
         if name == b"EXEC":
-            least = most = 3  # the internal form
+            min_args = max_args = 3  # the internal form
         changes = "write" in command.flags or name in (b"EXEC", b"CLIENT")
         for spelling in (name, name.lower(), name.capitalize()):
-            found[spelling] = (command.apply, least, most, changes)
+            found[spelling] = (command.apply, min_args, max_args, changes)
     return found
 
 
@@ -67,8 +69,8 @@ _WITHIN = {name: entry for name, entry in IN_LOG.items() if entry[3] and name.up
 """Write commands that may be nested in EXEC or CLIENT ONCE."""
 
 
-def carry_out(
-    ctx: CommandContext, commands: Sequence[list[bytes]], answers: list[bytes], failed: Failed
+def execute_batch(
+    ctx: CommandContext, commands: Sequence[list[bytes]], answers: list[bytes], failed: FailureHandler
 ) -> None:
     """Execute the commands of a batch and append their replies. Reads run only while the reply
     budget lasts.
@@ -77,7 +79,7 @@ def carry_out(
     entry_of = IN_LOG.get
     changes = ctx.changes
     for args in commands:
-        if len(args) == 3 and args[0] in PLAIN_SET and not changes.wanted:
+        if len(args) == 3 and args[0] in PLAIN_SET and not changes.enabled:
             ctx.put(args[1], args[2])
             append(OK)
             continue
@@ -91,13 +93,15 @@ def carry_out(
             answer = replies.error(error.text)
         except Exception as error:  # noqa: BLE001 - an entry that stopped one replica would stop all
             answer = failed(args, error)
-        ctx.left -= len(answer)
+        ctx.reply_budget -= len(answer)
         append(answer)
-        if changes.wanted:
-            changes.did(args)
+        if changes.enabled:
+            changes.end_command(args)
 
 
-def read_all(ctx: CommandContext, commands: Sequence[list[bytes]], left: int, failed: Failed) -> list[bytes]:
+def read_all(
+    ctx: CommandContext, commands: Sequence[list[bytes]], left: int, failed: FailureHandler
+) -> list[bytes]:
     """Execute read commands and return their replies. Stop once they cost `left` bytes, counting scan work
     too.
     """
@@ -107,7 +111,7 @@ def read_all(ctx: CommandContext, commands: Sequence[list[bytes]], left: int, fa
     for args in commands:
         entry = entry_of(args[0]) or entry_of(args[0].upper()) if args else None
         if entry is None or not entry[1] <= len(args) <= entry[2]:
-            answer = refuse_read(args)
+            answer = reject_read(args)
         else:
             try:
                 answer = entry[0](ctx, args)
@@ -135,19 +139,19 @@ def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
         return unknown_command(args)
     if not entry[1] <= len(args) <= entry[2]:
         return _wrong_arity(args)
-    if ctx.left <= 0 and not entry[3]:
+    if ctx.reply_budget <= 0 and not entry[3]:
         return TOO_MUCH_READ
     if entry[3] or ctx.once:
-        return _carried_out(ctx, entry[0], args)
-    counters = ctx.draw, ctx.made, ctx.visited
-    ctx.draw, ctx.made, ctx.visited = ctx.reading
-    answer = _carried_out(ctx, entry[0], args)
-    ctx.reading = ctx.draw, ctx.made, ctx.visited
-    ctx.draw, ctx.made, ctx.visited = counters
+        return _call_handler(ctx, entry[0], args)
+    counters = ctx.random_counter, ctx.generated_bytes, ctx.visited
+    ctx.random_counter, ctx.generated_bytes, ctx.visited = ctx.read_counters
+    answer = _call_handler(ctx, entry[0], args)
+    ctx.read_counters = ctx.random_counter, ctx.generated_bytes, ctx.visited
+    ctx.random_counter, ctx.generated_bytes, ctx.visited = counters
     return answer
 
 
-def _carried_out(ctx: CommandContext, apply: Apply, args: list[bytes]) -> bytes:
+def _call_handler(ctx: CommandContext, apply: Apply, args: list[bytes]) -> bytes:
     try:
         return apply(ctx, args)
     except CommandError as error:
@@ -158,13 +162,13 @@ def execute_within(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Execute a command nested in another. Reject EXEC, CLIENT and most internal commands."""
     entry = _WITHIN.get(args[0]) if args else None
     if entry is not None and entry[1] <= len(args) <= entry[2]:
-        answer = _carried_out(ctx, entry[0], args)
+        answer = _call_handler(ctx, entry[0], args)
     elif args and args[0].upper() in _NEVER_WITHIN:
         return _NOT_WITHIN % args[0].lower()
     else:
         answer = execute(ctx, args)
-    if ctx.changes.wanted:
-        ctx.changes.did(args)
+    if ctx.changes.enabled:
+        ctx.changes.end_command(args)
     return answer
 
 
@@ -180,7 +184,7 @@ def _wrong_arity(args: list[bytes]) -> bytes:
     return wrong_arity(command)
 
 
-def refuse_read(args: list[bytes]) -> bytes:
+def reject_read(args: list[bytes]) -> bytes:
     """Return the error reply for a command that is not a well-formed read."""
     if not args:
         return _EMPTY_COMMAND
@@ -189,7 +193,7 @@ def refuse_read(args: list[bytes]) -> bytes:
     return _wrong_arity(args) if args[0].upper() in IN_READ else _NOT_A_READ % args[0].lower()
 
 
-def guarded(ctx: CommandContext, args: list[bytes], apply: Apply | None = None) -> bytes:
+def execute_guarded(ctx: CommandContext, args: list[bytes], apply: Apply | None = None) -> bytes:
     """Execute a command, turning every exception but an environment error into an error reply.
 
     If the command is a write whose handler is known, pass that as `apply` to skip the lookup.
@@ -198,7 +202,7 @@ def guarded(ctx: CommandContext, args: list[bytes], apply: Apply | None = None) 
         return execute(ctx, args) if apply is None else apply(ctx, args)
     except CommandError as error:
         return replies.error(error.text)
-    except ENVIRONMENT:
+    except ENVIRONMENT_ERRORS:
         raise
     except Exception:  # noqa: BLE001 - one command is no reason to stop
-        return FAULT
+        return INTERNAL_ERROR

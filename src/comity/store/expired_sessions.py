@@ -27,7 +27,16 @@ Period = tuple[int, int, bytes]
 class ExpiredSessions:
     """The tombstones of one group's evicted client sessions, grouped by time period."""
 
-    __slots__ = ("_added", "_engine", "_family", "_flushing", "_limits", "_over", "_periods", "imports")
+    __slots__ = (
+        "_added",
+        "_engine",
+        "_family",
+        "_flushing",
+        "_has_expired_periods",
+        "_limits",
+        "_periods",
+        "imports",
+    )
 
     def __init__(
         self, engine: Engine, prefix: bytes, limits: ReplicatedLimits, periods: Iterable[Period] = ()
@@ -38,7 +47,7 @@ class ExpiredSessions:
         self._periods = {number: (count, int.from_bytes(mixed, "big")) for number, count, mixed in periods}
         self._added: dict[bytes, None] = {}
         self._flushing: dict[bytes, None] = {}
-        self._over = False
+        self._has_expired_periods = False
         """Whether the engine still holds expired periods, which the next flush deletes."""
         self.imports = 0
         """The number of times this replica has merged tombstones from another group since it started."""
@@ -53,19 +62,19 @@ class ExpiredSessions:
 
     def add(self, client: bytes, now_ms: int) -> None:
         """Add a tombstone for a client whose session was just evicted."""
-        period = self._pass(now_ms)
+        period = self._advance(now_ms)
         trace = _trace(client)
         count, mixed = self._periods.get(period, (0, 0))
         self._periods[period] = (count + 1, mixed ^ int.from_bytes(trace, "big"))
-        self._added[layout.forgotten_place(period, trace)] = None
+        self._added[layout.tombstone_suffix(period, trace)] = None
 
-    def holds(self, client: bytes, now_ms: int) -> bool:
+    def contains(self, client: bytes, now_ms: int) -> bool:
         """Return True if the client's session was evicted within the retention time."""
-        self._pass(now_ms)
+        self._advance(now_ms)
         if not self._periods:
             return False
         trace = _trace(client)
-        places = [layout.forgotten_place(period, trace) for period in self._periods]
+        places = [layout.tombstone_suffix(period, trace) for period in self._periods]
         if any(place in self._added or place in self._flushing for place in places):
             return True
         family = self._family
@@ -74,12 +83,12 @@ class ExpiredSessions:
     def expire(self, now_ms: int) -> None:
         """Drop the periods that are older than the retention time."""
         if self._periods:
-            self._pass(now_ms)
+            self._advance(now_ms)
 
-    def take(self, places: Iterable[bytes], now_ms: int) -> None:
+    def merge(self, places: Iterable[bytes], now_ms: int) -> None:
         """Merge tombstones from a migration source, each given as period || client hash."""
         self.imports += 1
-        oldest = self._pass(now_ms) - PERIODS
+        oldest = self._advance(now_ms) - PERIODS
         for place in places:
             period = int.from_bytes(place[:PERIOD_BYTES], "big")
             known = place in self._added or place in self._flushing or self._engine.get(self._family + place)
@@ -92,19 +101,19 @@ class ExpiredSessions:
         """Yield the stored tombstones (period || client hash) in order from `start`. Do not flush while
         iterating.
         """
-        for key, _ in self._engine.scan(self._family + start, layout.after(self._family)):
+        for key, _ in self._engine.scan(self._family + start, layout.prefix_end(self._family)):
             yield key[len(self._family) :]
 
-    def fresh(self) -> list[bytes]:
+    def unflushed(self) -> list[bytes]:
         """Return the tombstones (period || client hash) that may not be in the engine yet."""
         return [*self._added, *self._flushing]
 
-    def _pass(self, now_ms: int) -> int:
+    def _advance(self, now_ms: int) -> int:
         """Drop expired periods and return the number of the current one."""
         now = now_ms * PERIODS // self._limits.forgotten_ms
         for period in [period for period in self._periods if period < now - PERIODS]:
             del self._periods[period]
-            self._over = True
+            self._has_expired_periods = True
         return now
 
     # -- persistence
@@ -113,10 +122,10 @@ class ExpiredSessions:
         """Return the engine keys to write, and the key ranges to delete first."""
         self._flushing, self._added = self._added, {}
         cleared = []
-        if self._over:
-            self._over = False
+        if self._has_expired_periods:
+            self._has_expired_periods = False
             first = min(self._periods, default=None)
-            end = layout.after(self._family) if first is None else self._family + layout.period(first)
+            end = layout.prefix_end(self._family) if first is None else self._family + layout.period(first)
             cleared.append((self._family, end))
         return [self._family + place for place in self._flushing], cleared
 

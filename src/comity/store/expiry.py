@@ -106,7 +106,7 @@ class ExpiryIndex:
         past = self._ahead[-1] if self._ahead else None
         start = layout.expiry_key(self._family, *(past or self._floor))
         found: list[Entry] = []
-        for engine_key, _ in self.engine.scan(start, layout.after(self._family)):
+        for engine_key, _ in self.engine.scan(start, layout.prefix_end(self._family)):
             entry = layout.decode_expiry_key(self._family, engine_key)
             if entry != past:
                 found.append(entry)

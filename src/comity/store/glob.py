@@ -14,7 +14,7 @@ from comity.store.errors import CommandError
 
 MAX_PATTERN_BYTES = 4096
 """Longer patterns can take minutes to compile, and a cached one takes about 100 times its own size."""
-MOST_COMPARED = 1 << 24
+MAX_COMPARISONS = 1 << 24
 """The limit on key bytes times character sets in one match. Reaching it takes a few tenths of a second."""
 
 
@@ -29,8 +29,8 @@ def matcher(pattern: bytes) -> Callable[[bytes], object | None]:
 
 @lru_cache(maxsize=256)
 def _compiled(pattern: bytes) -> Callable[[bytes], object | None]:
-    stretches = _stretches(pattern)
-    longest = MOST_COMPARED // (1 + sum(len(piece) > 2 for pieces in stretches for piece in pieces))
+    stretches = _segments(pattern)
+    longest = MAX_COMPARISONS // (1 + sum(len(piece) > 2 for pieces in stretches for piece in pieces))
     sizes = [len(pieces) for pieces in stretches]
     begin, *middle = [re.compile(b"".join(pieces), re.DOTALL) for pieces in stretches]
     begins, ends = begin.match, middle.pop().match if middle else None
@@ -60,7 +60,7 @@ def _compiled(pattern: bytes) -> Callable[[bytes], object | None]:
     return matches
 
 
-def _stretches(pattern: bytes) -> list[list[bytes]]:
+def _segments(pattern: bytes) -> list[list[bytes]]:
     """Split a pattern at its stars. Each segment is a list with one regular expression per key byte."""
     stretches: list[list[bytes]] = [[]]
     position = 0

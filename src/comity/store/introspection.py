@@ -41,7 +41,7 @@ _FLAGS = (
 )
 """The command flags, in the order in which Redis lists them."""
 
-MOST_NAMES = 1000
+MAX_NAMES = 1000
 
 _NO_KEYS = b"ERR The command has no key arguments"
 
@@ -77,8 +77,8 @@ def command(args: list[bytes], protocol: int) -> bytes:
         return wrong_arity(sub)
     try:
         return _REPLIES[sub.name](args, protocol)
-    except CommandError as mistake:
-        return error(mistake.text)
+    except CommandError as failure:
+        return error(failure.text)
 
 
 def _public() -> list[Command]:
@@ -97,8 +97,8 @@ def _names(args: list[bytes]) -> list[bytes]:
     """Return the names after the subcommand. They are limited because each yields a reply about 100 times
     longer.
     """
-    if len(args) > 2 + MOST_NAMES:
-        raise CommandError(b"ERR %b accepts at most %d names" % (b" ".join(args[:2]).upper(), MOST_NAMES))
+    if len(args) > 2 + MAX_NAMES:
+        raise CommandError(b"ERR %b accepts at most %d names" % (b" ".join(args[:2]).upper(), MAX_NAMES))
     return args[2:]
 
 
@@ -149,7 +149,7 @@ def _info(entry: Command, protocol: int) -> bytes:
             bulk(entry.name.lower()),
             integer(entry.arity),
             members([simple(flag) for flag in flags], protocol),
-            *(integer(place) for place in _places(entry)),
+            *(integer(place) for place in _key_positions(entry)),
             members([simple(f"@{category}") for category in categories_of(entry)], protocol),
             members([bulk(tip.encode()) for tip in entry.tips], protocol),
             members(_key_specs(entry, protocol), protocol),
@@ -158,11 +158,11 @@ def _info(entry: Command, protocol: int) -> bytes:
     )
 
 
-def _places(entry: Command) -> tuple[int, int, int]:
+def _key_positions(entry: Command) -> tuple[int, int, int]:
     """Return (first key, last key, step) for the keys of a command that are at fixed positions."""
-    if not entry.counted:
+    if not entry.numkeys_at:
         return entry.first_key, entry.last_key, entry.step
-    return (entry.first_key, entry.first_key, 1) if entry.first_key < entry.counted else (0, 0, 0)
+    return (entry.first_key, entry.first_key, 1) if entry.first_key < entry.numkeys_at else (0, 0, 0)
 
 
 def _key_specs(entry: Command, protocol: int) -> list[bytes]:
@@ -253,7 +253,7 @@ def _with_keys(args: list[bytes]) -> tuple[Command, list[bytes]] | bytes:
     if not arity_fits(entry, len(inner)):
         return error(b"ERR Invalid number of arguments specified for command")
     keys = keys_of(entry, inner)
-    return (entry, keys) if keys or entry.counted else error(_NO_KEYS)
+    return (entry, keys) if keys or entry.numkeys_at else error(_NO_KEYS)
 
 
 def _getkeys(args: list[bytes], protocol: int) -> bytes:

@@ -12,7 +12,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from comity.formats.versions import FIRST, READ
+from comity.formats.versions import FIRST, SUPPORTED
 from comity.store import layout
 from comity.store.engines import Engine
 from comity.store.errors import REPLACE, StateError
@@ -64,7 +64,7 @@ class KeyedStore:
         overflow.
         """
         self._unsaved_bytes = 0
-        self._handled = 0
+        self._turn_bytes = 0
         """Bytes of values read and written in the current turn."""
         self._job: FlushJob | None = None
         self._sender = SnapshotSender(engine, group, 0)
@@ -76,7 +76,7 @@ class KeyedStore:
         cells = self._cells
         value: bytes | None = (cells.dirty.get(key) or cells.load(key))[0]
         if value is not None:
-            self._handled += len(value)
+            self._turn_bytes += len(value)
         return value
 
     def peek(self, key: bytes) -> bytes | None:
@@ -103,13 +103,13 @@ class KeyedStore:
         else:
             if self._cells.store(key, (value, self.applied + 1, 0))[0] is None:
                 self._keys += 1
-            self._handled += len(value)
+            self._turn_bytes += len(value)
         self._turn[key] = value
 
     @property
     def full(self) -> bool:
         """Whether the current turn has used up its budget of bytes read and written."""
-        return self._handled > self.limits.turn_bytes
+        return self._turn_bytes > self.limits.turn_bytes
 
     def _put(self, key: bytes, value: bytes | None) -> None:
         old = self._cells.store(key, ABSENT if value is None else (value, self.applied + 1, 0))
@@ -117,11 +117,11 @@ class KeyedStore:
 
     def walk(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
         """Yield (hash, key, value) in that order, starting at the hash `position`."""
-        for item in self.look(position):
-            self._handled += len(item[2])
+        for item in self.peek_walk(position):
+            self._turn_bytes += len(item[2])
             yield item
 
-    def look(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
+    def peek_walk(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
         """Iterate like `walk`, without charging the current turn's budget."""
         for place, cell in self._cells.walk(position):
             value = cell[0]
@@ -158,7 +158,7 @@ class KeyedStore:
 
     def record(self) -> tuple[int, bytes] | None:
         """End the turn and return its WAL record as (number, data), or None if it wrote nothing."""
-        self._handled = 0
+        self._turn_bytes = 0
         if not self._turn:
             return None
         puts, self._turn = self._turn, {}
@@ -198,7 +198,7 @@ class KeyedStore:
         """
         return 0 if self.applied == self.flushed else 1 + self._cells.bytes_to_flush()
 
-    def begin_flush(self, version: int = READ.newest) -> FlushJob | None:
+    def begin_flush(self, version: int = SUPPORTED.newest) -> FlushJob | None:
         """Return a job that flushes in format `version`, or None if there is no work or a flush or turn is
         open.
         """
@@ -255,7 +255,7 @@ class KeyedStore:
         """Yield (key, value) for every existing client key in hash order, decoding stored values with
         `value_of`.
         """
-        for _, key, cell in self.look(position):
+        for _, key, cell in self.peek_walk(position):
             if key[:1] == CLIENT:
                 value = value_of(cell)
                 if value is not None:

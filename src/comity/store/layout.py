@@ -109,7 +109,7 @@ def keys_range(prefix: bytes) -> tuple[bytes, bytes]:
     return family_prefix(prefix, FAMILY_CELLS), family_prefix(prefix, FAMILY_EXPIRY + 1)
 
 
-def after(prefix: bytes) -> bytes:
+def prefix_end(prefix: bytes) -> bytes:
     """Return the exclusive upper bound of the keys that start with `prefix`, whose last byte must be below
     255.
     """
@@ -147,7 +147,7 @@ def period(number: int) -> bytes:
     return _period(number)
 
 
-def forgotten_place(number: int, trace: bytes) -> bytes:
+def tombstone_suffix(number: int, trace: bytes) -> bytes:
     """Return the key, within its family, of a session tombstone in period `number`."""
     return _period(number) + trace
 

@@ -13,7 +13,7 @@ MAX_STORED_BYTES = 512 << 20
 FORMAT_1_REQUEST_BYTES = 64 << 20
 """The default limit on a request in format 1, and so the longest string in a gossip keyspace."""
 
-COPIES_PER_MADE = 16
+COPY_COST_DIVISOR = 16
 """Copying this many bytes costs about as much as generating, logging and flushing one, and is
 charged as one.
 """

@@ -9,49 +9,49 @@ from comity.store.command_table import INTERNAL, TABLE, arity_fits, find, keys_o
 from comity.store.commands.eviction import NAME as EVICT
 from comity.store.commands.excerpts import FETCH
 from comity.store.commands.migration import SEE
-from comity.store.commands.transactions import contained
+from comity.store.commands.transactions import decode_exec
 from comity.store.commands.two_phase import VERSIONS
-from comity.store.scripts.effects import contained as effects_of
+from comity.store.scripts.effects import decode_effects as effects_of
 from comity.store.scripts.overlay import ANY_KEYS
 from comity.store.txn_table import TxnTable
 
-LOOKS = frozenset({SEE, FETCH, VERSIONS})
+INTERNAL_READS = frozenset({SEE, FETCH, VERSIONS})
 """Internal read commands that nodes send on behalf of clients."""
 
-Concern = tuple[Sequence[bytes] | None, bool]
+KeyAccess = tuple[Sequence[bytes] | None, bool]
 """(keys, whether they may be written). None stands for all keys."""
 
 
-def touches_locked(ledger: TxnTable, batch: Batch) -> bool:
+def touches_locked(txns: TxnTable, batch: Batch) -> bool:
     """Return True if any command of a batch conflicts with a transaction's locks."""
-    if batch.keys and ledger.blocks(batch.keys, writes=True):
+    if batch.keys and txns.blocks(batch.keys, writes=True):
         return True
-    return any(is_blocked(ledger, args) for args in batch.commands)
+    return any(is_blocked(txns, args) for args in batch.commands)
 
 
-def is_blocked(ledger: TxnTable, args: list[bytes]) -> bool:
+def is_blocked(txns: TxnTable, args: list[bytes]) -> bool:
     """Return True if a command conflicts with a transaction's locks."""
-    return any(ledger.blocks(keys, writes) for keys, writes in concerns(args))
+    return any(txns.blocks(keys, writes) for keys, writes in key_accesses(args))
 
 
-def concerns(args: list[bytes]) -> Iterator[Concern]:
+def key_accesses(args: list[bytes]) -> Iterator[KeyAccess]:
     """Yield the key accesses of a command and of the commands nested in it."""
     name = args[0].upper() if args else b""
     if name == b"EXEC":
-        watches, commands = contained(args)
+        watches, commands = decode_exec(args)
         yield watches, False
         for command in commands:
-            yield from concerns(command)
+            yield from key_accesses(command)
     elif name == b"COMITY.EFFECTS":
         reads, commands = effects_of(args)
         yield reads, False
         for command in commands:
-            yield from concerns(command)
+            yield from key_accesses(command)
     elif name == b"CLIENT":
-        yield from concerns(args[4:])
+        yield from key_accesses(args[4:])
     elif name == b"WATCH":
         yield args[1:], False
-    elif name in LOOKS:
+    elif name in INTERNAL_READS:
         yield keys_of(INTERNAL[name], args), False
     elif name == EVICT:
         yield args[1::2], True

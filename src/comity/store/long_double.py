@@ -12,7 +12,7 @@ import re
 Value = tuple[int, int]
 
 SIGNIFICAND_BITS = 64
-LEAST_EXPONENT = -16445
+MIN_EXPONENT = -16445
 """The exponent of the smallest positive number. Finer values are rounded to a multiple of 2**this."""
 
 OVERFLOW_BITS = 16384
@@ -142,7 +142,7 @@ def _rounded(numerator: int, denominator: int, exponent: int) -> Value:
     if numerator // denominator >= 1 << SIGNIFICAND_BITS:
         denominator <<= 1
         shift += 1
-    coarser = LEAST_EXPONENT - (exponent + shift)
+    coarser = MIN_EXPONENT - (exponent + shift)
     if coarser > 0:
         denominator <<= coarser
         shift += coarser

@@ -7,7 +7,7 @@ from sys import byteorder
 
 import msgspec
 
-from comity.formats.versions import FIRST, READ, WITH_ELEMENTS, WITH_SHARDS, WITH_TRANSACTIONS
+from comity.formats.versions import FIRST, SUPPORTED, WITH_ELEMENTS, WITH_SHARDS, WITH_TRANSACTIONS
 from comity.store.errors import REPLACE, StateError
 
 
@@ -80,8 +80,8 @@ def decode_meta(data: bytes, group: int) -> Meta:
             f"the stored state of a shard cannot be read ({error}); use the version that wrote it, "
             f"or {REPLACE}"
         ) from error
-    if objection := READ.objection(meta.version, "the stored state of a shard"):
-        raise StateError(objection)
+    if reason := SUPPORTED.unsupported_reason(meta.version, "the stored state of a shard"):
+        raise StateError(reason)
     return meta
 
 

@@ -13,19 +13,19 @@ from itertools import islice
 from comity.store.context import CommandContext
 from comity.store.layout import HASH_BYTES, Cell
 
-LOOKED_AT = 4096
+MAX_SCANNED = 4096
 """The maximum number of keys scanned in one step, which matters when few keys match the prefix."""
 
-MOST_BYTES = 1 << 20
+MAX_STEP_BYTES = 1 << 20
 """The target size of the values in one step. The last value may exceed it."""
 
-FLUSHES = 3
+MAX_QUEUED_FLUSHES = 3
 """The maximum number of flushed dirty sets that wait to be scanned. Each keeps its values in memory."""
 
-MOST_AGAIN = 1_000_000
+MAX_BACKLOG = 1_000_000
 """The backlog of keys to recopy may exceed twice the group's key count by this much."""
 
-Brought = list[tuple[bytes, Cell | None]]
+KeyCells = list[tuple[bytes, Cell | None]]
 """Keys with their current cells, or None for deleted keys."""
 
 
@@ -49,83 +49,83 @@ class MigrationCursor:
         `_known`.
         """
         self._flushed: deque[Iterator[bytes]] = deque()
-        self._again: dict[bytes, None] = {}
+        self._queued: dict[bytes, None] = {}
 
-    def flushes(self) -> None:
+    def on_flush(self) -> None:
         """Capture the dirty set just before a flush, after which it no longer changes."""
-        self.forgotten += self.context.clients.forgotten.fresh()
+        self.forgotten += self.context.clients.expired.unflushed()
         if self.emptied:
             return
         self._flushed.append(self._fresh(self.context.dirty, self._known, self._gone))
         self._gone = set()
-        if len(self._flushed) <= FLUSHES:
+        if len(self._flushed) <= MAX_QUEUED_FLUSHES:
             return
         # Nothing is consuming changes (a target may be down). Keep only the keys, to release the values.
         for fresh in self._flushed:
-            self._again.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
+            self._queued.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
         self._flushed.clear()
-        if len(self._again) > MOST_AGAIN + 2 * self.context.keys:
-            self.lose()
+        if len(self._queued) > MAX_BACKLOG + 2 * self.context.keys:
+            self.invalidate()
 
-    def lose(self) -> None:
+    def invalidate(self) -> None:
         """Give up tracking, because it is no longer known which keys have changed."""
         self.emptied = True
         self._flushed.clear()
-        self._again.clear()
+        self._queued.clear()
 
     def _fresh(self, dirty: dict[bytes, Cell], known: int, gone: set[bytes]) -> Iterator[bytes]:
         for key, cell in dirty.items():
             if cell[1] > known or (cell[0] is None and key not in gone):
                 yield key
 
-    def again(self, keys: Iterable[bytes]) -> None:
+    def requeue(self, keys: Iterable[bytes]) -> None:
         """Queue keys to be sent again."""
-        self._again.update(dict.fromkeys(keys))
+        self._queued.update(dict.fromkeys(keys))
 
     def rewind(self) -> None:
         """Restart the scan, so that all keys are sent again."""
         self.walked, self._position = False, 0
 
-    def look(self) -> int:
+    def collect_changes(self) -> int:
         """Queue the unflushed changes, and return the number of queued keys."""
         fresh = self._fresh(self.context.dirty, self._known, self._gone)
-        self._again.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
+        self._queued.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
         self._known = self.context.index
-        return len(self._again)
+        return len(self._queued)
 
-    def next(self, most: int) -> Brought:
+    def next(self, limit: int) -> KeyCells:
         """Return up to `limit` keys to send, or fewer if their values are large.
 
         No keys remain once both `walked` and `is_drained` are true.
         """
-        found = self._changed(most)
-        room = MOST_BYTES - _size_of(found)
-        if not self.walked and len(found) < most and room > 0:
-            found += self._walk(most - len(found), room)
+        found = self._changed(limit)
+        room = MAX_STEP_BYTES - _size_of(found)
+        if not self.walked and len(found) < limit and room > 0:
+            found += self._walk(limit - len(found), room)
         return found
 
     @property
-    def rests(self) -> bool:
+    def is_drained(self) -> bool:
         """Whether no known changes are waiting to be sent."""
-        return not (self._again or self._flushed)
+        return not (self._queued or self._flushed)
 
-    def _changed(self, most: int) -> Brought:
+    def _changed(self, limit: int) -> KeyCells:
         prefix = self.prefix
-        while self._flushed and len(self._again) < most:
-            looked = list(islice(self._flushed[0], LOOKED_AT))
+        while self._flushed and len(self._queued) < limit:
+            looked = list(islice(self._flushed[0], MAX_SCANNED))
             if not looked:
                 self._flushed.popleft()
                 continue
-            self._again.update(dict.fromkeys([key for key in looked if key.startswith(prefix)]))
-            if len(looked) == LOOKED_AT:
+            self._queued.update(dict.fromkeys([key for key in looked if key.startswith(prefix)]))
+            if len(looked) == MAX_SCANNED:
                 break
-        handed_out: Brought = []
+        handed_out: KeyCells = []
         size = 0
         # Double the read size each time, because the sizes of the values are unknown until they are read.
-        while self._again and len(handed_out) < most and size < MOST_BYTES:
-            keys = list(islice(self._again, min(len(handed_out) + 1, most - len(handed_out))))
+        while self._queued and len(handed_out) < limit and size < MAX_STEP_BYTES:
+            keys = list(islice(self._queued, min(len(handed_out) + 1, limit - len(handed_out))))
             for key in keys:
-                del self._again[key]
+                del self._queued[key]
             if len(keys) > 1:
                 self.context.prefetch(keys)
             some = [(key, self.context.cell(key)) for key in keys]
@@ -135,11 +135,11 @@ class MigrationCursor:
             (self._gone.add if cell is None else self._gone.discard)(key)
         return handed_out
 
-    def _walk(self, most: int, room: int) -> Brought:
-        found: Brought = []
+    def _walk(self, limit: int, room: int) -> KeyCells:
+        found: KeyCells = []
         prefix, now_ms, last = self.prefix, self.context.now_ms, b""
         for looked, (place, cell) in enumerate(self.context.walk(self._position)):
-            enough = len(found) >= most or looked >= LOOKED_AT or room <= 0
+            enough = len(found) >= limit or looked >= MAX_SCANNED or room <= 0
             if enough and place[:HASH_BYTES] != last:
                 self._position = int.from_bytes(place[:HASH_BYTES], "big")
                 return found
@@ -152,7 +152,7 @@ class MigrationCursor:
         return found
 
 
-def _size_of(found: Brought) -> int:
+def _size_of(found: KeyCells) -> int:
     """Return the approximate total size of the values in `found`."""
     held = [cell[0] for _, cell in found if cell is not None]
     return sum([len(data) if data.__class__ is bytes else data.weight for data in held if data is not None])

@@ -15,7 +15,7 @@ from comity.store.values.node import Node
 from comity.store.values.rows import Packed, Rows, ValueRows, encode, packed, unpacked
 from comity.store.values.tree import Tree
 
-AT_ONCE = 128
+REVERSE_SCAN_KEYS = 128
 """The number of keys read at a time in a reverse scan."""
 
 
@@ -83,7 +83,7 @@ class OrderedIndex:
                 yield from zip(keys, times, strict=True)
             return
         while low < high:
-            first = max(low, high - AT_ONCE)
+            first = max(low, high - REVERSE_SCAN_KEYS)
             found = [pair for span in tree.spans(first, high) for pair in zip(*span, strict=True)]
             yield from reversed(found)
             high = first

@@ -9,7 +9,7 @@ import sys
 
 from comity.store.command import Command
 from comity.store.command_table import TABLE
-from comity.store.crdt import meaning
+from comity.store.crdt import merge_rule
 
 _GROUPS = {
     "string": "Strings",
@@ -155,15 +155,15 @@ def render() -> str:
         for entry in entries:
             lines += [_row(each) for each in (entry.subcommands or (entry,))]
         parts.append("\n".join(lines) + "\n")
-    return "\n".join([*parts, _DIFFERENCES, _merged()])
+    return "\n".join([*parts, _DIFFERENCES, _gossip_section()])
 
 
-def _merged() -> str:
+def _gossip_section() -> str:
     """Return the section that describes how each write merges in gossip keyspaces."""
     alike: dict[str, list[str]] = {}
     for entry in TABLE.values():
         if entry.first_key and "write" in entry.flags and not entry.subcommands:
-            alike.setdefault(meaning(entry.name), []).append(f"`{entry.title}`")
+            alike.setdefault(merge_rule(entry.name), []).append(f"`{entry.title}`")
     return _MERGED + "".join(f"| {' '.join(names)} | {text} |\n" for text, names in alike.items())
 
 
@@ -172,10 +172,10 @@ def _row(entry: Command) -> str:
     summary = entry.summary + "."
     if entry.slow_on:
         summary += f" Slow when {entry.slow_on}."
-    return f"| `{usage}` | {_way(entry)} | {entry.since} | {entry.complexity} | {summary} |"
+    return f"| `{usage}` | {_execution_path(entry)} | {entry.since} | {entry.complexity} | {summary} |"
 
 
-def _way(entry: Command) -> str:
+def _execution_path(entry: Command) -> str:
     if entry.name in (b"EXEC", b"CLIENT|ONCE") or "write" in entry.flags or "timed" in entry.flags:
         return "log"
     return "node" if "connection" in entry.flags else "read"

@@ -19,20 +19,20 @@ from comity.formats.resp import OK, bulk
 from comity.store.client_sessions import SessionTable
 from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
-from comity.store.execution import execute_within, guarded
+from comity.store.execution import execute_guarded, execute_within
 from comity.store.expired_sessions import ExpiredSessions
 from comity.store.expiry import ExpiryIndex
 from comity.store.layout import ABSENT, Cell
 from comity.store.limits import ReplicatedLimits
 from comity.store.reclaim import Reclaim
-from comity.store.values.field_ttl import all_due, drop_due, next_due
+from comity.store.values.field_ttl import drop_expired, first_expiry_ms, last_expiry_ms
 from comity.store.values.records import KIND_STRING
 from comity.store.values.rows import Rows
 from comity.store.values.value import HASH, KINDS, Value, value_of
-from comity.store.write_back_cache import Created
+from comity.store.write_back_cache import CreatedKeys
 
 _HEADER = Struct(">BQQ")
-_KEEPS_OR_ASKS = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
+_READING_OPTIONS = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
 _SETS = frozenset({b"SETEX", b"PSETEX"})
 _HASH = bytes((HASH.number,))
 _FACTS = 3
@@ -49,10 +49,10 @@ TOO_LARGE = (
 )
 
 _OFFSET_DIGITS = 10
-_MOST_HELD = 1 << 62
+_MAX_VALUE_BYTES = 1 << 62
 
 
-def reaches(args: Sequence[bytes]) -> int:
+def padded_length(args: Sequence[bytes]) -> int:
     """Return the length to which a SETRANGE or SETBIT pads its value, or 0 for other commands."""
     name = args[0].upper()
     if len(args) != 4 or name not in (b"SETRANGE", b"SETBIT") or not args[3]:
@@ -100,7 +100,7 @@ def first_deadline(value: bytes) -> int:
     return min(expires, field_ms) if expires and field_ms else expires or field_ms or 0
 
 
-class _Nothing(ExpiryIndex):
+class _NullExpiryIndex(ExpiryIndex):
     """A no-op expiry index, because a register stores its own expiry time."""
 
     def __init__(self) -> None:
@@ -113,7 +113,7 @@ class _Nothing(ExpiryIndex):
         """Ignore the removal."""
 
 
-class _Nowhere(Created):
+class _NullCreatedKeys(CreatedKeys):
     """A no-op index of created keys, because a register's context is never scanned."""
 
     def add(self, key: bytes) -> None:
@@ -128,10 +128,10 @@ class Registers:
         self._context = CommandContext(
             engine, b"", 0, SessionTable(limits, ExpiredSessions(engine, b"", limits))
         )
-        self._context.expiry = self._context.field_expiry = _Nothing()
-        self._context.created = _Nowhere()
+        self._context.expiry = self._context.field_expiry = _NullExpiryIndex()
+        self._context.created = _NullCreatedKeys()
         self._context.execute = execute_within
-        self._context.rows.allow(0)
+        self._context.rows.set_inline_limit(0)
         self.made_deadline = False
         """Whether a command has ever left a key or a hash field with a TTL."""
 
@@ -145,7 +145,7 @@ class Registers:
             return value and self.unexpired(value, payload.before_ms), OK
         protocol, commands, key = payload
         if len(commands) == 1:
-            done = _at_once(commands[0], key, value, now_ms)
+            done = _fast_path(commands[0], key, value, now_ms)
             if done is not None:
                 return done
         context = self._context
@@ -153,9 +153,9 @@ class Registers:
         context.now_ms = max(now_ms, changed_ms)
         context.index = 1
         context.begin()
-        context.speak(protocol)
+        context.set_protocol(protocol)
         context.dirty = {key: before}
-        replies = [guarded(context, args) for args in commands]
+        replies = [execute_guarded(context, args) for args in commands]
         after = context.dirty[key]
         if len(context.dirty) > 1:
             raise ValueError(f"a payload for {key!r} changes other keys")
@@ -185,9 +185,9 @@ class Registers:
         if 0 < self.expiry(value)[1] <= before_ms:
             return None
         changed_ms, (held, _, expires) = _cell_of(value, self._context.rows)
-        held = held.owned()
-        drop_due(held, before_ms, len(held.trees[0]))
-        held.facts = next_due(held)
+        held = held.writable()
+        drop_expired(held, before_ms, len(held.trees[0]))
+        held.facts = first_expiry_ms(held)
         record: bytes = held.record()
         return _HEADER.pack(HASH.number, max(changed_ms, before_ms), expires) + record
 
@@ -197,8 +197,8 @@ class Registers:
         if value and value[0] == HASH.number:
             with suppress(ValueError, TypeError, IndexError):
                 held = _cell_of(value, self._context.rows)[1][0]
-                first = min(filter(None, (first, next_due(held))), default=0)
-                last = min(filter(None, (last, all_due(held))), default=0)
+                first = min(filter(None, (first, first_expiry_ms(held))), default=0)
+                last = min(filter(None, (last, last_expiry_ms(held))), default=0)
         return first, last
 
     def overwrites(self, payload: Payload) -> bool:
@@ -212,7 +212,7 @@ class Registers:
         return _is_blind(commands[0]) if len(commands) == 1 else all(map(_is_blind, commands))
 
 
-def _at_once(
+def _fast_path(
     args: list[bytes], key: bytes, value: bytes | None, now_ms: int
 ) -> tuple[bytes | None, bytes] | None:
     """Execute a plain GET or SET directly and return (new value, reply). Return None to use the
@@ -243,7 +243,7 @@ def _cell_of(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
     data = value[_HEADER.size :]
     try:
         return changed_ms, (
-            data if kind == KIND_STRING else _whole(value_of(kind, data, rows)),
+            data if kind == KIND_STRING else _check_complete(value_of(kind, data, rows)),
             0,
             expires_ms,
         )
@@ -251,7 +251,7 @@ def _cell_of(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
         raise ValueError(f"a register of kind {kind}: {error}") from None
 
 
-def _whole(value: Value) -> Value:
+def _check_complete(value: Value) -> Value:
     """Return `value`, or raise `ValueError` if it is not self-contained. Other programs can write to a
     backend.
     """
@@ -259,7 +259,7 @@ def _whole(value: Value) -> Value:
         root = tree.root
         if root.counts is not None or (tree.valued and root.keys and len(root.keys) != len(root.values)):
             raise ValueError(f"a {value.kind.name.decode()} that lacks a part")
-    if value.rows.held > _MOST_HELD:
+    if value.rows.held > _MAX_VALUE_BYTES:
         raise ValueError(f"a {value.kind.name.decode()} of {value.rows.held} bytes")
     return value
 
@@ -268,7 +268,7 @@ def _is_blind(args: list[bytes]) -> bool:
     """Return True if a command overwrites its key and its reply does not depend on the old value."""
     name = args[0].upper() if args else b""
     if name == b"SET":
-        return len(args) >= 3 and not any(option.upper() in _KEEPS_OR_ASKS for option in args[3:])
+        return len(args) >= 3 and not any(option.upper() in _READING_OPTIONS for option in args[3:])
     return name in _SETS
 
 

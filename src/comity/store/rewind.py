@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.store.change_feed import EXPIRED
 from comity.store.context import CommandContext
 from comity.store.expiry import Entry, ExpiryIndex
-from comity.store.values.field_ttl import deadline_of, due, set_deadline
+from comity.store.values.field_ttl import deadline_of, expired_fields, set_deadline
 
 ALL = 1 << 62
 
@@ -21,16 +21,16 @@ def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
         return
     context.reclaim(ALL)
     context.reclaim_fields(ALL)
-    context.changes.did(EXPIRED)
+    context.changes.end_command(EXPIRED)
     keys, hashes = _entries(context.expiry, until_ms), _entries(context.field_expiry, until_ms)
-    if any(context.ledger.blocks([key], writes=True) for _, key in (*keys, *hashes)):
+    if any(context.txns.blocks([key], writes=True) for _, key in (*keys, *hashes)):
         return
     context.now_ms = to_ms
     for _, key in hashes:
-        value = (context.dirty.get(key) or context.load(key))[0].owned()
-        for place in due(value, until_ms):
+        value = (context.dirty.get(key) or context.load(key))[0].writable()
+        for place in expired_fields(value, until_ms):
             set_deadline(value, place, deadline_of(value, place) - by_ms)
-        context.keep(key, value)
+        context.save(key, value)
     for expires_ms, key in keys:
         context.put(key, (context.dirty.get(key) or context.load(key))[0], expires_ms - by_ms)
     context.changes.touched.clear()  # No value or TTL has changed, so there is no event to publish.

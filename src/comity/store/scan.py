@@ -15,21 +15,21 @@ from comity.store.limits import ReplicatedLimits
 
 Walk = Callable[[int], Iterator[tuple[int, bytes, bytes]]]
 """Yields (hash, key, stored value) in hash order from a given hash, like `KeyedStore.walk`."""
-Shown = Callable[[bytes], bool]
+IsVisible = Callable[[bytes], bool]
 """Returns True if clients see a key for a stored value, which may instead be a tombstone or expired."""
 
 LISTING = frozenset({"keys", "scan"})
 """The commands that take a pattern."""
 
-LOOKING = LISTING | {"dbsize", "randomkey"}
+LISTING_OR_COUNTING = LISTING | {"dbsize", "randomkey"}
 """The commands that list or count keys."""
 
-ANSWER_BYTES = ReplicatedLimits().answer_bytes
+MAX_REPLY_BYTES = ReplicatedLimits().answer_bytes
 
 SPREAD = 0x9E37_79B9_7F4A_7C15
 """Successive multiples of this, modulo 2**64, are evenly spread (Knuth, TAOCP 3, 6.4)."""
 
-COUNTED_EXACTLY = 10_000
+MAX_EXACT_COUNT = 10_000
 """Key counts are exact up to this many stored values, and extrapolated beyond it."""
 
 
@@ -61,14 +61,14 @@ def keyspace_of(args: Sequence[bytes]) -> bytes | None:
         return None
 
 
-def count_cells(walk: Walk, shown: Shown, most: int = COUNTED_EXACTLY) -> tuple[int, bool]:
+def count_cells(walk: Walk, is_visible: IsVisible, limit: int = MAX_EXACT_COUNT) -> tuple[int, bool]:
     """Return (key count, whether it is exact). After `limit` values, extrapolate from the hash
     range covered.
     """
     found = 0
     for visited, (place, key, cell) in enumerate(walk(0)):
-        if visited >= most:
+        if visited >= limit:
             return round(found * (1 << 64) / max(place, 1)), False
-        if key[:1] == CLIENT and shown(cell):
+        if key[:1] == CLIENT and is_visible(cell):
             found += 1
     return found, True

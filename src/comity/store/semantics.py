@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from comity.store.command_table import INTERNAL, find
 from comity.store.crdt import CrdtSemantics
 from comity.store.crdt import payload_of as lattice_payload_of
-from comity.store.crdt import refusal as lattice_refusal
+from comity.store.crdt import rejection as lattice_refusal
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.crdt.payloads import Payload as LatticePayload
 from comity.store.registers import (
@@ -16,8 +16,8 @@ from comity.store.registers import (
     Payload,
     Registers,
     first_deadline,
+    padded_length,
     payload_of,
-    reaches,
     type_of,
 )
 
@@ -26,7 +26,7 @@ OVERWRITES = frozenset({b"SET", b"SETEX", b"PSETEX", b"MSET", b"DEL", b"UNLINK"}
 read-modify-write.
 """
 
-_OPTIONS_THAT_LOOK = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
+_READING_OPTIONS = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
 
 READS_FIRST = (
     "it depends on the current value, so one of two concurrent updates would be lost; use a raft, "
@@ -59,7 +59,7 @@ class Semantics:
             self.meaning.deadline if isinstance(self.meaning, CrdtSemantics) else first_deadline
         )
         """Returns the earliest expiry time of a value or its hash fields, or 0 for never."""
-        self._most_bytes = MAX_REGISTER_BYTES if register else MAX_LATTICE_BYTES
+        self._max_bytes = MAX_REGISTER_BYTES if register else MAX_LATTICE_BYTES
         self._too_large = TOO_LARGE if register else TOO_LARGE_FOR_LATTICES
 
     def payload(self, protocol: int, commands: list[list[bytes]], key: bytes) -> Payload | LatticePayload:
@@ -78,11 +78,11 @@ class Semantics:
         overlong key that may be written nevertheless.
         """
         longest = max(map(len, args))
-        if longest > self._most_bytes:
+        if longest > self._max_bytes:
             named = set(keys)
-            if any(len(word) > self._most_bytes and word not in named for word in args):
+            if any(len(word) > self._max_bytes and word not in named for word in args):
                 return self._too_large
-        if reaches(args) > self._most_bytes:
+        if padded_length(args) > self._max_bytes:
             return self._too_large
         if longest > MAX_KEY_BYTES:
             command = find(args[0])
@@ -108,7 +108,7 @@ class Semantics:
             return self.meaning.read(lattice_payload_of(2, commands), value, 0)
         return self.meaning.change(payload_of(2, commands, key), value, 0)[1]
 
-    def refusal(self, atomic: bool, args: Sequence[bytes]) -> str | None:
+    def rejection(self, atomic: bool, args: Sequence[bytes]) -> str | None:
         """Return why a command is not supported, or None. `atomic` says whether the protocol has
         read-modify-write.
         """
@@ -122,6 +122,6 @@ class Semantics:
             return None
         if command.name not in OVERWRITES:
             return READS_FIRST
-        if command.name == b"SET" and any(option.upper() in _OPTIONS_THAT_LOOK for option in args[3:]):
+        if command.name == b"SET" and any(option.upper() in _READING_OPTIONS for option in args[3:]):
             return READS_FIRST
         return None

@@ -23,7 +23,7 @@ from comity.store.errors import SnapshotError, StateError
 from comity.store.limits import MAX_STORED_BYTES
 from comity.store.meta import Meta, decode_meta, encode_meta
 
-IDLE_MS = 300_000
+IDLE_TIMEOUT_MS = 300_000
 """A view is closed after this long without a read, because it keeps the engine from reclaiming space."""
 
 MAX_VALUE_BYTES = MAX_STORED_BYTES + (1 << 20)
@@ -47,7 +47,7 @@ class SnapshotChunkData(msgspec.Struct, frozen=True):
 
 
 @dataclass(slots=True)
-class _Open:
+class _OpenView:
     """An engine view from which a snapshot is being served."""
 
     view: EngineView
@@ -65,11 +65,11 @@ class SnapshotSender:
     Only one thread may call it at a time, and no engine write may be in progress.
     """
 
-    def __init__(self, engine: Engine, group: int, most: int) -> None:
+    def __init__(self, engine: Engine, group: int, max_views: int) -> None:
         self._engine = engine
         self._group = group
-        self._most = most
-        self._open: dict[int, _Open] = {}
+        self._max_views = max_views
+        self._open: dict[int, _OpenView] = {}
 
     def __len__(self) -> int:
         return len(self._open)
@@ -91,7 +91,7 @@ class SnapshotSender:
         prefix = layout.generation_prefix(self._group, meta.generation)
         pairs: list[tuple[bytes, bytes]] = []
         if not cursor:
-            pairs.append((_META, encode_meta(self._told(meta))))
+            pairs.append((_META, encode_meta(self._meta_to_send(meta))))
         size = sum(len(value) for _, value in pairs)
         next_cursor = b""
         for key, value in opened.view.scan(prefix + cursor, prefix + _END):
@@ -108,10 +108,10 @@ class SnapshotSender:
             self._finish(meta.applied)
         return SnapshotChunkData(meta.applied, meta.term, meta.members, next_cursor, encode_chunk(pairs))
 
-    def _told(self, meta: Meta) -> Meta:
+    def _meta_to_send(self, meta: Meta) -> Meta:
         return meta
 
-    def _part(self, opened: _Open, cursor: bytes, max_bytes: int) -> SnapshotChunkData | None:
+    def _part(self, opened: _OpenView, cursor: bytes, max_bytes: int) -> SnapshotChunkData | None:
         """Return the chunk for a cursor that points into a large value."""
         meta = opened.meta
         place = cursor[_within.size :]
@@ -131,7 +131,7 @@ class SnapshotSender:
         data = encode_part(Part(place, value[offset:end], offset, len(value)))
         return SnapshotChunkData(meta.applied, meta.term, meta.members, next_cursor, data)
 
-    def _begin(self, snapshot: int) -> _Open | None:
+    def _begin(self, snapshot: int) -> _OpenView | None:
         view = self._engine.view()
         data = view.get(layout.meta_key(self._group))
         meta = None if data is None else decode_meta(data, self._group)
@@ -142,9 +142,9 @@ class SnapshotSender:
         if opened is not None:
             view.close()
         else:
-            while len(self._open) >= self._most:
+            while len(self._open) >= self._max_views:
                 self._close(min(self._open))
-            opened = self._open[meta.applied] = _Open(view, meta)
+            opened = self._open[meta.applied] = _OpenView(view, meta)
         opened.readers += 1
         return opened
 
@@ -159,7 +159,9 @@ class SnapshotSender:
 
     def close_idle(self, now_ms: int) -> None:
         """Close the views that have not been read for `IDLE_TIMEOUT_MS`."""
-        for index in [index for index, opened in self._open.items() if now_ms - opened.used_ms > IDLE_MS]:
+        for index in [
+            index for index, opened in self._open.items() if now_ms - opened.used_ms > IDLE_TIMEOUT_MS
+        ]:
             self._close(index)
 
     def close(self) -> None:
@@ -171,10 +173,10 @@ class SnapshotSender:
 class CheckpointSender(SnapshotSender):
     """Serves Byzantine checkpoints: snapshots at an exact index, identical on all replicas and reusable."""
 
-    def _told(self, meta: Meta) -> Meta:
+    def _meta_to_send(self, meta: Meta) -> Meta:
         return msgspec.structs.replace(meta, generation=0, weight=-1)  # These differ between replicas.
 
-    def _begin(self, snapshot: int) -> _Open | None:
+    def _begin(self, snapshot: int) -> _OpenView | None:
         if snapshot not in self._open:
             super()._begin(snapshot)
         return self._open.get(snapshot)
@@ -182,7 +184,7 @@ class CheckpointSender(SnapshotSender):
     def _finish(self, index: int) -> None:
         """Leave the view open for other readers. Only `retain` closes a finished checkpoint."""
 
-    def keep(self, indexes: Collection[int]) -> None:
+    def retain(self, indexes: Collection[int]) -> None:
         """Close all checkpoints except those at `indexes`."""
         for index in [index for index in self._open if index not in indexes]:
             self._close(index)
@@ -198,9 +200,9 @@ class SnapshotReceiver:
     def __init__(self, engine: Engine, group: int) -> None:
         self._engine = engine
         self._group = group
-        self._forget()
+        self._reset()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._meta: Meta | None = None
         self._expected: bytes | None = None
         self._cut = b""
@@ -225,7 +227,7 @@ class SnapshotReceiver:
         try:
             self._stage(index, term, members, cursor, next_cursor, data, current)
         except (FormatError, SnapshotError, StateError) as error:
-            self._forget()
+            self._reset()
             raise SnapshotError(str(error)) from error
 
     def _stage(
@@ -241,7 +243,7 @@ class SnapshotReceiver:
         pairs, part = decode_chunk(data)
         clear: list[tuple[bytes, bytes]] = []
         if not cursor:
-            self._forget()
+            self._reset()
             self.generation = _next_odd(current)
             clear.append(layout.generation_range(self._group, self.generation, self.generation))
             if not pairs or pairs[0][0] != _META:
@@ -278,7 +280,7 @@ class SnapshotReceiver:
 
     def end(self) -> None:
         """Reset the receiver after the staged snapshot was installed or discarded."""
-        self._forget()
+        self._reset()
 
 
 def _next_odd(generation: int) -> int:

@@ -12,11 +12,11 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import FIRST, READ, WITH_ENGINES, WITH_SHARDS, WITH_TRANSACTIONS
+from comity.formats.versions import FIRST, SUPPORTED, WITH_ENGINES, WITH_SHARDS, WITH_TRANSACTIONS
 from comity.store import layout
 from comity.store.access_tracker import AccessTracker
 from comity.store.batch_dedup import BatchDedupTable
-from comity.store.batches import LOCKED, SEALED, Answer, Batch, decode_batch, decode_proposal
+from comity.store.batches import FROZEN, LOCKED, Answer, Batch, decode_batch, decode_proposal
 from comity.store.change_feed import EXPIRED, UNWATCHED, ChangeFeed
 from comity.store.client_sessions import SessionTable
 from comity.store.commands.two_phase import PREPARE
@@ -25,7 +25,14 @@ from comity.store.digest import digest_of
 from comity.store.engines import Engine
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import StateError
-from comity.store.execution import ENVIRONMENT, FAULT, carry_out, execute_within, keys_in, read_all
+from comity.store.execution import (
+    ENVIRONMENT_ERRORS,
+    INTERNAL_ERROR,
+    execute_batch,
+    execute_within,
+    keys_in,
+    read_all,
+)
 from comity.store.expired_sessions import ExpiredSessions
 from comity.store.flush import FlushJob
 from comity.store.limits import KEY_OVERHEAD_BYTES, VISITED_BYTES, StoreLimits
@@ -34,14 +41,14 @@ from comity.store.meta import EMPTY, Meta, decode_buckets, decode_meta, encode_b
 from comity.store.migration_cursor import MigrationCursor
 from comity.store.ordered_index import OrderedIndex
 from comity.store.rewind import rewind
-from comity.store.scripts.overlay import try_out
+from comity.store.scripts.overlay import speculate
 from comity.store.snapshots import SnapshotChunkData, SnapshotReceiver, SnapshotSender
 from comity.store.txn_table import TxnTable
 
-MANY_MISSES = 8
+PREFETCH_THRESHOLD = 8
 """After a batch with more cache misses than this, the next batch prefetches its keys."""
 
-MANY = 1 << 62
+UNBOUNDED = 1 << 62
 
 VALUE_BITS = 20
 """A large collection's ID is the log index that created it, followed by a counter of this many bits."""
@@ -82,14 +89,14 @@ class StateMachine:
         self._sender = SnapshotSender(engine, group, self.limits.snapshot_views)
         self._receiver = SnapshotReceiver(engine, group)
         self._job: FlushJob | None = None
-        self.carried = 0
+        self.executed = 0
         """The number of commands that the last entry executed."""
         self._reads = 0
-        self.uses: AccessTracker | None = None
+        self.access_tracker: AccessTracker | None = None
         """Records reads, if the keyspace evicts by LRU or LFU."""
-        self.awaited: set[bytes] = set()
+        self.blocked_keys: set[bytes] = set()
         """Keys on which clients of this node are blocked. The node maintains this set."""
-        self.departures: list[MigrationCursor] = []
+        self.migration_cursors: list[MigrationCursor] = []
         """The cursors of outgoing migrations, which are notified of flushes."""
         self.format_1_until = 0
         """The last index that was logged in format 1. Entries up to it keep the limits of format 1."""
@@ -114,7 +121,9 @@ class StateMachine:
         context.keys = meta.keys
         context.expiry.count = meta.expires
         if context.field_expiry.first() is not None:
-            context.field_expiry.count = MANY  # The exact count is not stored; it only has to stay nonzero.
+            context.field_expiry.count = (
+                UNBOUNDED  # The exact count is not stored; it only has to stay nonzero.
+            )
         if self.ordered:
             order = layout.family_prefix(prefix, layout.FAMILY_ORDER)
             context.order = OrderedIndex(context.rows, self.engine.get(order))
@@ -125,14 +134,14 @@ class StateMachine:
             context.buckets = decode_buckets(meta.buckets)
         context.catalogue, context.catalogue_version = meta.catalogue, meta.catalogue_version
         context.weight = meta.weight if meta.weight >= 0 else context.estimate(meta.keys)
-        context.sealed = meta.sealed
-        context.ledger = TxnTable(meta.ledger)
-        context.try_out = try_out
+        context.frozen_version = meta.sealed
+        context.txns = TxnTable(meta.ledger)
+        context.speculate = speculate
         context.execute, context.keys_in = execute_within, keys_in
         context.flush_all = self._flush_all
-        context.awaited = self.awaited
+        context.blocked_keys = self.blocked_keys
         context.changes = self.changes
-        context.arrived = dict.fromkeys(self.awaited)
+        context.ready_keys = dict.fromkeys(self.blocked_keys)
         self._generation = meta.generation
         self._version = meta.version
         self._in_engine = data is not None
@@ -149,7 +158,7 @@ class StateMachine:
 
     def _family(self, prefix: bytes, family: int) -> Iterator[tuple[bytes, bytes]]:
         start = layout.family_prefix(prefix, family)
-        for key, value in self.engine.scan(start, layout.after(start)):
+        for key, value in self.engine.scan(start, layout.prefix_end(start)):
             yield key[len(start) :], value
 
     def _leftovers(self) -> list[tuple[bytes, bytes]]:
@@ -172,7 +181,7 @@ class StateMachine:
         becomes its reply, because an entry that crashed one replica would crash them all, at every start.
         Only environment errors (memory, disk) are raised.
         """
-        self._follow(index, term)
+        self._advance_applied(index, term)
         try:
             proposal = decode_proposal(payload)
         except msgspec.MsgspecError:
@@ -211,7 +220,7 @@ class StateMachine:
         context = self._context
         context.index = index
         context.begin()
-        self.carried = 0
+        self.executed = 0
         context.rows.values = index << VALUE_BITS
         if stamp_ms > context.now_ms:
             self.stamp_ms = context.now_ms = stamp_ms
@@ -219,8 +228,8 @@ class StateMachine:
             context.reclaim(self._replicated.reclaimed_per_entry)
         if context.field_expiry.count:
             context.reclaim_fields(self._replicated.reclaimed_per_entry)
-        if self.changes.wanted:
-            self.changes.did(EXPIRED)
+        if self.changes.enabled:
+            self.changes.end_command(EXPIRED)
         answers = []
         for batch in batches:
             answer = self._apply_batch(context, batch, index)
@@ -230,7 +239,7 @@ class StateMachine:
             context.rotate()
         return answers
 
-    def _follow(self, index: int, term: int) -> None:
+    def _advance_applied(self, index: int, term: int) -> None:
         if index != self.applied + 1:
             raise StateError(f"group {self.group}: entry {index} was to be applied after {self.applied}")
         self.applied = index
@@ -246,20 +255,20 @@ class StateMachine:
             return Answer(batch.origin, batch.incarnation, sequence, None) if wanted else None
         if row.last < batch.after:
             return None
-        if batch.version < context.sealed:
-            self._origins.applied(row, batch, index)
-            return Answer(batch.origin, batch.incarnation, sequence, SEALED) if wanted else None
+        if batch.version < context.frozen_version:
+            self._origins.record_applied(row, batch, index)
+            return Answer(batch.origin, batch.incarnation, sequence, FROZEN) if wanted else None
         behind = batch.refusals < row.refusals
-        if behind or (context.ledger and touches_locked(context.ledger, batch)):
+        if behind or (context.txns and touches_locked(context.txns, batch)):
             row.refusals += not behind
-            self._origins.applied(row, batch, index)
+            self._origins.record_applied(row, batch, index)
             return Answer(batch.origin, batch.incarnation, sequence, LOCKED) if wanted else None
         commands = batch.commands
         count = len(batch.keys) + len(commands)
-        self.carried += count
-        if self.changes.wanted:
+        self.executed += count
+        if self.changes.enabled:
             self.changes.commands += count
-        many = self._misses > MANY_MISSES
+        many = self._misses > PREFETCH_THRESHOLD
         # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
         self._misses = -context.misses
         if many:
@@ -268,53 +277,53 @@ class StateMachine:
             context.put_all(batch.keys, batch.values)
         answers = [OK] * len(batch.keys)
         if commands:
-            context.speak(batch.protocol)
-            context.left = self._answer_bytes if wanted else 0
+            context.set_protocol(batch.protocol)
+            context.reply_budget = self._answer_bytes if wanted else 0
             votes = [args for args in commands if args and args[0] == PREPARE]
             if not votes:
-                carry_out(context, commands, answers, self._failed)
+                execute_batch(context, commands, answers, self._on_command_failure)
             else:  # Prepare last: the other commands were checked before these locks existed.
                 others = [args for args in commands if not args or args[0] != PREPARE]
-                carry_out(context, others, answers, self._failed)
+                execute_batch(context, others, answers, self._on_command_failure)
                 voted: list[bytes] = []
-                carry_out(context, votes, voted, self._failed)
+                execute_batch(context, votes, voted, self._on_command_failure)
                 for at, args in enumerate(commands):
                     if args and args[0] == PREPARE:
                         answers.insert(at, voted.pop(0))
         self._misses += context.misses
-        self._origins.applied(row, batch, index)
+        self._origins.record_applied(row, batch, index)
         return Answer(batch.origin, batch.incarnation, sequence, answers) if wanted else None
 
-    def _failed(self, args: list[bytes], error: Exception) -> bytes:
+    def _on_command_failure(self, args: list[bytes], error: Exception) -> bytes:
         """Return the reply to a command that raised unexpectedly. Re-raise environment errors, which are
         local.
         """
-        if isinstance(error, ENVIRONMENT):
+        if isinstance(error, ENVIRONMENT_ERRORS):
             raise error
         self.faults += 1
         self.fault = f"{args[0][:64]!r}: {error!r}"
-        return FAULT
+        return INTERNAL_ERROR
 
     def advance(self, index: int, term: int, members: bytes | None = None) -> None:
         """Apply a NOOP entry, or a MEMBERS entry with its encoded membership."""
-        self._follow(index, term)
+        self._advance_applied(index, term)
         if members is not None:
             self.members = members
 
     def _flush_all(self) -> None:
         """Delete all keys. Reads bypass the engine until the next flush has deleted the stored keys."""
-        self.lose_departures()
+        self.invalidate_migrations()
         self._empties = self._in_engine
         self._emptied = True
-        self.changes.emptied = self.changes.wanted
+        self.changes.emptied = self.changes.enabled
         self._context.restart(MemoryEngine())
-        self._context.arrived.update(dict.fromkeys(self.awaited))  # Wake clients blocked on streams.
+        self._context.ready_keys.update(dict.fromkeys(self.blocked_keys))  # Wake clients blocked on streams.
 
-    def arrivals(self) -> Collection[bytes]:
+    def drain_ready_keys(self) -> Collection[bytes]:
         """Return and clear the blocked keys that have changed since the previous call."""
-        arrived = self._context.arrived
+        arrived = self._context.ready_keys
         if arrived:
-            self._context.arrived = {}
+            self._context.ready_keys = {}
         return arrived
 
     # -- queries
@@ -330,19 +339,19 @@ class StateMachine:
         return self._context.catalogue_version, self._context.catalogue
 
     @property
-    def sealed(self) -> int:
+    def frozen_version(self) -> int:
         """The oldest catalogue version whose batches this group still accepts; see `Batch.version`."""
-        return self._context.sealed
+        return self._context.frozen_version
 
     @property
-    def made(self) -> int:
+    def generated_bytes(self) -> int:
         """The bytes that the last entry generated; see `ReplicatedLimits.made_per_entry`."""
-        return self._context.made
+        return self._context.generated_bytes
 
     @property
     def visited_bytes(self) -> int:
         """The scan work of the last entry or read, expressed as the equivalent bytes of reply."""
-        return (self._context.visited + self._context.reading[2]) * VISITED_BYTES
+        return (self._context.visited + self._context.read_counters[2]) * VISITED_BYTES
 
     def refusals(self, origin: int) -> int:
         """Return how many batches from `origin` were rejected for a locked key; see `Batch.refusals`."""
@@ -367,21 +376,21 @@ class StateMachine:
         index seed random choices; by default, each call uses a new value.
         """
         context = self._context
-        context.speak(protocol)
+        context.set_protocol(protocol)
         if draw is None:
             self._reads = draw = self._reads + 1
         context.begin()
-        context.draw = draw << 32
-        context.left = self._replicated.answer_bytes
-        many = self._misses > MANY_MISSES
+        context.random_counter = draw << 32
+        context.reply_budget = self._replicated.answer_bytes
+        many = self._misses > PREFETCH_THRESHOLD
         # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
         self._misses = -context.misses
         if many:
             context.prefetch([args[1] for args in commands if len(args) > 1])
         left = max_bytes if max_bytes is not None else sys.maxsize
-        answers = read_all(context, commands, left, self._failed)
-        if self.uses is not None:
-            self.uses.note(commands, self.applied)
+        answers = read_all(context, commands, left, self._on_command_failure)
+        if self.access_tracker is not None:
+            self.access_tracker.record_reads(commands, self.applied)
         self._misses += context.misses
         return answers
 
@@ -391,7 +400,7 @@ class StateMachine:
         """
         return [self._context.version(key) for key in keys]
 
-    def count_keys(self, prefix: bytes, position: int, most: int) -> tuple[int, int]:
+    def count_keys(self, prefix: bytes, position: int, limit: int) -> tuple[int, int]:
         """Scan about `limit` keys from the hash `position`, and count those that start with `prefix`.
 
         Return the count and the position at which to continue, which is 0 at the end.
@@ -399,7 +408,7 @@ class StateMachine:
         found = 0
         last = b""
         for seen, (place, _) in enumerate(self._context.live(position)):
-            if seen >= most and place[: layout.HASH_BYTES] != last:
+            if seen >= limit and place[: layout.HASH_BYTES] != last:
                 return found, int.from_bytes(place[: layout.HASH_BYTES], "big")
             last = place[: layout.HASH_BYTES]
             found += place.startswith(prefix, layout.HASH_BYTES)
@@ -424,7 +433,7 @@ class StateMachine:
         rows = len(self._origins.changed) + len(context.clients.changed)
         return 1 + context.bytes_to_flush() + rows * KEY_OVERHEAD_BYTES
 
-    def begin_flush(self, version: int = READ.newest) -> FlushJob | None:
+    def begin_flush(self, version: int = SUPPORTED.newest) -> FlushJob | None:
         """Return a job that flushes in format `version` or later. A job that fails may be run again.
 
         Return None if there is nothing to write or the previous flush has not ended.
@@ -432,22 +441,22 @@ class StateMachine:
         if self._job is not None or self.applied == self.flushed:
             return None
         context = self._context
-        for departure in self.departures:
-            departure.flushes()
+        for cursor in self.migration_cursors:
+            cursor.on_flush()
         self._version = max(self._version, version, context.rows.format, self._needed_format())
         added, removed = context.expiry.begin_flush()
-        traces, over = context.clients.forgotten.begin_flush()
+        traces, over = context.clients.expired.begin_flush()
         clears, self._clears = [*self._clears, *over], []
         prefix = layout.generation_prefix(self.group, self._generation)
         rows = layout.family_prefix(prefix, layout.FAMILY_ROWS)
         if self._empties:
             clears += [
                 layout.keys_range(prefix),
-                (rows, layout.after(layout.family_prefix(prefix, layout.FAMILY_ORDER))),
+                (rows, layout.prefix_end(layout.family_prefix(prefix, layout.FAMILY_ORDER))),
             ]
         self._empties = self._emptied = False
         cells = context.begin_flush()
-        forgotten = context.rows.forgotten_before
+        forgotten = context.rows.flushing_deleted
         clears += [layout.rows_of(rows, value) for value in forgotten]
         self._job = FlushJob(
             self.engine,
@@ -479,9 +488,9 @@ class StateMachine:
         """
         if self._context.format > WITH_ENGINES:
             return self._context.format
-        if self._context.ledger.encode():
+        if self._context.txns.encode():
             return WITH_TRANSACTIONS
-        return WITH_SHARDS if self._context.sealed else FIRST
+        return WITH_SHARDS if self._context.frozen_version else FIRST
 
     def _meta(self) -> Meta:
         context = self._context
@@ -499,10 +508,10 @@ class StateMachine:
             buckets=encode_buckets(context.buckets),
             catalogue=context.catalogue,
             catalogue_version=context.catalogue_version,
-            forgotten=context.clients.forgotten.periods(),
+            forgotten=context.clients.expired.periods(),
             weight=context.weight,
-            sealed=context.sealed,
-            ledger=context.ledger.encode(),
+            sealed=context.frozen_version,
+            ledger=context.txns.encode(),
         )
 
     def end_flush(self, job: FlushJob) -> None:
@@ -511,9 +520,9 @@ class StateMachine:
             raise StateError(f"group {self.group}: a flush ended that was not begun or has not run")
         self._job = None
         self.flushed = job.index
-        self._context.clients.forgotten.end_flush()
+        self._context.clients.expired.end_flush()
         if not self._emptied:
-            self._context.settle(self.engine)
+            self._context.complete_flush(self.engine)
 
     def synced(self) -> None:
         """Mark the last completed flush as durable. Call after the engine was synced."""
@@ -538,10 +547,10 @@ class StateMachine:
         """Stage a received snapshot chunk. May run on any thread, but not concurrently with another job."""
         self._receiver.stage(index, term, members, cursor, next_cursor, data, self._generation)
 
-    def lose_departures(self) -> None:
+    def invalidate_migrations(self) -> None:
         """Notify outgoing migrations that any key may have changed."""
-        for departure in self.departures:
-            departure.lose()
+        for cursor in self.migration_cursors:
+            cursor.invalidate()
 
     def install_staged(self, replaces: bool = False) -> None:
         """Durably replace the state with the staged snapshot. May be retried after an `EngineError`.
@@ -589,7 +598,7 @@ class StateMachine:
             "cache_misses": context.misses,
             "clients": len(context.clients.rows),
             "client_answer_bytes": context.clients.size,
-            "forgotten_clients": len(context.clients.forgotten),
+            "forgotten_clients": len(context.clients.expired),
             "origins": len(self._origins.rows),
             "malformed": self.malformed,
             "applied": self.applied,

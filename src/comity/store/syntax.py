@@ -73,7 +73,7 @@ class _Reader:
     def peek(self) -> str:
         return self.words[self.position] if self.position < len(self.words) else ""
 
-    def take(self) -> str:
+    def next_token(self) -> str:
         word = self.peek()
         self.position += 1
         return word
@@ -85,23 +85,23 @@ class _Reader:
             if self.peek() == "":
                 raise ValueError(f"the notation ends before {closing!r}")
             if self.peek() == "|":
-                self.take()
+                self.next_token()
                 choices.append([])
                 continue
             choices[-1].append(self.one())
-        self.take()
+        self.next_token()
         if len(choices) == 1:
             return choices[0]
-        parts = tuple(_together(choice) for choice in choices)
+        parts = tuple(_as_block(choice) for choice in choices)
         return [Argument(_common_name(parts), "oneof", parts=parts)]
 
     def one(self) -> Argument:
-        word = self.take()
+        word = self.next_token()
         if word == "[":
-            argument = _together(self.sequence("]"))
+            argument = _as_block(self.sequence("]"))
             argument = replace(argument, flags=(*argument.flags, "optional"))
         elif word == "{":
-            argument = _together(self.sequence("}"))
+            argument = _as_block(self.sequence("}"))
         elif word.isupper():
             following = self.peek()
             if following and following not in "[]{}|..." and not following.isupper():
@@ -115,7 +115,7 @@ class _Reader:
             argument = Argument(word, kind, key_index=self.keys)
             self.keys += kind == "key"
         if self.peek() == "...":
-            self.take()
+            self.next_token()
             argument = replace(argument, flags=(*argument.flags, "multiple"))
         return argument
 
@@ -125,7 +125,7 @@ def parse(syntax: str) -> list[Argument]:
     return _Reader(syntax).sequence("")
 
 
-def _together(arguments: list[Argument]) -> Argument:
+def _as_block(arguments: list[Argument]) -> Argument:
     if len(arguments) == 1:
         return arguments[0]
     return Argument("-".join(part.name for part in arguments), "block", parts=tuple(arguments))

@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-Name = tuple[int, int, int]
+TxnId = tuple[int, int, int]
 """A transaction ID: (coordinator node, its incarnation, sequence number)."""
 
 
@@ -44,8 +44,8 @@ class TxnOutcome(msgspec.Struct, array_like=True):
 class Record(msgspec.Struct, array_like=True):
     """The stored form of a `TxnTable`."""
 
-    votes: list[tuple[Name, PreparedTxn]]
-    outcomes: list[tuple[Name, TxnOutcome]]
+    votes: list[tuple[TxnId, PreparedTxn]]
+    outcomes: list[tuple[TxnId, TxnOutcome]]
     floors: list[tuple[int, int, int]]
 
 
@@ -60,23 +60,23 @@ class TxnTable:
     transactions hit a lock. Both are local hints that the node reads and clears.
     """
 
-    __slots__ = ("_readers", "_writers", "floors", "hindered", "outcomes", "released", "votes")
+    __slots__ = ("_readers", "_writers", "blocked_coordinators", "floors", "outcomes", "released", "votes")
 
     def __init__(self, data: bytes = b"") -> None:
-        self.votes: dict[Name, PreparedTxn] = {}
-        self.outcomes: dict[Name, TxnOutcome] = {}
+        self.votes: dict[TxnId, PreparedTxn] = {}
+        self.outcomes: dict[TxnId, TxnOutcome] = {}
         self.floors: dict[int, tuple[int, int]] = {}
         """For each coordinator node, the (incarnation, sequence) up to which prepares are rejected."""
-        self._writers: dict[bytes, Name] = {}
+        self._writers: dict[bytes, TxnId] = {}
         self._readers: Counter[bytes] = Counter()
         self.released = False
-        self.hindered: set[int] = set()
+        self.blocked_coordinators: set[int] = set()
         if data:
             record = _decode(data)
             self.outcomes = dict(record.outcomes)
             self.floors = {node: (incarnation, number) for node, incarnation, number in record.floors}
             for name, vote in record.votes:
-                self.keep(name, vote)
+                self.prepare(name, vote)
 
     def encode(self) -> bytes:
         """Encode the table. An empty table is encoded as no bytes."""
@@ -92,7 +92,7 @@ class TxnTable:
         return bool(self.votes)
 
     @property
-    def open(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether any transaction is undecided or has an outcome that is not yet garbage-collected."""
         return bool(self.votes or self.outcomes)
 
@@ -104,7 +104,7 @@ class TxnTable:
             return bool(self._writers or (writes and self._readers))
         return any(key in self._writers or (writes and key in self._readers) for key in keys)
 
-    def keep(self, name: Name, vote: PreparedTxn) -> None:
+    def prepare(self, name: TxnId, vote: PreparedTxn) -> None:
         """Record a yes vote and acquire its locks."""
         self.votes[name] = vote
         self._writers.update(dict.fromkeys(vote.writes, name))
@@ -112,7 +112,7 @@ class TxnTable:
 
     # -- outcomes
 
-    def refuses(self, name: Name) -> bool:
+    def rejects(self, name: TxnId) -> bool:
         """Return True if a transaction can no longer be prepared: it is decided, or so old that it may have
         been.
         """
@@ -120,7 +120,7 @@ class TxnTable:
         return name in self.outcomes or (incarnation, number) <= self.floors.get(node, (0, 0))
 
     def end(
-        self, name: Name, committed: bool, participants: Sequence[int], now_ms: int
+        self, name: TxnId, committed: bool, participants: Sequence[int], now_ms: int
     ) -> PreparedTxn | None:
         """Record a commit or abort and release the locks. Return the yes vote if the transaction was
         prepared.
@@ -134,11 +134,11 @@ class TxnTable:
                 if not self._readers[key]:
                     del self._readers[key]
             self.released = True
-        if vote is not None or not (committed or self.refuses(name)):
+        if vote is not None or not (committed or self.rejects(name)):
             self.outcomes[name] = TxnOutcome(list(participants), committed, now_ms)
         return vote
 
-    def forget(self, name: Name, *, exactly: bool) -> None:
+    def forget(self, name: TxnId, *, exactly: bool) -> None:
         """Garbage-collect an outcome that all participants know, and raise its coordinator's floor.
 
         Unless `exactly` is set, also drop the earlier outcomes from the same coordinator incarnation.

@@ -25,7 +25,7 @@ from comity.store.values.records import decode_cell
 from comity.store.values.rows import Rows
 
 
-class Created:
+class CreatedKeys:
     """Keys created since a flush, which scans must merge with the engine's keys.
 
     They are bucketed by the first byte of their hash and sorted lazily, one bucket at a time, because sorting
@@ -92,8 +92,8 @@ class WriteBackCache:
         self.dirty_bytes = 0
         self.flushing: dict[bytes, Cell] = {}
         self.flushing_bytes = 0
-        self.created = Created()
-        self.flushing_created = Created()
+        self.created = CreatedKeys()
+        self.flushing_created = CreatedKeys()
         self.misses = 0
         self.weight = 0
         """The approximate memory that all keys would take, whether cached or not."""
@@ -104,11 +104,11 @@ class WriteBackCache:
         """Return and cache the cell of a key that is not dirty. A missing key has the cell `ABSENT`."""
         cell = self.flushing.get(key) or self.hot.get(key)
         if cell is None:
-            cell = self._from_below(key)
+            cell = self._read_through(key)
             self._warm(key, cell)
         return cell
 
-    def _from_below(self, key: bytes) -> Cell:
+    def _read_through(self, key: bytes) -> Cell:
         cell = self.cold.get(key)
         if cell is None:
             self.misses += 1
@@ -143,7 +143,7 @@ class WriteBackCache:
         data = cell[0] or b""
         old = self.dirty.get(key)
         if old is None:
-            old = self.flushing.get(key) or self.hot.get(key) or self._from_below(key)
+            old = self.flushing.get(key) or self.hot.get(key) or self._read_through(key)
             self.dirty_bytes += len(key) + len(data)
         else:
             self.dirty_bytes += len(data) - len(old[0] or b"")
@@ -155,7 +155,7 @@ class WriteBackCache:
         else:
             self.weight += weight_of(key, cell[0]) - weight_of(key, before)
         self.dirty[key] = cell
-        if self.changes.wanted:
+        if self.changes.enabled:
             self.changes.touch(key, old, cell)
         return old
 
@@ -178,11 +178,11 @@ class WriteBackCache:
         No key may be written during the iteration.
         """
         start = position.to_bytes(8, "big")
-        above = self._above(start)
+        above = self._unflushed_places(start)
         place = next(above, None)
         family = self.family
         skip = len(family)
-        for engine_key, value in self.engine.scan(family + start, layout.after(family)):
+        for engine_key, value in self.engine.scan(family + start, layout.prefix_end(family)):
             below = engine_key[skip:]
             while place is not None and place < below:
                 cell = self._changed(place[8:])
@@ -205,7 +205,7 @@ class WriteBackCache:
     def _changed(self, key: bytes) -> Cell | None:
         return self.dirty.get(key) or self.flushing.get(key)
 
-    def _above(self, start: bytes) -> Iterator[bytes]:
+    def _unflushed_places(self, start: bytes) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key once for each key that may not be in the engine yet, in order."""
         previous = b""
         for place in merge(self.created.places(start), self.flushing_created.places(start)):
@@ -226,7 +226,7 @@ class WriteBackCache:
         self.flushing_bytes = self.dirty_bytes + len(self.flushing) * KEY_OVERHEAD_BYTES
         self.dirty_bytes = 0
         self.rows.begin_flush()
-        self.flushing_created, self.created = self.created, Created()
+        self.flushing_created, self.created = self.created, CreatedKeys()
         return self.flushing
 
     def end_flush(self) -> None:
@@ -242,7 +242,7 @@ class WriteBackCache:
             self.hot.update(self.flushing)
             self.hot_bytes += size
         self.flushing, self.flushing_bytes = {}, 0
-        self.flushing_created = Created()
+        self.flushing_created = CreatedKeys()
 
     def restart(self, engine: Engine) -> None:
         """Drop all cached and dirty cells, and continue on `engine`."""
@@ -250,7 +250,7 @@ class WriteBackCache:
         self.rows.restart(engine)
         self.hot, self.cold, self.dirty, self.flushing = {}, {}, {}, {}
         self.hot_bytes = self.cold_bytes = self.dirty_bytes = self.flushing_bytes = 0
-        self.created, self.flushing_created = Created(), Created()
+        self.created, self.flushing_created = CreatedKeys(), CreatedKeys()
         self.weight = 0
 
 

@@ -14,7 +14,7 @@ from tests.support.real_nodes import NodeProcess
 
 from comity.formats.errors import FrameError
 from comity.formats.handshake import Hello
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.replica import SeededRng
 
 PORTS = {"redis": ("redis",), "peer": ("stranger", "member"), "admin": ("admin",)}
@@ -102,7 +102,7 @@ def hello_of(node: NodeProcess) -> Hello:
         redis=f"127.0.0.1:{node.port}",
         directory=json.loads((node.data / "identity.json").read_text())["name"],
         nonce=b"n" * 16,
-        formats=READ,
+        formats=SUPPORTED,
     )
 
 

@@ -27,7 +27,7 @@ from comity.formats.handshake import (
     encode_challenge,
     encode_hello,
     encode_proof,
-    encode_refusal,
+    encode_rejection,
     prove,
 )
 from comity.keyspaces.catalogue import FIRST_NUMBER
@@ -141,7 +141,7 @@ def strangers(seed: int, nodes: int) -> Iterator[list[bytes]]:
                 encode_proof(b""),
                 encode_proof(changes.noise(32)),
                 encode_challenge(Challenge(node=hello.node, nonce=b"n" * 16, keyed=False)),
-                encode_refusal("no"),
+                encode_rejection("no"),
                 opening,
             )
         )

@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 
 from comity.formats.errors import FrameError
 from comity.formats.frames import (
-    APART_BYTES,
     MAX_MESSAGES,
     PART_BYTES,
     PART_KIND,
+    ZERO_COPY_BYTES,
     FrameParser,
-    Joiner,
     Message,
+    MessageAssembler,
     encode_frame,
     encode_parts,
     frame_pieces,
@@ -39,7 +39,7 @@ def test_a_frame_has_these_bytes() -> None:
     assert FrameParser().feed(GOLDEN_FRAME) == [messages]
 
 
-@pytest.mark.parametrize("size", [0, APART_BYTES - 1, APART_BYTES, 3 * APART_BYTES])
+@pytest.mark.parametrize("size", [0, ZERO_COPY_BYTES - 1, ZERO_COPY_BYTES, 3 * ZERO_COPY_BYTES])
 def test_a_frame_in_pieces_has_the_same_bytes(size: int) -> None:
     messages: list[Message] = [(1, 2, b"abc"), (70000, 3, b"x" * size)]
     assert b"".join(frame_pieces(messages)) == encode_frame(messages)
@@ -54,7 +54,7 @@ def test_a_part_of_a_message_has_these_bytes() -> None:
 @pytest.mark.parametrize("size", [1, PART_BYTES, PART_BYTES + 1, 3 * PART_BYTES])
 def test_a_message_in_parts_is_put_together_whatever_comes_between(size: int) -> None:
     whole: Message = (1, 2, b"x" * size)
-    parser, joiner = FrameParser(), Joiner(size)
+    parser, joiner = FrameParser(), MessageAssembler(size)
     read = []
     for part in encode_parts(whole):
         assert len(part) < PART_BYTES + 100
@@ -68,7 +68,7 @@ def test_a_message_in_parts_is_put_together_whatever_comes_between(size: int) ->
 )
 def test_a_part_that_cannot_be_ends_the_link(part: bytes) -> None:
     with pytest.raises(FrameError, match="invalid message part"):
-        Joiner(10).join([(1, PART_KIND, part)])
+        MessageAssembler(10).join([(1, PART_KIND, part)])
 
 
 message = st.tuples(st.integers(0, 1 << 32), st.integers(0, 255), st.binary(max_size=300))

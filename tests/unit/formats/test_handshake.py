@@ -22,7 +22,7 @@ from comity.formats.handshake import (
     encode_challenge,
     encode_hello,
     encode_proof,
-    encode_refusal,
+    encode_rejection,
     prove,
 )
 from comity.formats.versions import Formats
@@ -143,9 +143,9 @@ def test_a_first_frame_that_is_no_hello_is_refused(messages: list[Message], word
 @pytest.mark.parametrize("decode", [decode_challenge, decode_proof])
 def test_a_refusal_is_understood_at_any_time(decode: Any) -> None:
     with pytest.raises(FrameError, match="this is cluster 'a'"):
-        decode(only_frame(encode_refusal("this is cluster 'a'")))
+        decode(only_frame(encode_rejection("this is cluster 'a'")))
 
 
 def test_a_long_reason_still_fits_into_a_frame_of_the_handshake() -> None:
     with pytest.raises(FrameError, match="ééé"):
-        decode_proof(only_frame(encode_refusal("é" * 5000)))
+        decode_proof(only_frame(encode_rejection("é" * 5000)))

@@ -317,14 +317,14 @@ def test_a_value_of_ten_megabytes_in_small_chunks_is_copied_a_constant_number_of
     chunks = [data[at : at + 65536] for at in range(0, len(data), 65536)]
     parser = RequestParser()
     walks = 0
-    real = RequestParser._one
+    real = RequestParser._parse_command
 
     def counted(self: RequestParser, buffer: bytes, start: int, commands: list[list[bytes]]) -> int:
         nonlocal walks
         walks += 1
         return real(self, buffer, start, commands)
 
-    monkeypatch.setattr(RequestParser, "_one", counted)
+    monkeypatch.setattr(RequestParser, "_parse_command", counted)
     commands: list[list[bytes]] = []
     for chunk in chunks:
         commands += parser.feed(chunk)

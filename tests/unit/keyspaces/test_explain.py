@@ -14,7 +14,7 @@ from comity.keyspaces.explain import as_text, explain
 from comity.keyspaces.options import LEVELS, checked_options, chosen_level, find_protocol
 from comity.protocols import load
 from comity.store.command_table import TABLE, names_with
-from comity.store.crdt import refusal
+from comity.store.crdt import rejection
 
 PROTOCOLS = load()
 KINDS: dict[str, tuple[str, dict[str, str]]] = {
@@ -154,7 +154,7 @@ def test_gossip_counts_but_does_not_decide() -> None:
     assert not {"INCR", "SET", "EXPIRE"} & set(found)
     for name in found:
         if name.encode() in TABLE and name not in {"MULTI", "EXEC", "WATCH"}:
-            assert refusal(name.encode()) is not None
+            assert rejection(name.encode()) is not None
 
 
 def test_commands_on_several_keys_are_those_that_the_node_takes_key_by_key() -> None:

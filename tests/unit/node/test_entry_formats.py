@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import READ, WITH_ENGINES, Formats
+from comity.formats.versions import SUPPORTED, WITH_ENGINES, Formats
 from comity.store.batches import encode_proposal
 
 
@@ -12,9 +12,9 @@ def test_entry_before_format_8_has_the_two_fields_that_older_nodes_read():
     assert msgspec.msgpack.decode(encode_proposal(5, [b"batch"], WITH_ENGINES)) == [5, [b"batch"]]
 
 
-@pytest.mark.parametrize("newest", [WITH_ENGINES, READ.newest])
+@pytest.mark.parametrize("newest", [WITH_ENGINES, SUPPORTED.newest])
 def test_every_replica_applies_an_entry_in_the_format_of_the_cluster(newest):
-    cluster = Cluster(3, formats=Formats(READ.oldest, newest))
+    cluster = Cluster(3, formats=Formats(SUPPORTED.oldest, newest))
     cluster.elect()
     cluster.run(500)
     assert cluster.call(1, ("SET", "key", "value")) == b"+OK\r\n"

@@ -7,7 +7,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.formats import wal
-from comity.formats.versions import FIRST, READ, Formats
+from comity.formats.versions import FIRST, SUPPORTED, Formats
 from comity.node.storage.wal import HOST_GROUP
 from comity.replica import TransferLeadership
 from comity.store import layout
@@ -60,7 +60,7 @@ class OldCluster(Cluster):
         self.elect()
 
     def finalize(self) -> None:
-        assert self.call(1, ("COMITY.FINALIZE",), within_ms=500) == b":%d\r\n" % READ.newest
+        assert self.call(1, ("COMITY.FINALIZE",), within_ms=500) == b":%d\r\n" % SUPPORTED.newest
 
     def origin_rows(self, node: int) -> list[list]:
         rows = self.engines[node].scan(b"", b"\xff" * layout.PREFIX_BYTES)
@@ -84,7 +84,7 @@ def test_a_cluster_of_the_first_release_keeps_format_1_until_it_is_finalized() -
         assert all(host.health()[0] for host in cluster.hosts.values())
     cluster.finalize()
     cluster.restart_all()
-    assert cluster.formats_in_force() == {READ.newest}
+    assert cluster.formats_in_force() == {SUPPORTED.newest}
 
 
 def test_a_node_with_an_empty_directory_does_not_finalize_the_cluster_that_it_leads() -> None:
@@ -99,10 +99,10 @@ def test_a_new_cluster_that_restarts_in_format_1_still_goes_to_the_newest_format
     cluster = OldCluster(old=(), formats=Formats(FIRST, FIRST))
     cluster.elect()
     assert cluster.call(1, ("SET", "a", 1)) == b"+OK\r\n"
-    cluster.formats = READ
+    cluster.formats = SUPPORTED
     cluster.restart_all()
     cluster.run(100)
-    assert cluster.formats_in_force() == {READ.newest}
+    assert cluster.formats_in_force() == {SUPPORTED.newest}
 
 
 def test_origin_rows_keep_the_old_shape_until_finalize_and_are_all_rewritten_after_it() -> None:

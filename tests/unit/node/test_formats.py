@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import ONCE_FINAL, READ, WITH_ELEMENTS, WITH_REVISIONS, Formats
+from comity.formats.versions import REQUIRES_FINALIZE, SUPPORTED, WITH_ELEMENTS, WITH_REVISIONS, Formats
 from comity.node import NodeLimits
 from comity.node.runtime.dynamic_config import SETTINGS, Setting, anything
 from comity.node.storage.wal import WriteAheadLog
@@ -13,7 +13,7 @@ from comity.store import layout
 from comity.store.errors import StateError
 from comity.store.meta import decode_meta
 
-BEFORE = Formats(READ.oldest, READ.newest - 1)
+BEFORE = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)
 
 
 def restart(cluster: Cluster, node: int, formats: Formats) -> None:
@@ -51,14 +51,14 @@ def test_a_new_format_is_written_once_the_upgrade_is_finalized_and_what_was_ther
     cluster = Cluster(3, bounds=NodeLimits(flush_interval_ns=1), formats=BEFORE)
     cluster.elect()
     assert cluster.call(1, ("SET", "old", "1")) == b"+OK\r\n"
-    for node, formats in ((1, READ), (2, READ), (3, READ), (2, BEFORE), (2, READ)):
+    for node, formats in ((1, SUPPORTED), (2, SUPPORTED), (3, SUPPORTED), (2, BEFORE), (2, SUPPORTED)):
         restart(cluster, node, formats)
         assert written(cluster) == {(BEFORE.newest, BEFORE.newest)}
     assert all(host.health()[0] for host in cluster.hosts.values())
     assert finalize(cluster, 3) == finalize(cluster, 3) == b":8\r\n"
     cluster.run(100)
     assert cluster.call(1, ("SET", "new", "2")) == b"+OK\r\n"
-    assert written(cluster) == {(READ.newest, READ.newest)}
+    assert written(cluster) == {(SUPPORTED.newest, SUPPORTED.newest)}
     for node in cluster.hosts:
         assert cluster.call(node, ("MGET", "old", "new")) == b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n"
     said = "the cluster has format 8, and node 3 reads formats 1 to 7; start a newer version of comity"
@@ -73,9 +73,9 @@ def test_nothing_is_finalized_while_a_member_is_older_or_may_be() -> None:
     cluster = Cluster(3, formats=BEFORE)
     cluster.elect()
     for node in (1, 2):
-        restart(cluster, node, READ)
+        restart(cluster, node, SUPPORTED)
     assert b"node 3 reads formats 1 to 7; upgrade it" in finalize(cluster, 1)
-    restart(cluster, 3, READ)
+    restart(cluster, 3, SUPPORTED)
     cluster.kill(3)
     cluster.elect()
     assert b"node 3 is unreachable" in finalize(cluster, 1)
@@ -86,13 +86,13 @@ def test_nothing_is_finalized_while_a_member_is_older_or_may_be() -> None:
 
 def test_settings_keep_to_what_the_version_before_knows_until_then(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SETTINGS, "new", Setting("", anything, "", since=WITH_REVISIONS))
-    cluster = Cluster(1, formats=Formats(READ.oldest, WITH_REVISIONS - 1))
+    cluster = Cluster(1, formats=Formats(SUPPORTED.oldest, WITH_REVISIONS - 1))
     cluster.elect()
-    restart(cluster, 1, READ)
+    restart(cluster, 1, SUPPORTED)
     assert cluster.call(1, ("CONFIG", "SET", "timeout", 9)) == b"+OK\r\n"
     assert not cluster.hosts[1].control.catalogue.revisions
     later = [("CONFIG", *words.split()) for words in ("SETON 1 timeout 1", "SET new 1", "HISTORY")]
-    assert all(ONCE_FINAL.encode() in cluster.call(1, command) for command in later)
+    assert all(REQUIRES_FINALIZE.encode() in cluster.call(1, command) for command in later)
     finalize(cluster, 1)
     assert [cluster.call(1, command)[:1] for command in later] == [b"+", b"+", b"$"]
 
@@ -106,13 +106,13 @@ def test_a_new_cluster_needs_no_format_that_its_version_does_not_read() -> None:
 
 
 def test_commands_that_older_nodes_do_not_know_wait_until_there_are_none() -> None:
-    cluster = Cluster(3, formats=Formats(READ.oldest, WITH_ELEMENTS - 1))
+    cluster = Cluster(3, formats=Formats(SUPPORTED.oldest, WITH_ELEMENTS - 1))
     cluster.elect()
     for node in (1, 2):
-        restart(cluster, node, READ)
-        said = f"-ERR 'sadd' {ONCE_FINAL}\r\n".encode()
+        restart(cluster, node, SUPPORTED)
+        said = f"-ERR 'sadd' {REQUIRES_FINALIZE}\r\n".encode()
         assert cluster.call(node, ("SADD", "s", "m")) == said
-    restart(cluster, 3, READ)
+    restart(cluster, 3, SUPPORTED)
     finalize(cluster, 2)
     assert cluster.call(2, ("SET", "a", "1")) == b"+OK\r\n"
     assert cluster.call(2, ("SADD", "s", "m")) == b":1\r\n"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from comity.formats.errors import CorruptLog, CutLog
+from comity.formats.errors import CorruptLog, TruncatedLog
 from comity.node.runtime.turn import JournalWrite
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica import Record
@@ -171,9 +171,9 @@ def test_a_log_that_ends_before_what_was_durable_is_refused_wherever_it_was_cut(
     last = max(ends)
     assert WriteAheadLog.recover([(name, data)], durable=last).frames_recovered == last
     for cut in range(len(data)):
-        with pytest.raises(CutLog, match=f"frames up to {last} were durable"):
+        with pytest.raises(TruncatedLog, match=f"frames up to {last} were durable"):
             WriteAheadLog.recover([(name, data[:cut])], durable=last)
     torn = data[: ends[last - 1] + 5]
     assert WriteAheadLog.recover([(name, torn)], durable=last - 1).frames_recovered == last - 1
-    with pytest.raises(CutLog):
+    with pytest.raises(TruncatedLog):
         WriteAheadLog.recover([], durable=last)

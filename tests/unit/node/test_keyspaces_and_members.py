@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node.runtime import messages
 from comity.node.runtime.errors import NO_MEMBER
@@ -190,14 +190,14 @@ def test_a_number_whose_data_was_lost_is_not_added_again() -> None:
     host = cluster.hosts[leader(cluster)]
     gone = next(node for node in cluster.hosts if node != leader(cluster))
     outcomes: list[Outcome] = []
-    host.peers.introduced(gone, "", 1, "its directory", READ)
+    host.peers.introduced(gone, "", 1, "its directory", SUPPORTED)
     remove(cluster, gone)
-    host.peers.introduced(gone, "", 1, "an empty one", READ)
+    host.peers.introduced(gone, "", 1, "an empty one", SUPPORTED)
     host.administer("default", AddMember(cluster.members[gone - 1]), outcomes.append)
     (outcome,) = outcomes
     assert isinstance(outcome, Refused)
     assert "is back with an empty data directory" in outcome.detail
-    assert host.peers.introduced(gone, "", 2, "its directory", READ) == ""
+    assert host.peers.introduced(gone, "", 2, "its directory", SUPPORTED) == ""
     administer(cluster, AddMember(cluster.members[gone - 1]))
 
 

@@ -114,14 +114,14 @@ def test_keys_that_hold_much_leave_a_few_at_a_time() -> None:
     departure = MigrationCursor(machine.context, b"big:")
     for again in (False, True):
         if again:  # Now they are known to have changed.
-            departure.again(names)
+            departure.requeue(names)
         found: list[bytes] = []
         while some := departure.next(512):
             assert len(some) <= 3
             found += [name for name, _ in some]
         assert set(found) == names
         assert departure.walked
-        assert departure.rests
+        assert departure.is_drained
 
 
 def test_a_target_that_cannot_be_told_of_clients_yet_is_told_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.waiting import run_until
 
-from comity.formats.versions import READ, WITH_ENTRY_FORMATS, Formats
+from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS, Formats
 from comity.node.control import clock
 from comity.node.groups.keyed import key_walks
 from comity.node.runtime import messages
@@ -20,7 +20,7 @@ MARK = "expiring-payload"
 class Nodes(Cluster):
     """A cluster with a keyspace `k`, adjustable clocks, and a record of the message kinds sent."""
 
-    def __init__(self, mode, *options, count=3, formats=READ):
+    def __init__(self, mode, *options, count=3, formats=SUPPORTED):
         self.ahead_ms = {}
         self.kinds = set()
         super().__init__(count, formats=formats)
@@ -66,7 +66,7 @@ class Nodes(Cluster):
     def stored(self):
         """The number of cells, on all running nodes, that still hold the expiring payload."""
         groups = [group for host in self.hosts.values() for group in host.directory.places[b"k"].groups]
-        cells = [cell for group in groups for _, _, cell in group.machine.look()]
+        cells = [cell for group in groups for _, _, cell in group.machine.peek_walk()]
         return sum(MARK.encode() in cell for cell in cells)
 
     def isolate(self, node):
@@ -110,7 +110,7 @@ def test_expired_keys_are_reclaimed_unread_after_a_restart_and_other_keys_stay(m
     assert [nodes.ask(2, "GET", f"k:{n}") for n in range(3)] == [b"overwritten", b"extended", None]
     if mode != "quorum":  # A quorum keyspace keeps tombstones for its grace period.
         cells = nodes.replica(1).machine
-        nodes.until(lambda: sum(name[:1] == b"k" for _, name, _ in cells.look()) == 2)
+        nodes.until(lambda: sum(name[:1] == b"k" for _, name, _ in cells.peek_walk()) == 2)
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -214,7 +214,7 @@ def test_keys_are_reclaimed_where_the_coordinator_holds_no_copy():
 
 
 def test_no_new_message_is_sent_before_the_upgrade_is_finalized():
-    nodes = Nodes("paxos", formats=Formats(READ.oldest, WITH_ENTRY_FORMATS - 1))
+    nodes = Nodes("paxos", formats=Formats(SUPPORTED.oldest, WITH_ENTRY_FORMATS - 1))
     fill(nodes, [0], "PX", 100)
     fill(nodes, [1])
     nodes.wait(4000)

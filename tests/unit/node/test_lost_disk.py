@@ -6,7 +6,7 @@ from tests.support.acl_cluster import Guarded
 from tests.support.memory_cluster import Cluster
 
 from comity.formats import wal
-from comity.formats.versions import FIRST, READ, Formats
+from comity.formats.versions import FIRST, SUPPORTED, Formats
 from comity.node import NodeLimits, WriteAheadLog
 from comity.node.storage.wal import HOST_GROUP, Boot
 from comity.replica import AddMember, Member
@@ -61,7 +61,7 @@ def formed(**options):
     return cluster
 
 
-@pytest.mark.parametrize("formats", [READ, FORMAT_7], ids=["finalized", "not finalized"])
+@pytest.mark.parametrize("formats", [SUPPORTED, FORMAT_7], ids=["finalized", "not finalized"])
 def test_empty_member_forms_no_quorum_after_full_restart_and_rejoins_with_its_directory(formats):
     cluster = formed(formats=formats, bounds=NodeLimits(segment_bytes=500, log_bytes=1000, flush_bytes=200))
     for number in range(30):  # Enough to remove the segment of the first contact.
@@ -114,7 +114,9 @@ def test_new_node_is_not_ready_before_the_format_is_chosen_when_a_member_starts_
         if milliseconds == 500:
             cluster.start(3)
         cluster.run(1)
-        assert all(host.context.format == READ.newest for host in cluster.hosts.values() if host.health()[0])
+        assert all(
+            host.context.format == SUPPORTED.newest for host in cluster.hosts.values() if host.health()[0]
+        )
     assert all(host.health()[0] for host in cluster.hosts.values())
     assert cluster.call(2, ("ACL", "SETUSER", "app"), within_ms=8000) == OK
 
@@ -134,7 +136,7 @@ def test_node_that_first_met_the_empty_directory_takes_the_name_in_the_catalogue
     cluster.kill(2)
     cluster.start(3)
     late = cluster.hosts[3].peers
-    assert late.introduced(2, "", 9, "empty", READ) == ""
+    assert late.introduced(2, "", 9, "empty", SUPPORTED) == ""
     cluster.run(2000)
     assert "comity rebuild" in late.rejected[2]
     late.frame(2, [])
@@ -158,7 +160,11 @@ def test_empty_member_that_one_peer_refuses_does_not_vote_with_a_peer_that_never
 
 def test_node_that_is_not_a_member_may_change_its_directory():
     peers = formed().hosts[1].peers
-    assert peers.introduced(4, "", 1, "first", READ) == peers.introduced(4, "", 1, "second", READ) == ""
+    assert (
+        peers.introduced(4, "", 1, "first", SUPPORTED)
+        == peers.introduced(4, "", 1, "second", SUPPORTED)
+        == ""
+    )
 
 
 @pytest.mark.parametrize("unnumbered", [False, True])
@@ -184,12 +190,12 @@ def test_node_that_connected_before_it_was_invited_must_show_its_invitation():
     cluster = Guarded()
     leader = cluster.hosts[1].default.core.leader
     for host in cluster.hosts.values():
-        assert host.peers.introduced(4, "", 1, "disk 4", READ) == ""
+        assert host.peers.introduced(4, "", 1, "disk 4", SUPPORTED) == ""
     invitation = cluster.call(leader, ("COMITY.TOKEN", "INVITE", 4), within_ms=2000).split()[1].decode()
     cluster.hosts[leader].administer("default", AddMember(Member(4, "host4:1")), lambda _: None)
     cluster.run(500)
     for host in cluster.hosts.values():
         assert "start it with --join-token" in host.peers.rejected[4]
-        assert host.peers.introduced(4, "", 2, "disk 4", READ, invitation) == ""
+        assert host.peers.introduced(4, "", 2, "disk 4", SUPPORTED, invitation) == ""
     cluster.run(500)
     assert not any(host.peers.rejected for host in cluster.hosts.values())

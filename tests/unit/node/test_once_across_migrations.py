@@ -3,7 +3,7 @@
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import READ, Formats
+from comity.formats.versions import SUPPORTED, Formats
 
 OK, QUEUED = b"+OK\r\n", b"+QUEUED\r\n"
 END = b"$3\r\nend\r\n"
@@ -105,18 +105,18 @@ def test_script_is_rejected_and_not_run():
 
 
 def test_records_from_before_the_upgrade_answer_retries_but_no_request_to_a_new_keyspace():
-    cluster = started(formats=Formats(READ.oldest, 7))
+    cluster = started(formats=Formats(SUPPORTED.oldest, 7))
     retry = ("CLIENT", "ONCE", "app", 1, "INCR", "n")
     assert call(cluster, retry) == b":1\r\n"
     assert transaction(cluster, 1, ("INCR", "n")) == b"*1\r\n:2\r\n"
     assert all(row.receipts is None for row in cluster.hosts[1].default.machine.context.clients.rows.values())
-    cluster.formats = READ
+    cluster.formats = SUPPORTED
     cluster.kill(1)
     cluster.start(1)
     cluster.elect()
     cluster.run(200)
-    assert call(cluster, ("COMITY.FINALIZE",)) == b":%d\r\n" % READ.newest
-    assert cluster.hosts[1].context.format == READ.newest
+    assert call(cluster, ("COMITY.FINALIZE",)) == b":%d\r\n" % SUPPORTED.newest
+    assert cluster.hosts[1].context.format == SUPPORTED.newest
     change(cluster, "CREATE k")
     assert call(cluster, retry) == b":1\r\n"
     assert transaction(cluster, 1, ("INCR", "n")) == b"*1\r\n:2\r\n"

@@ -6,7 +6,7 @@ import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
 
-from comity.store.scripts.libraries import written
+from comity.store.scripts.libraries import encode_dump
 
 OK = b"+OK\r\n"
 
@@ -127,5 +127,5 @@ def test_libraries_that_were_refused_take_no_room_and_there_are_only_so_many(clu
         assert again == b"-ERR Library 'kept' already exists\r\n"
     assert cluster.call(1, ("FUNCTION", "LOAD", library("other"))) == b"$5\r\nother\r\n"
     many = {str(number): b"#!lua name=many" for number in range(101)}
-    refused = cluster.call(1, ("FUNCTION", "RESTORE", written(many)))
+    refused = cluster.call(1, ("FUNCTION", "RESTORE", encode_dump(many)))
     assert refused == b"-ERR the limit is 100 libraries and 1,048,576 bytes of code in total\r\n"

@@ -55,16 +55,16 @@ def test_a_move_that_waits_keeps_no_more_than_the_names_of_what_is_written(
     machine = cluster.hosts[1].default.machine
     departure = migration_cursor.MigrationCursor(machine.context, b"k:")
     assert departure.next(512) == []
-    machine.departures.append(departure)
+    machine.migration_cursors.append(departure)
     for number in range(20):
         assert cluster.call(1, ("SET", f"k:{number}", "x"), within_ms=500) == OK
-        departure.flushes()
-        assert len(departure._flushed) <= migration_cursor.FLUSHES
+        departure.on_flush()
+        assert len(departure._flushed) <= migration_cursor.MAX_QUEUED_FLUSHES
     found = {key for key, _ in departure.next(512)} | {key for key, _ in departure.next(512)}
     assert found == {b"k:%d" % number for number in range(20)}
-    monkeypatch.setattr(migration_cursor, "MOST_AGAIN", -100)
+    monkeypatch.setattr(migration_cursor, "MAX_BACKLOG", -100)
     for _ in range(4):
-        departure.flushes()
+        departure.on_flush()
     assert departure.emptied
 
 

@@ -33,7 +33,7 @@ def cluster_of(*names: str, count: int = 3) -> Cluster:
 def ledgers(cluster: Cluster) -> list[TxnTable]:
     """Of all groups on all nodes."""
     return [
-        served.machine.context.ledger
+        served.machine.context.txns
         for host in cluster.hosts.values()
         for served in host.directory.replicas.values()
     ]
@@ -53,7 +53,7 @@ def test_commands_on_keys_of_several_keyspaces_are_done_together(node: int) -> N
     for other in cluster.hosts:
         assert cluster.call(other, ("GET", "b:x")) == b"$2\r\n30\r\n"
     cluster.run(2000)
-    assert not any(ledger.open for ledger in ledgers(cluster))
+    assert not any(ledger.has_pending for ledger in ledgers(cluster))
 
 
 def prepared(cluster: Cluster, node: int) -> Callable[[], None]:
@@ -80,7 +80,7 @@ def prepared(cluster: Cluster, node: int) -> Callable[[], None]:
 
 def open_ones(cluster: Cluster) -> list[TxnTable]:
     return [
-        served.machine.context.ledger
+        served.machine.context.txns
         for host in cluster.hosts.values()
         for served in host.directory.replicas.values()
         if served.name in NAMES
@@ -465,10 +465,10 @@ def test_who_asks_for_an_outcome_that_is_forgotten_is_not_told_that_it_was_refus
     group: Any = SimpleNamespace(ledger=ledger, now_ms=0)
     ledger.end(name, True, [1, 2], 0)
     ledger.outcomes[name] = TxnOutcome([1, 2], True, 0)
-    assert two_phase.ask(group, two_phase.encode_ask(name, [1, 2])) == two_phase.COMMITTED
+    assert two_phase.query_vote(group, two_phase.encode_ask(name, [1, 2])) == two_phase.COMMITTED
     ledger.forget(name, exactly=True)
-    assert two_phase.ask(group, two_phase.encode_ask(name, [1, 2])) == two_phase.FORGOTTEN
-    assert two_phase.ask(group, two_phase.encode_ask((1, 1, 8), [1, 2])) == two_phase.REFUSED
+    assert two_phase.query_vote(group, two_phase.encode_ask(name, [1, 2])) == two_phase.FORGOTTEN
+    assert two_phase.query_vote(group, two_phase.encode_ask((1, 1, 8), [1, 2])) == two_phase.REFUSED
 
 
 def test_a_key_is_left_to_others_for_a_moment_however_many_are_left_after_it() -> None:
@@ -489,7 +489,7 @@ def test_a_group_whose_keys_have_left_tells_nothing_of_them_to_who_goes_by_the_m
     cluster.elect()
     cluster.call(1, ("SET", "a", "1"))
     machine = cluster.hosts[1].default.machine
-    machine.context.sealed = 7
+    machine.context.frozen_version = 7
     for command in (encode_versions(6, [b"a"]), [SEE, b"1000", b"6", b"a"]):
         assert machine.read([command], 2) == [MOVED]
     for command in (encode_versions(7, [b"a"]), [SEE, b"1000", b"7", b"a"]):
@@ -501,7 +501,7 @@ def test_votes_are_written_also_by_a_node_that_has_not_heard_of_their_format_yet
     cluster.elect()
     cluster.call(1, ("SET", "a", "1"))
     machine = cluster.hosts[1].default.machine
-    machine.context.ledger.floors[1] = (1, 1)
+    machine.context.txns.floors[1] = (1, 1)
     job = machine.begin_flush(FIRST)
     assert job is not None
-    assert decode_meta(job.meta, 0).ledger == machine.context.ledger.encode() != b""
+    assert decode_meta(job.meta, 0).ledger == machine.context.txns.encode() != b""

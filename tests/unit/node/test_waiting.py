@@ -201,9 +201,9 @@ def test_waiting_outlasts_a_change_of_leader() -> None:
 
 def test_a_snapshot_may_bring_what_is_waited_for() -> None:
     machine = Cluster(1).hosts[1].default.machine
-    machine.awaited.add(b"l")
+    machine.blocked_keys.add(b"l")
     machine._load()
-    assert list(machine.arrivals()) == [b"l"]
+    assert list(machine.drain_ready_keys()) == [b"l"]
 
 
 @pytest.mark.parametrize("replication", ["paxos", "chain"])

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import READ, Formats
+from comity.formats.versions import SUPPORTED, Formats
 from comity.node import Host
 
 DAY_MS = 86_400_000
@@ -145,6 +145,6 @@ def test_reset_restores_expiry_after_all_clocks_were_ahead(offsets, count):
 
 
 def test_reset_is_refused_before_the_upgrade_is_finalized():
-    cluster = Cluster(formats=Formats(READ.oldest, 7))
+    cluster = Cluster(formats=Formats(SUPPORTED.oldest, 7))
     assert b"comity upgrade finalize" in call(cluster, cluster.elect(), "COMITY.RESETCLOCK")
     assert not any(host.clock.has_majority for host in cluster.hosts.values()), "old nodes were asked"

@@ -14,7 +14,7 @@ import pytest
 from tests.unit.security.ports import Served, answer, heard, served
 
 from comity.formats.frames import FrameParser
-from comity.formats.handshake import Hello, decode_refusal, encode_hello, encode_proof
+from comity.formats.handshake import Hello, decode_rejection, encode_hello, encode_proof
 from comity.server import certificates
 from comity.server.certificates import NODE, USER, Identity
 
@@ -38,7 +38,7 @@ def refused(node: Served, shows: tuple[str, str] | None, hello: Hello) -> str:
     except (ssl.SSLError, ConnectionError):
         return "silence"
     frames = FrameParser(1 << 12).feed(data)
-    return decode_refusal(frames[0]) if frames else "silence"
+    return decode_rejection(frames[0]) if frames else "silence"
 
 
 def test_whoever_has_a_password_is_served(node: Served) -> None:
@@ -99,7 +99,7 @@ def test_a_node_without_the_key(node: Served) -> None:
         assert heard(connection)
         connection.sendall(encode_proof(bytes(32)))
         frames = FrameParser(1 << 12).feed(heard(connection))
-        assert "different cluster key" in decode_refusal(frames[0])
+        assert "different cluster key" in decode_rejection(frames[0])
 
 
 def test_a_hello_that_was_recorded(node: Served) -> None:

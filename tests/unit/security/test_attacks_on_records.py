@@ -9,7 +9,7 @@ import pytest
 from tests.support.acl_cluster import Guarded
 
 from comity.cli.main import main
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.ops.local.cluster import LocalCluster
 from comity.replica import AddMember, Member, Refused
 from comity.security.chain import Line
@@ -117,11 +117,11 @@ def test_a_node_that_nobody_has_invited() -> None:
     assert isinstance(refused[0], Refused)
     answer = cluster.call(host.context.node, ("COMITY.TOKEN", "INVITE", 4), within_ms=2000)
     invitation = answer.split(b"\r\n")[1].decode()
-    assert host.peers.introduced(4, "", 1, "first", READ, "other")
-    assert host.peers.introduced(4, "", 1, "first", READ, invitation) == ""
+    assert host.peers.introduced(4, "", 1, "first", SUPPORTED, "other")
+    assert host.peers.introduced(4, "", 1, "first", SUPPORTED, invitation) == ""
     cluster.run(500)
-    assert host.peers.introduced(4, "", 1, "second", READ, invitation)
-    assert host.peers.introduced(4, "", 2, "first", READ) == ""
+    assert host.peers.introduced(4, "", 1, "second", SUPPORTED, invitation)
+    assert host.peers.introduced(4, "", 2, "first", SUPPORTED) == ""
 
 
 def test_command_lines_have_no_secrets(tmp_path: Path) -> None:

@@ -65,7 +65,7 @@ expiring = st.builds(
 )
 rows = st.integers(0, 5).map(lambda n: layout.row_key(layout.family_prefix(PREFIX, layout.FAMILY_ROWS), n))
 places = cells | expiring | rows
-ends = places | places.map(lambda place: place + b"\0") | st.just(PREFIX) | st.just(layout.after(PREFIX))
+ends = places | places.map(lambda place: place + b"\0") | st.just(PREFIX) | st.just(layout.prefix_end(PREFIX))
 
 
 @given(
@@ -95,11 +95,11 @@ def test_a_thousand_keys_that_expire_together_come_in_order_again_and_again() ->
         engine.write(puts)
     for start in (family, puts[500][0], puts[999][0] + b"\0"):
         for _ in range(2):
-            assert list(sealed.scan(start, layout.after(family))) == list(
-                plain.scan(start, layout.after(family))
+            assert list(sealed.scan(start, layout.prefix_end(family))) == list(
+                plain.scan(start, layout.prefix_end(family))
             )
     sealed.write([(puts[7][0], None)])
-    assert puts[7] not in list(sealed.scan(family, layout.after(family)))
+    assert puts[7] not in list(sealed.scan(family, layout.prefix_end(family)))
 
 
 def test_sealing_goes_on_when_all_numbers_were_used() -> None:

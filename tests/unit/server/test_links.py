@@ -19,12 +19,12 @@ from comity.formats.handshake import (
     Hello,
     decode_challenge,
     decode_proof,
-    decode_refusal,
+    decode_rejection,
     encode_hello,
     encode_proof,
     prove,
 )
-from comity.formats.versions import READ, Formats
+from comity.formats.versions import SUPPORTED, Formats
 from comity.node import NodeLimits
 from comity.observe.log import level_of
 from comity.server import peer_client, peer_server
@@ -62,7 +62,7 @@ class StandIn:
         return self.unwanted or self.unreadable(peer, formats)
 
     def unreadable(self, peer: int, formats: Formats) -> str:
-        return formats.objection(self.format, "the cluster", f"node {peer}")
+        return formats.unsupported_reason(self.format, "the cluster", f"node {peer}")
 
     def link_up(self, peer: int, formats: Formats) -> None:
         self.up.add(peer)
@@ -88,7 +88,7 @@ class Node:
         directory: str = "",
         given: bool = False,
         address: str = "127.0.0.1:0",
-        formats: Formats = READ,
+        formats: Formats = SUPPORTED,
     ) -> None:
         self.peers = StandIn()
         self.peers.own_formats = formats
@@ -313,7 +313,7 @@ def test_a_stranger_that_claims_a_nodes_number_is_found_out_by_asking_that_node(
         stranger = await Stranger(one).dial()
         await stranger.greet(hello_of(2))
         stranger.writer.write(encode_proof(b""))
-        reason = decode_refusal(await stranger.frame())
+        reason = decode_rejection(await stranger.frame())
         assert "node 2 at " in reason
         assert "did not send this handshake" in reason
         assert await stranger.frame() == []
@@ -331,7 +331,7 @@ def test_a_proof_for_one_challenge_does_for_no_other() -> None:
         await second.greet(hello)
         proof = encode_proof(prove(KEY.encode(), DIALLER, hello, challenge))
         second.writer.write(proof)
-        assert "has a different cluster key" in decode_refusal(await second.frame())
+        assert "has a different cluster key" in decode_rejection(await second.frame())
         first.writer.write(proof)
         assert decode_proof(await first.frame())
 
@@ -555,7 +555,7 @@ def test_a_peer_that_refuses_again_and_again_is_noted_once() -> None:
         node = Node(1)
         for reason in ("not yet", "not yet", "never", "never"):
             node.port.introductions.refused_by(2, reason)
-        node.port.introductions.up(2, READ)
+        node.port.introductions.up(2, SUPPORTED)
         node.port.introductions.refused_by(2, "never")
         assert [fields["reason"] for _, fields in node.noted] == ["not yet", "never", "never"]
 

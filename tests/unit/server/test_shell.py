@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 from comity.elapsed import elapsed_ns
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.node import Host, Job, JournalWrite, NodeLimits, Turn
 from comity.node.runtime.metrics import Metrics
 from comity.server import driver as shells
@@ -27,7 +27,13 @@ class StandIn:
 
     def __init__(self) -> None:
         self.config = SimpleNamespace(
-            cluster="test", node=1, members=(), bounds=NodeLimits(), directory="", formats=READ, invitation=""
+            cluster="test",
+            node=1,
+            members=(),
+            bounds=NodeLimits(),
+            directory="",
+            formats=SUPPORTED,
+            invitation="",
         )
         self.incarnation = 1
         self.metrics = Metrics()

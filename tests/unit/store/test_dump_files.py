@@ -9,7 +9,7 @@ import pytest
 
 from comity.formats.errors import FormatError
 from comity.store.rdb.files import UNCHECKED, VERSION, entries
-from comity.store.rdb.reading import read
+from comity.store.rdb.reading import decode_value
 from comity.store.rdb.writing import length, string
 
 VALUES = {
@@ -38,7 +38,7 @@ def test_every_key_comes_with_its_value() -> None:
     assert [entry.key for entry in found] == list(VALUES)
     for entry in found:
         assert entry.dump.endswith(VERSION + UNCHECKED)
-        assert read(entry.dump[:-10]) == VALUES[entry.key][1]
+        assert decode_value(entry.dump[:-10]) == VALUES[entry.key][1]
 
 
 def test_times_databases_and_functions_are_told() -> None:

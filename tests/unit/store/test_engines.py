@@ -241,13 +241,13 @@ def test_what_the_surroundings_refuse_is_written_once_they_allow_it(
     engine.write(many.items(), clear=[(b"go", b"gp")])
     view = engine.view()
     with trouble():
-        for attempt in (engine.sync, engine.sync, lambda: engine.write([(b"new", b"1")]), engine.mend):
+        for attempt in (engine.sync, engine.sync, lambda: engine.write([(b"new", b"1")]), engine.recover):
             with pytest.raises(EngineError) as caught:
                 attempt()
             assert not caught.value.damage
         assert content(engine) == {b"old": b"1", **many}, "it can be read all the time"
         assert engine.get_many([b"old", b"000000", b"new"]) == [b"1", many[b"000000"], None]
-    engine.mend()
+    engine.recover()
     assert content(engine) == {b"old": b"1", **many}
     with pytest.raises(EngineError, match="the view is closed"):
         view.get(b"old")
@@ -283,7 +283,7 @@ def test_a_large_value_that_did_not_fit_is_the_writers_to_repeat(tmp_path: Path)
     engine.write([(b"small", b"1")])
     with no_room_in_files(), pytest.raises(EngineError):
         engine.write([(b"large", large)])
-    engine.mend()
+    engine.recover()
     assert content(engine) == {b"small": b"1"}
     engine.write([(b"large", large)])
     assert content(engine) == {b"small": b"1", b"large": large}

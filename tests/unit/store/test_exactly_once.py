@@ -156,7 +156,7 @@ def test_it_is_known_for_a_time_and_then_leaves_nothing_behind() -> None:
     assert once(replica, "old 1 INCR n") == b":2\r\n"
     replica.flush()
     family = layout.family_prefix(layout.generation_prefix(7, 2), layout.FAMILY_FORGOTTEN)
-    assert len(list(replica.engine.scan(family, layout.after(family)))) == 1, "a, when old came again"
+    assert len(list(replica.engine.scan(family, layout.prefix_end(family)))) == 1, "a, when old came again"
 
 
 def test_where_too_many_were_forgotten_no_new_client_begins_until_their_time_is_over() -> None:

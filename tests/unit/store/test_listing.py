@@ -147,8 +147,8 @@ def test_a_malformed_scan_has_redis_own_error(words: tuple[bytes, ...], error: s
 
 def test_few_keys_are_counted_and_many_estimated() -> None:
     cells = Cells(10_000)
-    assert count_cells(cells.walk, there, most=20_000) == (9_000, True)
-    estimated, exact = count_cells(cells.walk, there, most=2_000)
+    assert count_cells(cells.walk, there, limit=20_000) == (9_000, True)
+    estimated, exact = count_cells(cells.walk, there, limit=2_000)
     assert not exact
     assert abs(estimated - 9_000) < 500
     assert count_cells(Cells(0).walk, there) == (0, True)

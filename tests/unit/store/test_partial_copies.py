@@ -118,7 +118,7 @@ def run_across(shard_of, args, now_ms):
             request = excerpts.encode_fetch(1 << 20, 0, {key: found.wanted_rows(key, 1 << 20)})
             found.add([key], shard_of[key].machine.read([request], 2)[0].partition(b"\r\n")[2][:-2])
         _, reply, outcome = run_on(found, lambda trial: trial.do(args), 2)
-        if not (lacking := found.lacking()):
+        if not (lacking := found.keys_to_fetch()):
             break
     for key, _, commands in outcome:
         assert not commands or all(answer[:1] != b"-" for answer in shard_of[key].run(*commands))

@@ -139,11 +139,11 @@ def test_no_answer_is_endless(monkeypatch: pytest.MonkeyPatch) -> None:
     replica.run([b"SET", b"50", b"v"], [b"SET", b"51", b"v"])
     replica.log.now_ms += 10
     replica.run(words("PING"))
-    monkeypatch.setattr(ranges, "MOST", 5)
+    monkeypatch.setattr(ranges, "MAX_SCANNED", 5)
     following, found = ask(replica, b"", b"a")
     assert (following is None, found) == (False, [])
     assert everything(replica) == [b"50", b"51"]
-    monkeypatch.setattr(ranges, "MOST_BYTES", 1)
+    monkeypatch.setattr(ranges, "MAX_REPLY_BYTES", 1)
     assert ask(replica, b"5", b"6") == [b"50\0", [b"50"]]
 
 

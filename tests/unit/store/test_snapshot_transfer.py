@@ -9,12 +9,12 @@ import pytest
 from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.snapshots import decode_chunk, encode_chunk, encode_part
-from comity.formats.versions import READ
+from comity.formats.versions import SUPPORTED
 from comity.store import layout
 from comity.store.engines.memory import MemoryEngine
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import SnapshotError, StateError
-from comity.store.snapshots import IDLE_MS, SnapshotChunkData
+from comity.store.snapshots import IDLE_TIMEOUT_MS, SnapshotChunkData
 from comity.store.state_machine import StateMachine
 from comity.store.values import records
 
@@ -75,7 +75,7 @@ def test_a_snapshot_of_an_earlier_format_is_read_and_what_is_written_since_is_in
     sender.run(words("SET a 1"), words("SET b 2 PX 5000"))
     sender.flush(1)
     copy.log = sender.log
-    copy.log.format = READ.newest
+    copy.log.format = SUPPORTED.newest
     copy.copy_from(sender, 500)
     assert copy.run(words("SET c 3")) == [b"+OK\r\n"]
     copy.flush()
@@ -263,7 +263,7 @@ def test_two_readers_share_a_view_which_closes_after_both(sender: Replica) -> No
 
 def test_a_view_that_nobody_reads_is_closed(sender: Replica) -> None:
     assert sender.machine.snapshot_chunk(b"", 0, 100) is not None
-    sender.log.now_ms += IDLE_MS + 1
+    sender.log.now_ms += IDLE_TIMEOUT_MS + 1
     sender.run(words("SET a v"))
     sender.flush()
     assert sender.machine.stats()["snapshot_views"] == 0

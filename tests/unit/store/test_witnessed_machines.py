@@ -8,7 +8,7 @@ import pytest
 from tests.support.state_machines import SMALL
 from tests.support.type_commands import GRAMMAR, OTHERS, made, templates
 
-from comity.store.batch_dedup import SESSIONS
+from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Batch
 from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.change_feed import UNWATCHED
@@ -45,7 +45,7 @@ def test_answers_and_checkpoints_are_alike(seed: int) -> None:
     for index in range(1, 60):
         stock, signed = ([made(draw, draw.choice(ALL)) for _ in range(5)] for _ in range(2))
         stock.append([b"CLIENT", b"ONCE", b"%d" % draw.randrange(20), b"1", b"INCR", b"once"])
-        batches = [Batch(1, 1, index, 0, 0, 2, stock), Batch(SESSIONS, 0, index, 0, 0, 2, signed)]
+        batches = [Batch(1, 1, index, 0, 0, 2, stock), Batch(FIRST_SESSION_ORIGIN, 0, index, 0, 0, 2, signed)]
         first, second = (each.apply_block(index, 1, 300 * index, batches)[-1] for each in (quiet, busy))
         assert first == second, signed
         if draw.random() < 0.3:

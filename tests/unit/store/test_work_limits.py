@@ -3,7 +3,7 @@
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
-from comity.formats.versions import READ, WITH_ENGINES
+from comity.formats.versions import SUPPORTED, WITH_ENGINES
 from comity.store.types import elements, lists
 
 LIMIT = 200
@@ -12,8 +12,8 @@ REJECTED = b"-" + elements.TOO_MANY + b"\r\n"
 
 
 def filled(monkeypatch, entry_format):
-    monkeypatch.setattr(elements, "MOST_AT_ONCE", LIMIT)
-    monkeypatch.setattr(lists, "MOST_AT_ONCE", LIMIT)
+    monkeypatch.setattr(elements, "MAX_ELEMENTS", LIMIT)
+    monkeypatch.setattr(lists, "MAX_ELEMENTS", LIMIT)
     replica = Replica(Log(format=entry_format))
     numbers = [b"%d" % number for number in range(1, SIZE + 1)]
     replica.run(
@@ -53,7 +53,7 @@ CHEAP = {
 
 @pytest.mark.parametrize("command", CHEAP)
 def test_cheap_command_on_large_input_is_accepted_only_from_format_8(monkeypatch, command):
-    assert filled(monkeypatch, READ.newest).run(words(command)) == [CHEAP[command]]
+    assert filled(monkeypatch, SUPPORTED.newest).run(words(command)) == [CHEAP[command]]
     assert filled(monkeypatch, WITH_ENGINES).run(words(command)) == [REJECTED]
 
 
@@ -70,5 +70,7 @@ def test_cheap_command_on_large_input_is_accepted_only_from_format_8(monkeypatch
     ],
 )
 def test_command_that_does_too_much_work_is_rejected_and_changes_nothing(monkeypatch, command):
-    replies = filled(monkeypatch, READ.newest).run(words(command), words("SCARD small"), words("LLEN list"))
+    replies = filled(monkeypatch, SUPPORTED.newest).run(
+        words(command), words("SCARD small"), words("LLEN list")
+    )
     assert replies == [REJECTED, b":2\r\n", b":600\r\n"]

@@ -120,14 +120,14 @@ class AccessControl:
                 rights = None
         connection.rights = rights
         if rights is None:
-            connection.parser.limit(STRANGER_BYTES, STRANGER_ARGUMENTS, stranger=True)
+            connection.parser.limit(STRANGER_BYTES, STRANGER_ARGUMENTS, unauthenticated=True)
         self._restrict(connection)
 
     def become(self, connection: Connection, rights: Rights) -> None:
         """A client has logged in."""
         if connection.rights is None:
             bounds = self.context.bounds
-            connection.parser.limit(bounds.request_bytes, bounds.request_arguments, stranger=False)
+            connection.parser.limit(bounds.request_bytes, bounds.request_arguments, unauthenticated=False)
         connection.rights = rights
         self._restrict(connection)
 

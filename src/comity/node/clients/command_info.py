@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.formats.versions import FIRST, ONCE_FINAL
+from comity.formats.versions import FIRST, REQUIRES_FINALIZE
 from comity.store.command import RANGED
 from comity.store.command_table import TABLE, Command
 
@@ -91,7 +91,7 @@ class CommandIndex:
         route = self._all.get(name.upper())
         if route is None or route.command.format <= self.format:
             return ""
-        return f"ERR '{route.name}' {ONCE_FINAL}"
+        return f"ERR '{route.name}' {REQUIRES_FINALIZE}"
 
     def find(self, name: bytes) -> CommandInfo | None:
         """The route of a command in any letter case; None if there is no such command."""

@@ -10,7 +10,7 @@ from comity.node.clients.connection import Connection
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
-from comity.store.command_table import carried
+from comity.store.command_table import nested_command
 
 
 @dataclass(eq=False)
@@ -38,7 +38,7 @@ class Pause:
     def holds(self, connection: Connection, find: Callable[[bytes], CommandInfo | None]) -> bool:
         """Whether the next command of a client has to wait. Those about the node itself never do."""
         args = connection.queue[0]
-        route = find((carried(args) or args)[0])
+        route = find((nested_command(args) or args)[0])
         if route is None or route.kind == HERE or (self.writes_only and route.kind == READ):
             return False
         self.held[connection.number] = connection

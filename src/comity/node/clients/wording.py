@@ -52,19 +52,21 @@ REWORDED: dict[bytes, bytes] = {
         b"TRYAGAIN the replies of this pipeline or transaction are too large: this read was not executed; "
         b"send fewer commands at a time"
     ),
-    execution.FAULT: b"ERR internal error: the command may have been partly executed; please report the bug",
-    context.TOO_MUCH_MADE: (
+    execution.INTERNAL_ERROR: (
+        b"ERR internal error: the command may have been partly executed; please report the bug"
+    ),
+    context.ENTRY_OUTPUT_EXCEEDED: (
         b"TRYAGAIN this batch of commands would create too much data: nothing was done; send this command "
         b"again after the earlier ones have replied"
     ),
-    context.TOO_MUCH_AT_ONCE: (
+    context.COMMAND_OUTPUT_EXCEEDED: (
         b"ERR the command would create more than %d bytes; split it into smaller commands"
     ),
     context.TOO_MANY_VISITED: (
         b"TRYAGAIN this batch of commands would scan too many keys or elements: nothing was done; send this "
         b"command again separately"
     ),
-    context.NOT_REMEMBERED: (
+    context.NOT_ALLOWED_IN_ONCE: (
         b"ERR CLIENT ONCE cannot store a reply that can differ between nodes: send this command separately"
     ),
     migration.TOO_LARGE: (

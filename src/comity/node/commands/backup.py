@@ -27,7 +27,7 @@ from comity.node.runtime.backup_messages import MOST_KEYS, RUN, Greeting, Group,
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Answered, Outcome
-from comity.store.commands.migration import given
+from comity.store.commands.migration import decode_give_reply
 from comity.store.digest import sample_of
 from comity.store.errors import CommandError, StoreError
 from comity.store.keyed_store import CLIENT
@@ -244,7 +244,9 @@ class BackupCommands(Commands):
         return keys if before == request.number - 1 else None
 
     def _walk(self, connection: Connection, request: backup_messages.ScanKeys) -> backup_messages.Walked:
-        cells = self._held(request.group, KeyedReplica).machine.look(int.from_bytes(request.position, "big"))
+        cells = self._held(request.group, KeyedReplica).machine.peek_walk(
+            int.from_bytes(request.position, "big")
+        )
         found: list[tuple[bytes, bytes]] = []
         last, size = -1, 0
         for looked, (place, name, cell) in enumerate(cells):
@@ -274,7 +276,7 @@ class BackupCommands(Commands):
             nonlocal room
             del keys[key]
             if isinstance(outcome, Answered) and outcome.reply[:1] == b"$" and room > 0:
-                found[key] = given(outcome.reply)
+                found[key] = decode_give_reply(outcome.reply)
                 room -= len(outcome.reply)
             if not keys and self._reading is reading:
                 self.wake()

@@ -51,7 +51,7 @@ class ConfigCommands(Commands):
 
     def _configure(self) -> None:
         for name in encodings.LIMITS:
-            encodings.LIMITS[name] = min(self.context.settings.number(name.decode()), encodings.MOST)
+            encodings.LIMITS[name] = min(self.context.settings.number(name.decode()), encodings.MAX_LIMIT)
 
     def _resetstat(self, connection: Connection, args: list[bytes]) -> bytes:
         for route in self.admission.routes.by_name.values():

@@ -15,7 +15,7 @@ from comity.node.txn.scripts import NOT_BUSY, ScriptExecutor
 from comity.store import replies
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
-from comity.store.scripts.libraries import ENGINE, Library, LibraryError, name_of, read, written
+from comity.store.scripts.libraries import ENGINE, Library, LibraryError, decode_dump, encode_dump, name_of
 from comity.store.scripts.lua import ScriptError
 
 MOST_BYTES = 1 << 20
@@ -142,7 +142,7 @@ class FunctionCommands(Commands):
 
     def _dump(self, connection: Connection, args: list[bytes]) -> bytes:
         return resp.bulk(
-            written({name: library.code for name, library in self.scripts.functions.libraries.items()})
+            encode_dump({name: library.code for name, library in self.scripts.functions.libraries.items()})
         )
 
     def _restore(self, connection: Connection, args: list[bytes]) -> bytes | None:
@@ -156,7 +156,7 @@ class FunctionCommands(Commands):
         if refusal := self.directory.default.overfull():
             return refusal
         try:
-            libraries = self._read_all(read(args[2]))
+            libraries = self._read_all(decode_dump(args[2]))
         except FormatError as error:
             return resp.error(f"ERR {error}")
         answer = self._keep(connection, libraries, policy == b"REPLACE", policy == b"FLUSH")

@@ -29,7 +29,7 @@ class RouteCommands(Commands):
         usual = [
             each
             for name, each in self.context.metrics.latency.items()
-            if (route := by_name.get(name.upper().encode())) is not None and not route.command.waits
+            if (route := by_name.get(name.upper().encode())) is not None and not route.command.timeout_at
         ]
         count, took_ns = sum(each.count for each in usual), sum(each.sum_ns for each in usual)
         return resp.array(

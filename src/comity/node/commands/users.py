@@ -276,7 +276,7 @@ class UserCommands(Commands):
 
     def _invite(self, connection: Connection, args: list[bytes]) -> bytes | None:
         node, invitation = (
-            positive(args[2], b"ERR invalid node ID", least=1),
+            positive(args[2], b"ERR invalid node ID", minimum=1),
             self.context.draw(16).hex(),
         )
         kept = hashed(invitation)

@@ -21,7 +21,7 @@ from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.placement import NOWHERE, slot_of
 from comity.security.rights import Denial
-from comity.store.command_table import carried, find, keys_of
+from comity.store.command_table import find, keys_of, nested_command
 
 ACROSS = Denial(SLOT, b"", "CROSSSLOT Keys in request don't hash to the same slot")
 
@@ -144,7 +144,7 @@ def _slots(route: CommandInfo, args: list[bytes]) -> set[int]:
     if "shard_channels" in route.command.flags:
         keys = args[1:2] if "publishes" in route.command.flags else args[1:]
     else:
-        words = carried(args) or args
+        words = nested_command(args) or args
         command = find(words[0])
         keys = keys_of(command, words) if command is not None else ()
     return {slot_of(key) for key in keys}

@@ -139,7 +139,7 @@ class ClusterVersion:
         found, own = self.control.catalogue.format, self.peers.config.formats
         if found <= self.context.format:
             return
-        if objection := own.objection(found, "the cluster"):
+        if objection := own.unsupported_reason(found, "the cluster"):
             self.context.fail(objection)
         else:
             self.context.format = found

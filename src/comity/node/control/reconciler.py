@@ -347,7 +347,8 @@ class CatalogueReconciler:
             self.control.unsettled[keyspace.name] = keyspace
         for group in self.directory.known_as(number):
             if group.level != keyspace.level:
-                self.context.changes.lose()  # What clients keep may be older than the new level allows.
+                # Client-side caches may be staler than the new level allows.
+                self.context.changes.invalidate_all()
             group.level = keyspace.level
             group.floor = keyspace.floor
             group.configure(keyspace.options, len(keyspace.nodes))

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from comity.store.command_table import carried, find
-from comity.store.commands.transactions import contained
+from comity.store.command_table import find, nested_command
+from comity.store.commands.transactions import decode_exec
 
 
 def adds_data(args: list[bytes]) -> bool:
     """Whether a command, or one that it wraps in CLIENT ONCE or in a relayed EXEC, may add data."""
-    args = carried(args) or args
-    commands = contained(args)[1] if args[0] == b"EXEC" else [args]
+    args = nested_command(args) or args
+    commands = decode_exec(args)[1] if args[0] == b"EXEC" else [args]
     found = (find(each[0]) for each in commands if each)
     return any(command is not None and "denyoom" in command.flags for command in found)

@@ -31,7 +31,7 @@ from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM
 from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
 from comity.store.command_table import keys_of
-from comity.store.types.blocking import patience_ms
+from comity.store.types.blocking import timeout_ms
 
 NOTHING = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 """Replies of commands for which there was nothing."""
@@ -186,7 +186,7 @@ class BlockedClients:
         run, now_ns = waiter.run, self.context.now_ns
         number = run.connection.number
         if not waiter.waits:
-            patience = patience_ms(run.route.command, waiter.args)
+            patience = timeout_ms(run.route.command, waiter.args)
             if patience is None:
                 return False
             if patience:
@@ -214,7 +214,7 @@ class BlockedClients:
         for place in waiter.places:
             self._at.setdefault(place, {})[run.connection.number] = waiter
         if isinstance(served, LogReplicaBase):
-            served.machine.awaited.update(keys)
+            served.machine.blocked_keys.update(keys)
         return served
 
     def _remind(self, waiter: Waiter, at_ns: int) -> None:
@@ -245,7 +245,7 @@ class BlockedClients:
                     del self._at[place]
                     served = self.directory.serving(place[0])
                     if isinstance(served, LogReplicaBase):
-                        served.machine.awaited.discard(place[1])
+                        served.machine.blocked_keys.discard(place[1])
 
     def part(self, connection: Connection) -> None:
         """A client is gone: nothing more is done for it."""
@@ -278,7 +278,7 @@ class BlockedClients:
         """Try again for whom something may have come; called in each pass of a turn."""
         for number, served in list(self._served.items()):
             if self.directory.serving(number) is served:
-                for key in served.machine.arrivals() if isinstance(served, LogReplicaBase) else ():
+                for key in served.machine.drain_ready_keys() if isinstance(served, LogReplicaBase) else ():
                     place = (number, key)
                     for wants in {waiter.wants for waiter in self._at.get(place, {}).values()}:
                         self._wake(place, wants, 1)

@@ -285,7 +285,7 @@ class Dispatcher:
 
 def waits(route: CommandInfo, args: list[bytes]) -> bool:
     """Whether a command may wait, as far as can be seen at a glance."""
-    return route.command.waits != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
+    return route.command.timeout_at != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
 
 
 def _alike(queue: Collection[list[bytes]], route: CommandInfo) -> bool:

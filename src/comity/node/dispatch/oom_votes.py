@@ -27,9 +27,9 @@ def reject_growth(served: Replica, commands: list[list[bytes]]) -> dict[int, byt
         if args[0] != two_phase.PREPARE or (prepared := two_phase.decode_prepare(args)) is None:
             continue
         name, participants, writes = prepared
-        if name in served.machine.context.ledger.votes:
+        if name in served.machine.context.txns.votes:
             continue  # A retry: the shard voted before it filled up, and the coordinator needs the replies.
         if any(write[0] in (TAKE, PATCH) or adds_data(write) for write in writes):
             commands[position] = two_phase.encode_ask(name, participants)
-            votes[position] = two_phase.FOR_CLIENTS + error[1:]
+            votes[position] = two_phase.CLIENT_ERROR + error[1:]
     return votes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from comity.store.command_table import TABLE, names_with
-from comity.store.commands.transactions import contained
+from comity.store.commands.transactions import decode_exec
 
 REMOVALS = names_with("removes")
 
@@ -17,7 +17,7 @@ def only_removes(args: list[bytes]) -> bool:
         args = args[4:]
         name = args[0].upper()
     if name == b"EXEC":
-        return only_remove(contained(args)[1])
+        return only_remove(decode_exec(args)[1])
     if name == b"XGROUP":
         return len(args) > 1 and args[1].upper() in (b"DESTROY", b"DELCONSUMER")
     return name in REMOVALS

@@ -37,7 +37,7 @@ from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.replica import LINEARIZABLE
 from comity.store.command import ALL_SUCCEED, BY_KEY, EACH_SHARD, RANGED, SUM
 from comity.store.command_table import keys_of
-from comity.store.commands.ranges import place_after, range_options
+from comity.store.commands.ranges import cursor_after, range_options
 from comity.store.keyed_store import CLIENT
 
 AHEAD = 16
@@ -396,7 +396,7 @@ def _listed(scatter: FanOut, directory: KeyRouter) -> bytes:
         room = limit - len(found)
         found += items[:room]
         if len(items) > room:
-            following = resp.bulk(place_after(_data(found[-1]), backwards))
+            following = resp.bulk(cursor_after(_data(found[-1]), backwards))
         if following not in NOTHING:
             break
     return resp.array([following, resp.array(found)])

@@ -18,7 +18,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.store.change_feed import EXPIRED
-from comity.store.command_table import arity_fits, carried, find, keys_of
+from comity.store.command_table import arity_fits, find, keys_of, nested_command
 
 MANY = 1000
 """So many keys are not named one by one when all at once have to be forgotten."""
@@ -175,7 +175,7 @@ class TrackingTable:
 
 def keys_read(args: list[bytes]) -> list[bytes]:
     """The keys that a command only reads."""
-    args = carried(args) or args
+    args = nested_command(args) or args
     command = find(args[0])
     if command is None or not arity_fits(command, len(args)):
         return []

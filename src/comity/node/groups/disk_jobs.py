@@ -157,7 +157,7 @@ class StorageJobs:
         for served in self.replicas.values():
             served.machine.close()  # Snapshots under way begin again.
         try:
-            self.engine.mend()
+            self.engine.recover()
         except EngineError as error:
             if error.damage:
                 self._fail(str(error))

@@ -197,7 +197,7 @@ class ReplicaFactory:
         """Others have keys now, see `KeyRouter.changed`."""
         if self.directory.changed(places, rest, ready, missing):
             self.clients.uncover()
-            self.context.changes.lose()
+            self.context.changes.invalidate_all()
 
     # -- what the disk has
 

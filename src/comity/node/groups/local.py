@@ -29,7 +29,7 @@ from comity.replica import (
     View,
 )
 from comity.store.keyed_store import KeyedStore
-from comity.store.scan import COUNTED_EXACTLY
+from comity.store.scan import MAX_EXACT_COUNT
 from comity.store.state_machine import StateMachine
 
 MAX_SKEW_MS = 5_000
@@ -153,7 +153,7 @@ class LocalReplica(ActiveGroup):
         return ""
 
     @abc.abstractmethod
-    def count_keys(self, most: int = COUNTED_EXACTLY) -> tuple[int | None, bool]:
+    def count_keys(self, most: int = MAX_EXACT_COUNT) -> tuple[int | None, bool]:
         """Return the number of keys, or None if unknown, and whether it is exact. Scan at most `most`."""
 
     @abc.abstractmethod

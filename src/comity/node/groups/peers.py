@@ -8,7 +8,7 @@ from typing import Protocol
 
 import msgspec
 
-from comity.formats.versions import UNNUMBERED, UNTOLD, Formats
+from comity.formats.versions import UNANNOUNCED, UNNUMBERED, Formats
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.router import KeyRouter
 from comity.node.groups.scheduler import GroupScheduler
@@ -132,7 +132,7 @@ class Peers:
         address: str,
         incarnation: int,
         directory: str = "",
-        formats: Formats = UNTOLD,
+        formats: Formats = UNANNOUNCED,
         invitation: str = "",
     ) -> str:
         """A peer of this cluster dialled and said where it can be reached, how often it was started, what
@@ -211,7 +211,7 @@ class Peers:
 
     def unreadable(self, peer: NodeId, formats: Formats) -> str:
         """Why a peer that reads these cannot read what this node sends; "" where it can."""
-        return formats.objection(self.context.format, "the cluster", f"node {peer}")
+        return formats.unsupported_reason(self.context.format, "the cluster", f"node {peer}")
 
     def format_changed(self) -> None:
         """End the links to nodes that cannot read the new one; they hear why when they dial. They are no

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from comity.formats.versions import READ, Formats
+from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.creation import KeyspaceSpec
 from comity.placement import NOWHERE, Machine
 from comity.replica import NEVER, Member
@@ -124,7 +124,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     directory: str = ""
     admin: str = ""
     cluster_key: str = ""
-    formats: Formats = READ
+    formats: Formats = SUPPORTED
     embedded: bool = False
     users: dict[bytes, bytes] = {}
     invitation: str = ""

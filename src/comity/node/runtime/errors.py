@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.formats import resp
-from comity.formats.versions import ONCE_FINAL
+from comity.formats.versions import REQUIRES_FINALIZE
 
 NO_QUORUM = b"-CLUSTERDOWN no quorum: nothing was done; try again, or see comity status\r\n"
 INDETERMINATE = (
@@ -28,5 +28,5 @@ WAITED = (
 )
 DEFECT = b"-ERR internal error: nothing was done; see this node's log, and please report the bug\r\n"
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"
-TOO_OLD = resp.error(f"ERR this {ONCE_FINAL}")
+TOO_OLD = resp.error(f"ERR this {REQUIRES_FINALIZE}")
 """The reply to a command that needs a newer cluster format than the current one."""

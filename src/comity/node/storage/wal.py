@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import msgspec
 
 from comity.formats import wal
-from comity.formats.errors import CutLog
+from comity.formats.errors import TruncatedLog
 from comity.formats.versions import FIRST
 from comity.node.runtime.turn import Envelope, JournalWrite
 from comity.replica import Record
@@ -151,7 +151,9 @@ class WriteAheadLog:
         if end < durable:
             name = journal._segments[-1].name if journal._segments else wal.segment_name(1)
             size = journal._segments[-1].size if journal._segments else 0
-            raise CutLog(name, size, f"it ends with frame {end}, but frames up to {durable} were durable")
+            raise TruncatedLog(
+                name, size, f"it ends with frame {end}, but frames up to {durable} were durable"
+            )
         return journal
 
     def _restore(self, segment: _Segment, group: int, index: int, record: bytes) -> None:

@@ -99,7 +99,7 @@ class TxnCoordinator(Commands):
     def _ledgers(self) -> list[TxnTable]:
         """Those of the groups of which this node has a replica, where keys are locked."""
         replicas = self.directory.replicas.values()
-        return [served.machine.context.ledger for served in replicas if served.logged and served.locking]
+        return [served.machine.context.txns for served in replicas if served.logged and served.locking]
 
     # -- what clients send
 
@@ -400,10 +400,10 @@ class TxnCoordinator(Commands):
             if joint is not None:
                 joint.objection = reply if reply == two_phase.FORGOTTEN else joint.objection or reply
             core.voted(name, participant, yes=False)
-        elif reply.startswith(two_phase.FOR_CLIENTS):
+        elif reply.startswith(two_phase.CLIENT_ERROR):
             joint = self._works.get(name)
             if joint is not None:
-                joint.objection = b"-" + reply[len(two_phase.FOR_CLIENTS) :]
+                joint.objection = b"-" + reply[len(two_phase.CLIENT_ERROR) :]
             core.voted(name, participant, yes=False)
         else:
             core.failed(now_ns, name, participant)
@@ -415,7 +415,11 @@ class TxnCoordinator(Commands):
             keys = joint.keys.pop(participant)
             self._turns.end(keys)
             served = self.directory.replicas.get(participant)
-            if served is not None and served.logged and (hindered := served.machine.context.ledger.hindered):
+            if (
+                served is not None
+                and served.logged
+                and (hindered := served.machine.context.txns.blocked_coordinators)
+            ):
                 if hindered != {self.context.node}:
                     self._turns.leave(keys, self.context.now_ns)
                 hindered.clear()
@@ -472,7 +476,7 @@ class TxnCoordinator(Commands):
         served = self.directory.replicas.get(number)
         if served is None or not served.logged:
             return
-        ledger, now_ms = served.machine.context.ledger, self.context.wall_ms
+        ledger, now_ms = served.machine.context.txns, self.context.wall_ms
         for name, vote in list(ledger.votes.items()):
             if now_ms - vote.tried_ms >= LEFT_MS and name not in self.core.affairs:
                 self.context.note("transaction left undecided", transaction=list(name), group=served.name)

@@ -138,7 +138,7 @@ class CrossShardExecutor(Commands):
                 else:
                     self.clients.deliver([run], [replies[0]])
                 return
-            found = two_phase.versions_in(replies[0])
+            found = two_phase.decode_versions_reply(replies[0])
             for key, version in zip(some, found, strict=True):
                 if (number, key) not in connection.watches:
                     connection.watches[number, key] = version
@@ -264,15 +264,15 @@ class CrossShardExecutor(Commands):
             self.clients.deliver([run], [resp.null_array(run.connection.protocol)])
             return
         trial, reply, outcome = run_on(found, wanted.do, run.connection.protocol)
-        if lacking := found.lacking():
+        if lacking := found.keys_to_fetch():
             wanted.rounds += bool(found.missing)  # `Gathered` bounds the rounds that fetch rows.
             if wanted.rounds > MOST_ROUNDS:
                 self.clients.deliver([run], [TOO_MANY_ROUNDS])
             else:
                 self._bring(wanted, lacking)
             return
-        if trial.spoiled:
-            self.clients.deliver([run], [trial.spoiled])
+        if trial.abort_reason:
+            self.clients.deliver([run], [trial.abort_reason])
             return
         parts: dict[int, TxnParticipant] = {}
         groups: dict[int, GroupHandle] = {}
@@ -305,7 +305,7 @@ class CrossShardExecutor(Commands):
             self.across.begin(work)
             return
         seen = {
-            number: (keys, two_phase.reply_of([found.version(key) for key in keys]))
+            number: (keys, two_phase.encode_versions_reply([found.version(key) for key in keys]))
             for number, part in parts.items()
             for keys in [[watch[0] for watch in part.watches]]
         }

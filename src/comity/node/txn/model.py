@@ -10,7 +10,7 @@ from comity.node.clients.connection import CommandGroup
 from comity.node.runtime.errors import NOT_KEPT
 from comity.node.runtime.spans import ActiveSpan
 from comity.store.batches import PLAIN_SET
-from comity.store.lock_checks import concerns
+from comity.store.lock_checks import key_accesses
 from comity.store.scripts.effects import Read
 
 SMALL_BYTES = 4096
@@ -37,7 +37,7 @@ class TxnParticipant(msgspec.Struct, eq=False):
             if args[0] in PLAIN_SET:
                 named.add(args[1])
             else:
-                named.update([key for keys, _ in concerns(args) for key in keys or ()])
+                named.update([key for keys, _ in key_accesses(args) for key in keys or ()])
         self.locks = named
         return named
 

@@ -28,7 +28,7 @@ from comity.node.txn.scripts import ScriptExecutor
 from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of
 from comity.store.commands.transactions import encode_exec
-from comity.store.commands.two_phase import versions_in
+from comity.store.commands.two_phase import decode_versions_reply
 from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import Overlay
 
@@ -325,7 +325,7 @@ class MultiExec(Commands):
             return None
         if replies[0][:1] != b"$":
             return replies
-        versions = versions_in(replies[0])
+        versions = decode_versions_reply(replies[0])
         for key, version in zip(keys, versions, strict=True):
             if (number, key) not in connection.watches:
                 connection.watches[number, key] = version

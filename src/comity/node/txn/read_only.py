@@ -20,7 +20,7 @@ from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.model import Txn
 from comity.store.commands import migration, two_phase
-from comity.store.lock_checks import concerns
+from comity.store.lock_checks import key_accesses
 
 TRIES = 3
 """So often is looked without locks."""
@@ -109,7 +109,7 @@ class ReadOnlyTxns(Commands):
         for number, part in work.parts.items():
             if part.watches:
                 keys, told = found[number]
-                versions = dict(zip(keys, two_phase.versions_in(told), strict=True))
+                versions = dict(zip(keys, two_phase.decode_versions_reply(told), strict=True))
                 if any(versions[key] != (version, deleted) for key, version, deleted in part.watches):
                     return True
         return False
@@ -119,7 +119,7 @@ def _keys(work: Txn) -> dict[int, list[bytes]] | None:
     """What is looked at, by group; None where that cannot be said."""
     found = {}
     for number, part in work.parts.items():
-        named = [keys for args in part.commands for keys, _ in concerns(args)]
+        named = [keys for args in part.commands for keys, _ in key_accesses(args)]
         if None in named:
             return None
         keys = {key: None for some in named for key in some or ()}

@@ -110,7 +110,7 @@ class ScriptExecutor(Commands):
         self.context.settings.watch(self._configure)
 
     def _configure(self) -> None:
-        self.lua.most_ms = self.context.settings.number("comity-script-milliseconds")
+        self.lua.timeout_ms = self.context.settings.number("comity-script-milliseconds")
 
     # -- what clients send
 
@@ -235,11 +235,11 @@ class ScriptExecutor(Commands):
                 not guarded or connection.rights is None or connection.rights.denial(command, words) is None
             )
 
-        trial.speak(2)
-        self.lua.may = may
-        reply = self.lua.run(program, keys, words, call, trial.speak, connection.protocol)
-        if self.lua.ended:
-            trial.spoiled = reply
+        trial.set_protocol(2)
+        self.lua.is_permitted = may
+        reply = self.lua.run(program, keys, words, call, trial.set_protocol, connection.protocol)
+        if self.lua.aborted:
+            trial.abort_reason = reply
         return reply
 
     # -- trying
@@ -293,7 +293,7 @@ class ScriptExecutor(Commands):
         if isinstance(given, bytes):
             return given
         if not self.admission.routes.by_name[given[0].upper()].scripted:
-            trial.speak(connection.protocol)
+            trial.set_protocol(connection.protocol)
             if connection.tracking is not None:
                 connection.tracking.reading.update(keys_read(given))
             return trial.do(given)
@@ -356,7 +356,7 @@ class ScriptExecutor(Commands):
         together, total = ConflictSet(), 0
         groups: dict[object, ConflictSet] = {None: together}
         for place, item in enumerate(items):
-            if trial.spoiled or total > self.context.bounds.transaction_bytes:
+            if trial.abort_reason or total > self.context.bounds.transaction_bytes:
                 # What follows runs on another trial: without what was ended, or in another entry of the log.
                 line.fresh.extendleft(reversed(items[place:]))
                 break
@@ -455,7 +455,7 @@ class ScriptExecutor(Commands):
         if len(args) > 3 or (args[2:] and args[2].upper() not in (b"ASYNC", b"SYNC")):
             return resp.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
         self.programs.clear()
-        self.lua.forget()
+        self.lua.reset()
         self._bytes = 0
         return resp.OK
 
@@ -468,5 +468,5 @@ def _carry_out(item: SpeculativeRequest, trial: Overlay) -> None:
         item.reply = item.work(trial)
     else:
         item.watches, item.reply = (), resp.null_array(item.run.connection.protocol)
-    if trial.spoiled:
-        item.reply, trial.effects = trial.spoiled, []
+    if trial.abort_reason:
+        item.reply, trial.effects = trial.abort_reason, []

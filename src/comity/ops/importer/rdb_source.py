@@ -15,7 +15,7 @@ from comity.formats.errors import FormatError
 from comity.ops.importer.target import WORKERS, Item, Target
 from comity.store.glob import matcher
 from comity.store.rdb.files import Entry, entries
-from comity.store.rdb.reading import read
+from comity.store.rdb.reading import decode_value
 
 AT_ONCE = 250
 AT_ONCE_BYTES = 1 << 20
@@ -113,7 +113,7 @@ def _content(dump: bytes | None) -> object:
         return None
     if dump[0] in (15, 19, 21):
         return "stream"
-    kind, found = read(dump[:-FOOTER_BYTES])
+    kind, found = decode_value(dump[:-FOOTER_BYTES])
     if kind == "zset":
         return kind, sorted(zip(found[::2], map(float, found[1::2]), strict=True))
     if kind == "hash":

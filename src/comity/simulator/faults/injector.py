@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
-from comity.formats.versions import READ, WITH_SHARDS
+from comity.formats.versions import SUPPORTED, WITH_SHARDS
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import Catalogue, DesiredState, ShardRange
@@ -240,7 +240,7 @@ class Nemesis:
         self.cluster.processes[fault.nodes[0]].stop()
 
     def _upgrade(self, fault: Fault) -> None:
-        self.cluster.processes[fault.nodes[0]].install(READ)
+        self.cluster.processes[fault.nodes[0]].install(SUPPORTED)
 
     def _downgrade(self, fault: Fault) -> None:
         self.cluster.processes[fault.nodes[0]].install(PREVIOUS_FORMATS)

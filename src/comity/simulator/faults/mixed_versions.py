@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.formats.versions import READ, WITH_ELEMENTS, WITH_REVISIONS, Formats
+from comity.formats.versions import SUPPORTED, WITH_ELEMENTS, WITH_REVISIONS, Formats
 from comity.keyspaces.catalogue import Reader
 from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
@@ -18,14 +18,14 @@ from comity.store.engines import Engine
 from comity.store.meta import decode_meta
 from comity.store.values.records import EXPIRES, STRING
 
-PREVIOUS_FORMATS = Formats(READ.oldest, READ.newest - 1)
+PREVIOUS_FORMATS = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)
 STEPS = ("upgrade", "downgrade", "finalize", "configure")
 """The kinds of fault that an upgrade consists of."""
 
 
 def check_readable(engine: Engine, formats: Formats, node: int) -> None:
     """Raise `ViolationFound` if `engine` holds state that a release limited to `formats` could not read."""
-    if formats == READ:
+    if formats == SUPPORTED:
         return
     for key, value in engine.scan(b"", b"\xff" * layout.PREFIX_BYTES):
         family = key[layout.PREFIX_BYTES]

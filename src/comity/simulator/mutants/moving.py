@@ -39,9 +39,9 @@ def step_and_delete(self: MigrationWorker) -> None:
 
 def apply_by_any_map(self: StateMachine, context: CommandContext, batch: Batch, index: int) -> Answer | None:
     """Apply a batch even if it was routed by a shard map from before the freeze."""
-    sealed, context.sealed = context.sealed, 0
+    sealed, context.frozen_version = context.frozen_version, 0
     answer: Answer | None = _apply_batch(self, context, batch, index)
-    context.sealed = max(sealed, context.sealed)
+    context.frozen_version = max(sealed, context.frozen_version)
     return answer
 
 
@@ -73,9 +73,9 @@ def apply_unless_marked(
     self: StateMachine, context: CommandContext, batch: Batch, index: int
 ) -> Answer | None:
     """Reject only the batches that a leader has marked."""
-    sealed, context.sealed = context.sealed, min(context.sealed, 1)
+    sealed, context.frozen_version = context.frozen_version, min(context.frozen_version, 1)
     answer: Answer | None = _apply_batch(self, context, batch, index)
-    context.sealed = max(sealed, context.sealed)
+    context.frozen_version = max(sealed, context.frozen_version)
     return answer
 
 

@@ -205,7 +205,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="forgets-that-it-forgot",
         wrong="the first request of an expired client session is executed again",
         rule="a request's record is kept while the client may retry it (RIFL 2015)",
-        replacements=((ExpiredSessions, "holds", always(False)),),
+        replacements=((ExpiredSessions, "contains", always(False)),),
         plan=evicted_client_sessions,
         nodes=3,
     ),

@@ -13,7 +13,7 @@ from comity.simulator.settings import Settings
 from comity.store import state_machine
 from comity.store.txn_table import PreparedTxn, TxnTable
 
-_end, _keep, _blocks, _encode = TxnTable.end, TxnTable.keep, TxnTable.blocks, TxnTable.encode
+_end, _keep, _blocks, _encode = TxnTable.end, TxnTable.prepare, TxnTable.blocks, TxnTable.encode
 _decide = vars(CommitProtocol)["_decide"]
 
 
@@ -115,7 +115,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "reads-unlocked",
         "keys that a transaction has read can change before it is decided",
         "read locks are held until the outcome is known",
-        (TxnTable, "keep", keep_no_reads),
+        (TxnTable, "prepare", keep_no_reads),
     ),
     _mutant(
         "readers-do-not-wait",
@@ -139,7 +139,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "late-vote",
         "a participant prepares a finished transaction that it has forgotten",
         "a prepare request for a forgotten transaction is always rejected",
-        (TxnTable, "refuses", reject_only_known),
+        (TxnTable, "rejects", reject_only_known),
         plan=LOSSES,
     ),
     _mutant(

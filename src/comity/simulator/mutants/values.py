@@ -19,7 +19,7 @@ from comity.store.values.node import Node
 from comity.store.values.rows import Rows
 from comity.store.values.tree import Path, Tree
 
-_start, _begin_value, _forget = Host.__init__, Rows.begin_value, Rows.forget
+_start, _begin_value, _forget = Host.__init__, Rows.allocate_value_id, Rows.delete_value
 _begin_rows = Rows.__init__
 _changed, _tried = vars(TrackingTable)["_changed"], vars(BlockedClients)["_tried"]
 _free: dict[int, list[int]] = {}
@@ -50,7 +50,7 @@ def inserted_uncounted(self: Tree, path: Path, leaf: Node, at: int, size: int, v
         size += len(value) if isinstance(value, bytes) else 8
     leaf.size += size
     self.nodes.held += size
-    self._fit(path, leaf, at)
+    self._split(path, leaf, at)
 
 
 def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) -> None:
@@ -154,8 +154,8 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="storage rows belong to one value and are deleted with it",
         replacements=(
             (Rows, "__init__", init_without_free_ids),
-            (Rows, "forget", forget_and_free_id),
-            (Rows, "begin_value", reuse_value_id),
+            (Rows, "delete_value", forget_and_free_id),
+            (Rows, "allocate_value_id", reuse_value_id),
         ),
         plan=restarts,
         nodes=3,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.formats.versions import UNTOLD
+from comity.formats.versions import UNANNOUNCED
 from comity.keyspaces.catalogue import Catalogue, with_format
 from comity.node import Host
 from comity.node.control.cluster_version import ClusterVersion
@@ -31,7 +31,7 @@ def start_with_newest(self: Host, *arguments: Any, **options: Any) -> None:
 def finalized_by_most(self: ClusterVersion, catalogue: Catalogue) -> Catalogue:
     """Activate a format as soon as a majority supports it."""
     members = self.control.members.everyone()
-    reading = sum(self.peers.read.get(node, UNTOLD).include(self.newest) for node in members)
+    reading = sum(self.peers.read.get(node, UNANNOUNCED).include(self.newest) for node in members)
     return with_format(catalogue, self.newest) if 2 * reading > len(members) else catalogue
 
 

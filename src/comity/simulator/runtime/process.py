@@ -10,7 +10,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.errors import CorruptLog
-from comity.formats.versions import READ, Formats
+from comity.formats.versions import SUPPORTED, Formats
 from comity.node import DriverHooks, Host, HostConfig, JournalWrite, KeyspaceConfig, NodeLimits, WriteAheadLog
 from comity.node.runtime.turn import Envelope, Job, Turn
 from comity.placement import NOWHERE, Machine
@@ -93,7 +93,7 @@ class Process:
         self.listening = False
         self.paused = False
         self.permanently_failed = False
-        self.formats = PREVIOUS_FORMATS if number in settings.earlier else READ
+        self.formats = PREVIOUS_FORMATS if number in settings.earlier else SUPPORTED
         """The cluster format versions that the installed release supports."""
         self.crash_in_turn = False
         self.restart_when_stopped = False

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.store.command import command, elsewhere, subcommand
+from comity.store.command import command, node_only, subcommand
 
 # fmt: off
 _ADMIN = "admin noscript dangerous loading stale"
@@ -40,15 +40,15 @@ _TOKEN = (
 
 COMMANDS = (
     command(
-        "AUTH [username] password", -2, f"connection {_ALL} fast no_auth allow_busy secret", elsewhere,
+        "AUTH [username] password", -2, f"connection {_ALL} fast no_auth allow_busy secret", node_only,
         "connection", "1.0.0", "Authenticate with a password or an access token",
     ),
     command(
-        "ACL", -2, "connection secret", elsewhere, "server", "6.0.0", "Manage users and permissions",
+        "ACL", -2, "connection secret", node_only, "server", "6.0.0", "Manage users and permissions",
         complexity="depends on the subcommand", subcommands=_ACL,
     ),
     command(
-        "COMITY.TOKEN", -2, "connection secret", elsewhere, "comity", "7.0.0",
+        "COMITY.TOKEN", -2, "connection secret", node_only, "comity", "7.0.0",
         "Manage access tokens and join tokens", complexity="depends on the subcommand",
         subcommands=_TOKEN,
     ),

@@ -29,14 +29,14 @@ def integer(text: bytes) -> int:
     raise CommandError(NOT_AN_INTEGER)
 
 
-def positive(text: bytes, wrong: bytes, least: int = 0) -> int:
+def positive(text: bytes, error_text: bytes, minimum: int = 0) -> int:
     """Parse an integer that is at least `minimum`, or raise `CommandError` with the text `error_text`."""
     try:
         number = integer(text)
     except CommandError:
-        number = least - 1
-    if number < least:
-        raise CommandError(wrong)
+        number = minimum - 1
+    if number < minimum:
+        raise CommandError(error_text)
     return number
 
 

@@ -9,10 +9,10 @@ from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.rdb.crc64 import crc64
-from comity.store.rdb.reading import read
-from comity.store.rdb.writing import written
+from comity.store.rdb.reading import decode_value
+from comity.store.rdb.writing import encode_value
 from comity.store.replies import bulk
-from comity.store.types.elements import decimal, few, place_of
+from comity.store.types.elements import check_count, decimal, member_key
 from comity.store.types.sorted_sets.order import contents
 from comity.store.types.streams import dumping
 from comity.store.values.node import ENTRY_BYTES
@@ -20,15 +20,15 @@ from comity.store.values.value import HASH, LIST, SET, SORTED_SET, STREAM, Value
 
 VERSION = 9
 """The RDB version that DUMP writes, which Redis 5 and later can read."""
-NEWEST = 80
+MAX_VERSION = 80
 FOOTER_BYTES = 10
-CHECKED = 16
+CHECKSUM_BYTES_PER_VISIT = 16
 """Checksumming this many bytes is charged as scanning one key."""
-MOST_BYTES = 8 << 20
+MAX_DUMP_BYTES = 8 << 20
 """The size limit of a dump. Checksumming a larger one would take too long."""
 
-WRONG = b"ERR DUMP payload version or checksum are wrong"
-BAD = b"ERR Bad data format"
+BAD_FOOTER = b"ERR DUMP payload version or checksum are wrong"
+BAD_FORMAT = b"ERR Bad data format"
 
 
 def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -36,12 +36,12 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
     cell = ctx.cell(args[1])
     if cell is None:
         return ctx.null
-    if len(cell[0]) > MOST_BYTES:
+    if len(cell[0]) > MAX_DUMP_BYTES:
         raise CommandError(b"ERR the value is too large for DUMP; read it with its own commands")
-    ctx.visit(len(cell[0]) // CHECKED)
+    ctx.charge_visits(len(cell[0]) // CHECKSUM_BYTES_PER_VISIT)
     is_stream = cell[0].__class__ is Value and cell[0].kind is STREAM
-    data = dumping.written(cell[0]) if is_stream else written(cell[0], ctx.now_ms)
-    if len(data) > MOST_BYTES:
+    data = dumping.encode_stream(cell[0]) if is_stream else encode_value(cell[0], ctx.now_ms)
+    if len(data) > MAX_DUMP_BYTES:
         raise CommandError(b"ERR the value is too large for DUMP; read it with its own commands")
     data += (dumping.VERSION if is_stream else VERSION).to_bytes(2, "little")
     return bulk(data + crc64(data).to_bytes(8, "little"))
@@ -50,19 +50,19 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
 def _value(ctx: CommandContext, kind: str, found: list[bytes]) -> bytes | Value:
     if kind == "string":
         return found[0]
-    ctx.visit(few(len(found)))
-    ctx.make(sum(map(len, found)) + ENTRY_BYTES * len(found))
+    ctx.charge_visits(check_count(len(found)))
+    ctx.charge_bytes(sum(map(len, found)) + ENTRY_BYTES * len(found))
     if kind == "list":
         return new_value(LIST, ctx.rows).fill(([], found))
     names = found if kind == "set" else found[::2]
     if len(set(names)) < len(names):
-        raise CommandError(BAD)
+        raise CommandError(BAD_FORMAT)
     if kind == "set":
-        return new_value(SET, ctx.rows).fill((sorted(map(place_of, names)), []))
+        return new_value(SET, ctx.rows).fill((sorted(map(member_key, names)), []))
     if kind == "hash":
-        fields = sorted(zip(map(place_of, names), found[1::2], strict=True))
+        fields = sorted(zip(map(member_key, names), found[1::2], strict=True))
         return new_value(HASH, ctx.rows).fill(([place for place, _ in fields], [held for _, held in fields]))
-    scores = [decimal(text, BAD) for text in found[1::2]]
+    scores = [decimal(text, BAD_FORMAT) for text in found[1::2]]
     return new_value(SORTED_SET, ctx.rows).fill(*contents(list(zip(names, scores, strict=True))))
 
 
@@ -91,16 +91,20 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
     if expires_ms and not absolute:
         expires_ms += ctx.now_ms
     version = int.from_bytes(data[-FOOTER_BYTES:-8], "little")
-    if len(data) <= FOOTER_BYTES or version > NEWEST or len(data) > MOST_BYTES + FOOTER_BYTES:
-        raise CommandError(WRONG)
+    if len(data) <= FOOTER_BYTES or version > MAX_VERSION or len(data) > MAX_DUMP_BYTES + FOOTER_BYTES:
+        raise CommandError(BAD_FOOTER)
     checksum = int.from_bytes(data[-8:], "little")
     if checksum and crc64(data[:-8]) != checksum:  # A checksum of 0 means none, as in RDB files.
-        raise CommandError(WRONG)
+        raise CommandError(BAD_FOOTER)
     try:
         found = data[:-FOOTER_BYTES]
-        value = dumping.read(ctx, found) if found[0] in dumping.FORMS else _value(ctx, *read(found))
+        value = (
+            dumping.decode_stream(ctx, found)
+            if found[0] in dumping.FORMS
+            else _value(ctx, *decode_value(found))
+        )
     except FormatError:
-        raise CommandError(BAD) from None
+        raise CommandError(BAD_FORMAT) from None
     ctx.put(key, value, expires_ms)
     return OK
 

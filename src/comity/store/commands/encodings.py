@@ -23,7 +23,7 @@ LIMITS = {
 }
 """Redis settings (CONFIG SET) that affect only the reported encoding names."""
 
-MOST = 1 << 17
+MAX_LIMIT = 1 << 17
 """The upper bound on these settings, which limits the elements scanned to name an encoding."""
 
 IGNORED = {
@@ -45,7 +45,7 @@ IGNORED = {
 }
 """Redis settings that are accepted for compatibility and have no effect."""
 
-EMBEDDED = 44
+MAX_EMBSTR_BYTES = 44
 LIST_BYTES = {-1: 4096, -2: 8192, -3: 16384, -4: 32768, -5: 65536}
 
 
@@ -60,7 +60,7 @@ def _is_integer(text: bytes) -> bool:
 def encoding_of(data: Any) -> bytes:
     """Return the name of the encoding that Redis would use for a value."""
     if data.__class__ is bytes:
-        return b"int" if _is_integer(data) else b"embstr" if len(data) <= EMBEDDED else b"raw"
+        return b"int" if _is_integer(data) else b"embstr" if len(data) <= MAX_EMBSTR_BYTES else b"raw"
     return _ENCODINGS.get(data.kind, _stream)(data)
 
 
@@ -68,7 +68,7 @@ def _stream(value: Value) -> bytes:
     return b"stream"
 
 
-def _short(value: Value, name: bytes) -> bool:
+def _fits_listpack(value: Value, name: bytes) -> bool:
     tree = value.trees[0]
     if len(tree) > LIMITS[name + b"-max-listpack-entries"]:
         return False
@@ -82,7 +82,7 @@ def _short(value: Value, name: bytes) -> bool:
 
 
 def _hash(value: Value) -> bytes:
-    return b"listpack" if _short(value, b"hash") else b"hashtable"
+    return b"listpack" if _fits_listpack(value, b"hash") else b"hashtable"
 
 
 def _list(value: Value) -> bytes:
@@ -103,11 +103,11 @@ def _set(value: Value) -> bytes:
         _is_integer(key[HASH_BYTES:]) for key in tree.span_keys()
     ):
         return b"intset"
-    return b"listpack" if _short(value, b"set") else b"hashtable"
+    return b"listpack" if _fits_listpack(value, b"set") else b"hashtable"
 
 
 def _sorted_set(value: Value) -> bytes:
-    return b"listpack" if _short(value, b"zset") else b"skiplist"
+    return b"listpack" if _fits_listpack(value, b"zset") else b"skiplist"
 
 
 _ENCODINGS = {HASH: _hash, LIST: _list, SET: _set, SORTED_SET: _sorted_set}

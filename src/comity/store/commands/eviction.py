@@ -30,7 +30,7 @@ def evict(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
 COMMANDS = (
     command(
         "COMITY.EVICT {key version}...", -3, "write internal", evict, "generic", "7.0.0",
-        "Delete keys that were chosen to go",
+        "Evict keys that have not changed",
     ),
 )
 # fmt: on

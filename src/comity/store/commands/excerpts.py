@@ -13,14 +13,14 @@ import msgspec
 
 from comity.store.command import command
 from comity.store.commands.arguments import integer
-from comity.store.commands.migration import MALFORMED, MOVED, TOO_LARGE, brought
+from comity.store.commands.migration import MALFORMED, MOVED, TOO_LARGE, copy_commands
 from comity.store.commands.patches import is_large
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
 from comity.store.values.node import Node
 from comity.store.values.rows import LAST_ROW, Packed, Rows, packed
-from comity.store.values.tree import MOST_BYTES
+from comity.store.values.tree import MAX_LEAF_BYTES
 from comity.store.values.value import Value
 from comity.store.write_back_cache import weight_of
 
@@ -56,9 +56,9 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_wanted = msgspec.msgpack.Decoder(list[frozenset[int] | None]).decode
 
 
-def encode_fetch(most_bytes: int, version: int, wanted: dict[bytes, list[int] | None]) -> list[bytes]:
+def encode_fetch(max_bytes: int, version: int, wanted: dict[bytes, list[int] | None]) -> list[bytes]:
     """Return the command that asks for these rows of each key. None asks for all rows."""
-    return [FETCH, b"%d" % most_bytes, b"%d" % version, _encode(list(wanted.values())), *wanted]
+    return [FETCH, b"%d" % max_bytes, b"%d" % version, _encode(list(wanted.values())), *wanted]
 
 
 def _rows_below(
@@ -73,10 +73,10 @@ def _rows_below(
         return
     last = len(node.values) - 1
     for at, number in enumerate(node.values):
-        asked = number & LAST_ROW in wanted
-        if asked or (left and at <= 1) or (right and at >= last - 1):
+        requested = number & LAST_ROW in wanted
+        if requested or (left and at <= 1) or (right and at >= last - 1):
             child = rows.load(number)
-            if asked or child.size <= 2 * MOST_BYTES:
+            if requested or child.size <= 2 * MAX_LEAF_BYTES:
                 yield number & LAST_ROW, child
                 yield from _rows_below(rows, child, wanted, left and at == 0, right and at == last)
 
@@ -99,7 +99,7 @@ def fetch(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.FETCH bytes version rows key...: return keys, or excerpts of large ones, up to `bytes`
     in total.
     """
-    if integer(args[2]) < ctx.sealed:
+    if integer(args[2]) < ctx.frozen_version:
         return MOVED
     try:
         wanted = list(zip(args[4:], _decode_wanted(args[3]), strict=True))
@@ -115,7 +115,7 @@ def fetch(ctx: CommandContext, args: list[bytes]) -> bytes:
         room -= len(key) + weight
         if room < 0:
             raise CommandError(TOO_LARGE % (key, integer(args[1])))
-        commands = brought(key, cell) if cell is not None and excerpt is None else []
+        commands = copy_commands(key, cell) if cell is not None and excerpt is None else []
         found.append(Fetched(*ctx.version(key), commands, excerpt))
     return bulk(_encode(found))
 

@@ -15,9 +15,9 @@ from comity.store.command import (
     BY_KEY,
     EACH_SHARD,
     LARGE_VALUE,
-    LOOK,
     MANY_KEYS,
     ONE_KEY,
+    PEEK,
     REMOVE,
     SUM,
     TWO_KEYS,
@@ -76,7 +76,7 @@ def _rename(ctx: CommandContext, source: bytes, target: bytes, *, replaces: bool
         raise CommandError(NO_SUCH_KEY)
     if source == target or (not replaces and ctx.cell(target) is not None):
         return False
-    ctx.take(source)
+    ctx.detach(source)
     ctx.put(target, cell[0], cell[2])
     return True
 
@@ -104,11 +104,11 @@ def copy(ctx: CommandContext, args: list[bytes]) -> bytes:
         return ZERO
     data = cell[0]
     if data.__class__ is bytes:
-        ctx.make(len(data))
+        ctx.charge_bytes(len(data))
         ctx.put(target, data, cell[2])
         return ONE
-    ctx.visit(data.elements)
-    ctx.make(data.measure() + ENTRY_BYTES * data.elements)
+    ctx.charge_visits(data.elements)
+    ctx.charge_bytes(data.measure() + ENTRY_BYTES * data.elements)
     ctx.put(target, data.duplicate(), cell[2])
     return ONE
 
@@ -123,7 +123,7 @@ def randomkey(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def keys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """KEYS: list all keys that match a pattern."""
-    ctx.survey(ctx.keys)
+    ctx.charge_local_visits(ctx.keys)
     found: Iterator[bytes] = (place[HASH_BYTES:] for place, _ in ctx.live())
     if args[1] != b"*":
         found = filter(matcher(args[1]), found)
@@ -180,7 +180,7 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """
     options = scan_options(args)
     type_name, count = options.type_name, options.count
-    ctx.survey(min(count, ctx.keys))
+    ctx.charge_local_visits(min(count, ctx.keys))
     matches = matcher(options.pattern)
     found: list[bytes] = []
     following = 0
@@ -235,17 +235,17 @@ COMMANDS = (
     ),
     command(
         "EXISTS key...", -2, "readonly fast per_key", exists, "generic", "1.0.0",
-        "Count the keys that exist", key=ALL_KEYS, access=LOOK,
+        "Count the keys that exist", key=ALL_KEYS, access=PEEK,
         complexity="O(N) in the number of keys", tips=f"{BY_KEY} {SUM}",
     ),
     command(
         "TYPE key", 2, "readonly fast", type_, "generic", "1.0.0",
-        "Return the type of a value", key=ONE_KEY, access=LOOK,
+        "Return the type of a value", key=ONE_KEY, access=PEEK,
     ),
     command(
         "TOUCH key...", -2, "readonly fast per_key", exists, "generic", "3.2.1",
         "Count the keys that exist",
-        key=ALL_KEYS, access=LOOK, complexity="O(N) in the number of keys", tips=f"{BY_KEY} {SUM}",
+        key=ALL_KEYS, access=PEEK, complexity="O(N) in the number of keys", tips=f"{BY_KEY} {SUM}",
     ),
     command(
         "RENAME key newkey", 3, "write", rename, "generic", "1.0.0",

@@ -10,10 +10,10 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
 
-MOST_PAIRS = 4 << 20
+MAX_PAIRS = 4 << 20
 """The limit on the product of the two lengths, since every pair of bytes is compared."""
 
-PAIRS = 8
+PAIRS_PER_VISIT = 8
 """Comparing this many byte pairs is charged as scanning one key."""
 
 Match = tuple[int, int, int]
@@ -55,7 +55,7 @@ def _matches(left: bytes, right: bytes, rows: list[list[int]]) -> list[Match]:
 def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LCS: find the longest common subsequence of two strings."""
     wants_length = wants_places = with_length = False
-    least = 0
+    min_length = 0
     words = iter(args[3:])
     for word in words:
         option = word.upper()
@@ -66,16 +66,16 @@ def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
         elif option == b"WITHMATCHLEN":
             with_length = True
         elif option == b"MINMATCHLEN" and (given := next(words, None)) is not None:
-            least = max(0, integer(given))
+            min_length = max(0, integer(given))
         else:
             raise syntax_error()
     left, right = (ctx.get(key) or b"" for key in args[1:3])
     if wants_length and wants_places:
         raise CommandError(b"ERR If you want both the length and indexes, please just use IDX.")
     pairs = (len(left) + 1) * (len(right) + 1)
-    if pairs > MOST_PAIRS:
+    if pairs > MAX_PAIRS:
         raise CommandError(b"ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
-    ctx.visit(pairs // PAIRS)
+    ctx.charge_visits(pairs // PAIRS_PER_VISIT)
     rows = _lengths(left, right)
     if wants_length:
         return number(rows[-1][-1])
@@ -84,7 +84,7 @@ def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
         return bulk(b"".join(left[end - size + 1 : end + 1] for end, _, size in reversed(matches)))
     shown = []
     for end, other, size in matches:
-        if size >= least:
+        if size >= min_length:
             places = [array([number(last - size + 1), number(last)]) for last in (end, other)]
             shown.append(array([*places, number(size)] if with_length else places))
     fields = [(bulk(b"matches"), array(shown)), (bulk(b"len"), number(rows[-1][-1]))]

@@ -59,7 +59,7 @@ _decode_commands = msgspec.msgpack.Decoder(list[list[bytes]]).decode
 _decode_traces = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
-def brought(key: bytes, cell: Cell | None) -> list[list[bytes]]:
+def copy_commands(key: bytes, cell: Cell | None) -> list[list[bytes]]:
     """Return the commands that recreate a key in another group, or delete it there if `cell` is None."""
     if cell is None:
         return [[b"DEL", key]]
@@ -70,7 +70,7 @@ def brought(key: bytes, cell: Cell | None) -> list[list[bytes]]:
     return [[TAKE, key, expires, _encode(part)] for part in parts(data)]
 
 
-def element_by_element(args: list[bytes]) -> list[list[bytes]]:
+def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
     """Convert COMITY.TAKE into ordinary commands that a gossip keyspace supports. Others pass through.
 
     Raise `CommandError` for a value that gossip keyspaces cannot hold.
@@ -120,7 +120,7 @@ def parts(value: Value) -> Iterator[Part]:
     yield part
 
 
-def take(ctx: CommandContext, args: list[bytes]) -> bytes:
+def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.TAKE key expires part: store the first or next part of a collection copied from
     another group.
     """
@@ -133,7 +133,7 @@ def take(ctx: CommandContext, args: list[bytes]) -> bytes:
     if 0 < expires_ms <= ctx.now_ms:
         ctx.delete(args[1])
         return OK
-    value = new_value(kind, ctx.rows) if part.first else ctx.change(args[1], kind)
+    value = new_value(kind, ctx.rows) if part.first else ctx.for_update(args[1], kind)
     if any(number >= len(value.trees) for number, _, _ in part.trees):
         value.complete()
     for number, keys, values in part.trees:
@@ -151,26 +151,26 @@ def take(ctx: CommandContext, args: list[bytes]) -> bytes:
     if part.first:
         value.size, value.counted = value.weigh(), value.weight
         ctx.put(args[1], value, expires_ms)
-    ctx.keep(args[1], value)
+    ctx.save(args[1], value)
     return OK
 
 
-def give(ctx: CommandContext, args: list[bytes]) -> bytes:
+def export_key(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.GIVE key: return the commands that recreate the key in another group."""
-    return bulk(_encode(brought(args[1], ctx.cell(args[1]))))
+    return bulk(_encode(copy_commands(args[1], ctx.cell(args[1]))))
 
 
-def given(reply: bytes) -> list[list[bytes]]:
+def decode_give_reply(reply: bytes) -> list[list[bytes]]:
     """Decode the commands in a reply to COMITY.GIVE."""
     return _decode_commands(reply.partition(b"\r\n")[2][:-2])
 
 
-def see(ctx: CommandContext, args: list[bytes]) -> bytes:
+def read_keys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.SEE bytes version key...: return each key's version and the commands that recreate it.
 
     `bytes` limits the total size, and `version` is the catalogue version that routed the request.
     """
-    if integer(args[2]) < ctx.sealed:
+    if integer(args[2]) < ctx.frozen_version:
         return MOVED
     seen, left = [], integer(args[1])
     for key in args[3:]:
@@ -178,31 +178,31 @@ def see(ctx: CommandContext, args: list[bytes]) -> bytes:
         left -= len(key) + (weight_of(key, cell[0]) if cell is not None else 0)
         if left < 0:
             raise CommandError(TOO_LARGE % (key, integer(args[1])))
-        seen.append((*ctx.version(key), [] if cell is None else brought(key, cell)))
+        seen.append((*ctx.version(key), [] if cell is None else copy_commands(key, cell)))
     return bulk(_encode(seen))
 
 
-def seal(ctx: CommandContext, args: list[bytes]) -> bytes:
+def freeze(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.SEAL version: freeze a migration source by rejecting requests routed by older catalogue
     versions.
     """
-    ctx.sealed = max(ctx.sealed, integer(args[1]))
+    ctx.frozen_version = max(ctx.frozen_version, integer(args[1]))
     return OK
 
 
-def remember(ctx: CommandContext, args: list[bytes]) -> bytes:
+def import_sessions(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.REMEMBER clients traces: import a migration source's client sessions and their tombstones."""
     try:
         clients, traces = _decode_clients(args[1]), _decode_traces(args[2])
     except msgspec.MsgspecError:
         raise CommandError(b"ERR malformed clients") from None
     for client, record in clients:
-        ctx.clients.take(client, record, ctx.now_ms)
-    ctx.clients.forgotten.take(traces, ctx.now_ms)
+        ctx.clients.merge(client, record, ctx.now_ms)
+    ctx.clients.expired.merge(traces, ctx.now_ms)
     return OK
 
 
-def gone(ctx: CommandContext, args: list[bytes]) -> bytes:
+def delete_migrated(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.GONE key...: delete keys that have migrated to another group."""
     for key in args[1:]:
         ctx.delete(key)
@@ -212,28 +212,28 @@ def gone(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 COMMANDS = (
     command(
-        "COMITY.SEAL version", 2, "write internal", seal, "comity", "7.0.0",
-        "Take nothing any more that came by an older map",
+        "COMITY.SEAL version", 2, "write internal", freeze, "comity", "7.0.0",
+        "Reject requests routed by an older catalogue version",
     ),
     command(
-        "COMITY.TAKE key expires part", 4, "write internal", take, "comity", "7.0.0",
-        "Hold a value that another group has held", key=(1, 1, 1),
+        "COMITY.TAKE key expires part", 4, "write internal", import_part, "comity", "7.0.0",
+        "Store a part of a migrated collection", key=(1, 1, 1),
     ),
     command(
-        "COMITY.GIVE key", 2, "readonly internal", give, "comity", "7.0.0",
-        "Say how another group comes to hold what a key holds", key=(1, 1, 1),
+        "COMITY.GIVE key", 2, "readonly internal", export_key, "comity", "7.0.0",
+        "Return the commands that recreate a key", key=(1, 1, 1),
     ),
     command(
-        "COMITY.SEE bytes version key...", -4, "readonly internal", see, "comity", "7.0.0",
-        "Say what keys are, to somebody who tries commands on them", key=(3, -1, 1),
+        "COMITY.SEE bytes version key...", -4, "readonly internal", read_keys, "comity", "7.0.0",
+        "Return keys and their versions for speculative execution", key=(3, -1, 1),
     ),
     command(
-        "COMITY.REMEMBER clients traces", 3, "write internal", remember, "comity", "7.0.0",
-        "Know which requests were carried out elsewhere",
+        "COMITY.REMEMBER clients traces", 3, "write internal", import_sessions, "comity", "7.0.0",
+        "Import the client sessions of a migration source",
     ),
     command(
-        "COMITY.GONE key...", -2, "write internal", gone, "comity", "7.0.0",
-        "Delete keys that another group has now",
+        "COMITY.GONE key...", -2, "write internal", delete_migrated, "comity", "7.0.0",
+        "Delete keys that have migrated",
     ),
 )
 # fmt: on

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import array, simple
 from comity.formats.resp import integer as number
-from comity.store.command import LOOK, READ, command
+from comity.store.command import PEEK, READ, command
 from comity.store.commands.arguments import arity_error, positive, syntax_error
 from comity.store.commands.encodings import encoding_of
 from comity.store.context import CommandContext
@@ -24,7 +24,7 @@ def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR unknown subcommand '%b'. Try OBJECT HELP." % args[1][:128])
     if len(args) != 3:
         raise arity_error(b"object|" + sub)
-    ctx.survey(0)  # The reply may differ between replicas.
+    ctx.charge_local_visits(0)  # The reply may differ between replicas.
     cell = ctx.cell(args[2])
     if cell is None:
         return ctx.null
@@ -66,7 +66,7 @@ COMMANDS = (
     ),
     command(
         "MEMORY subcommand key [SAMPLES count]", -2, "readonly elements", memory, "generic", "4.0.0",
-        "Estimate the memory usage of a key", key=(2, 2, 1), access=LOOK,
+        "Estimate the memory usage of a key", key=(2, 2, 1), access=PEEK,
     ),
 )
 # fmt: on

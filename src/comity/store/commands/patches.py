@@ -234,18 +234,18 @@ def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
         ctx.delete(key)
     elif not _has_base(ctx, key, patch):
         raise CommandError(WRONG_BASE)
-    value = ctx.change(key, kind)
+    value = ctx.for_update(key, kind)
     if kind is LIST:
         _edit_list(value.trees[0], patch.edits)
     else:
         _edit_keys(value, patch.edits)
     if kind is not HASH:  # `CommandContext.save` maintains the metadata of a hash.
         value.facts = patch.facts
-    ctx.keep(key, value)
+    ctx.save(key, value)
     cell = ctx.cell(key)
     if cell is not None and cell[2] != expires_ms:
         ctx.put(key, value, expires_ms)
-    ctx.arrive(key)
+    ctx.signal_ready(key)
     return OK
 
 

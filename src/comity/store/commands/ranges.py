@@ -6,17 +6,17 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from comity.formats.resp import array
-from comity.store.command import LOOK, ONE_KEY, RANGED, command
+from comity.store.command import ONE_KEY, PEEK, RANGED, command
 from comity.store.commands.arguments import positive, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
 
-LIMIT = 1000
+DEFAULT_LIMIT = 1000
 """The number of keys in a reply if LIMIT is not given."""
-MOST = 10_000
+MAX_SCANNED = 10_000
 """The maximum number of keys scanned for one reply, including expired ones."""
-MOST_BYTES = 1 << 20
+MAX_REPLY_BYTES = 1 << 20
 """A reply ends once its keys reach this many bytes."""
 
 NO_LIMIT = b"ERR LIMIT must be a number above 0"
@@ -35,7 +35,7 @@ class RangeOptions(NamedTuple):
 
 def range_options(args: Sequence[bytes]) -> RangeOptions:
     """Parse the options that follow the two bounds, or raise `CommandError`."""
-    limit, backwards, at = LIMIT, False, 3
+    limit, backwards, at = DEFAULT_LIMIT, False, 3
     while at < len(args):
         word = args[at].upper()
         if word == b"REV":
@@ -49,7 +49,7 @@ def range_options(args: Sequence[bytes]) -> RangeOptions:
     return RangeOptions(limit, backwards)
 
 
-def place_after(key: bytes, backwards: bool) -> bytes:
+def cursor_after(key: bytes, backwards: bool) -> bytes:
     """Return the cursor that continues a scan directly after `key`, so that no later insertion is missed."""
     return key if backwards else key + b"\0"
 
@@ -64,12 +64,12 @@ def range_(ctx: CommandContext, args: list[bytes]) -> bytes:
         name, colon, _ = args[1].partition(b":")
         name = name if colon else b"default"
         raise CommandError(NO_ORDER % (name, name, name))
-    ctx.visit(0)
+    ctx.charge_visits(0)
     found: list[bytes] = []
-    following, last, left, looked = ctx.null, b"", MOST_BYTES, 0
+    following, last, left, looked = ctx.null, b"", MAX_REPLY_BYTES, 0
     for key, expires_ms in ctx.order.between(args[1], args[2], backwards):
-        if len(found) >= limit or looked >= MOST or left <= 0:
-            following = bulk(place_after(last, backwards))
+        if len(found) >= limit or looked >= MAX_SCANNED or left <= 0:
+            following = bulk(cursor_after(last, backwards))
             break
         last = key
         looked += 1
@@ -85,7 +85,7 @@ COMMANDS = (
     command(
         "COMITY.RANGE key until [LIMIT count] [REV]", -3, "readonly noscript shards", range_, "comity",
         "7.0.0", "List a range of keys in byte order, with a cursor for the next call",
-        key=ONE_KEY, access=LOOK, complexity="O(log(N)+M), N keys in the keyspace and M scanned",
+        key=ONE_KEY, access=PEEK, complexity="O(log(N)+M), N keys in the keyspace and M scanned",
         tips=RANGED,
     ),
 )

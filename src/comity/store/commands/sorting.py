@@ -8,7 +8,7 @@ from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import WRONG_TYPE, CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
-from comity.store.types.elements import decimal, few, gathered, light, place_of
+from comity.store.types.elements import array_reply, check_bytes, check_count, decimal, member_key
 from comity.store.values.field_ttl import visible
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, Value, new_value
@@ -53,15 +53,15 @@ def _elements(ctx: CommandContext, key: bytes) -> tuple[list[bytes], bool, bool]
     value = cell[0]
     if value.__class__ is not Value or value.kind not in (LIST, SET, SORTED_SET):
         raise CommandError(WRONG_TYPE)
-    ctx.visit(few(len(value.trees[0])))
+    ctx.charge_visits(check_count(len(value.trees[0])))
     if value.kind is LIST:
         return value.trees[0].span_values(), True, False
     if value.kind is SET:
-        return [member[SCORE_BYTES:] for member in light(value.trees[0].span_keys())], False, False
-    return [member[SCORE_BYTES:] for member in light(value.trees[1].span_keys())], True, True
+        return [member[SCORE_BYTES:] for member in check_bytes(value.trees[0].span_keys())], False, False
+    return [member[SCORE_BYTES:] for member in check_bytes(value.trees[1].span_keys())], True, True
 
 
-def _looked_up(ctx: CommandContext, pattern: bytes, element: bytes) -> bytes | None:
+def _resolve_pattern(ctx: CommandContext, pattern: bytes, element: bytes) -> bytes | None:
     """Resolve a BY or GET pattern, such as `weight_*` or `user_*->name`, for one element."""
     if pattern == b"#":
         return element
@@ -76,13 +76,13 @@ def _looked_up(ctx: CommandContext, pattern: bytes, element: bytes) -> bytes | N
         return None
     if field:
         is_hash = cell[0].__class__ is Value and cell[0].kind is HASH
-        found: bytes | None = visible(cell[0], ctx.now_ms).get(place_of(field)) if is_hash else None
+        found: bytes | None = visible(cell[0], ctx.now_ms).get(member_key(field)) if is_hash else None
         return found
     return cell[0] if cell[0].__class__ is bytes else None
 
 
 def _sorted(ctx: CommandContext, options: _Options, found: list[bytes]) -> list[bytes]:
-    weights = [_looked_up(ctx, options.by, element) for element in found]
+    weights = [_resolve_pattern(ctx, options.by, element) for element in found]
     if options.alphabetic:
         order = [
             (weight is not None, weight or b"", element)
@@ -105,12 +105,14 @@ def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
         found.reverse()
     start = max(0, options.start)
     found = found[start : start + options.count] if options.count >= 0 else found[start:]
-    ctx.visit(few(len(found) * max(1, len(options.shown))))
-    shown = [_looked_up(ctx, pattern, element) for element in found for pattern in options.shown or (b"#",)]
+    ctx.charge_visits(check_count(len(found) * max(1, len(options.shown))))
+    shown = [
+        _resolve_pattern(ctx, pattern, element) for element in found for pattern in options.shown or (b"#",)
+    ]
     size = sum([len(each or b"") for each in shown])
-    ctx.make(size + ENTRY_BYTES * len(shown))
+    ctx.charge_bytes(size + ENTRY_BYTES * len(shown))
     if options.target is None:
-        return gathered(ctx, len(shown), (ctx.null if each is None else bulk(each) for each in shown))
+        return array_reply(ctx, len(shown), (ctx.null if each is None else bulk(each) for each in shown))
     ctx.delete(options.target)
     if shown:
         ctx.put(options.target, new_value(LIST, ctx.rows).fill(([], [each or b"" for each in shown])))

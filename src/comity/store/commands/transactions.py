@@ -13,7 +13,7 @@ import msgspec
 
 from comity.formats.resp import OK, array, bulk
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.store.command import ALL_KEYS, LOOK, command, elsewhere
+from comity.store.command import ALL_KEYS, PEEK, command, node_only
 from comity.store.commands.arguments import INTEGER_MAX, arity_error, integer
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
@@ -34,7 +34,7 @@ def encode_exec(
     return [b"EXEC", _encode(watches), _encode(commands)]
 
 
-def contained(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
+def decode_exec(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
     """Return the watched keys and the commands of a logged EXEC, or empty lists if it is malformed."""
     try:
         watches, commands = _decode_watches(args[1]), _decode_commands(args[2])
@@ -55,13 +55,13 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(MALFORMED) from None
     if not all(ctx.unchanged(*watch) for watch in watches):
         return ctx.null_array
-    left = ctx.left
+    left = ctx.reply_budget
     answers = []
     for given in commands:
         answer = given if isinstance(given, bytes) else ctx.execute(ctx, given)
-        ctx.left -= len(answer)
+        ctx.reply_budget -= len(answer)
         answers.append(answer)
-    ctx.left = left  # The caller charges the combined reply.
+    ctx.reply_budget = left  # The caller charges the combined reply.
     return array(answers)
 
 
@@ -88,17 +88,17 @@ def client(ctx: CommandContext, args: list[bytes]) -> bytes:
         assert answer is not None
         return answer if protocol == ctx.protocol else translated(answer, ctx.protocol)
     # The reply becomes replicated state, so every replica builds it, even without a waiting client.
-    left, ctx.left = ctx.left, ctx.limits.made_per_entry - ctx.made
+    left, ctx.reply_budget = ctx.reply_budget, ctx.limits.made_per_entry - ctx.generated_bytes
     ctx.once = True
     answer = ctx.execute(ctx, once)
-    ctx.left, ctx.once = left, False
-    ctx.made += len(answer)
+    ctx.reply_budget, ctx.once = left, False
+    ctx.generated_bytes += len(answer)
     if answer.startswith(b"-TRYAGAIN "):
         return answer  # Nothing was executed, so a retry must not count as a duplicate.
     if with_digest:
         ctx.clients.record(client_id, Receipt(sequence, scope, digest, ctx.protocol, answer), ctx.now_ms)
     else:
-        ctx.clients.keep(client_id, sequence, ctx.protocol, answer, ctx.now_ms)
+        ctx.clients.store_reply(client_id, sequence, ctx.protocol, answer, ctx.now_ms)
     return answer
 
 
@@ -117,7 +117,7 @@ _TRANSACTION = "connection noscript loading stale fast allow_busy"
 
 COMMANDS = (
     command(
-        "MULTI", 1, _TRANSACTION, elsewhere, "transactions", "1.2.0", "Begin a transaction",
+        "MULTI", 1, _TRANSACTION, node_only, "transactions", "1.2.0", "Begin a transaction",
     ),
     command(
         "EXEC", 1, "connection noscript loading stale skip_slowlog", exec_,
@@ -125,12 +125,12 @@ COMMANDS = (
         complexity="depends on the queued commands", slow_on="the queued commands are slow",
     ),
     command(
-        "DISCARD", 1, _TRANSACTION, elsewhere, "transactions", "2.0.0", "Discard a transaction",
+        "DISCARD", 1, _TRANSACTION, node_only, "transactions", "2.0.0", "Discard a transaction",
     ),
     command(
         "WATCH key...", -2, _TRANSACTION, watch, "transactions", "2.2.0",
         "Abort the next transaction if one of these keys changes first", key=ALL_KEYS,
-        access=LOOK, complexity="O(N) in the number of keys",
+        access=PEEK, complexity="O(N) in the number of keys",
     ),
     command(
         "UNWATCH", 1, f"{_TRANSACTION} in_multi", unwatch, "transactions", "2.2.0",

@@ -17,8 +17,8 @@ from comity.store.commands.once_parts import earlier_replies, record_replies
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import translated
-from comity.store.scripts.effects import Read, carry_out_as_of
-from comity.store.txn_table import Name, PreparedTxn
+from comity.store.scripts.effects import Read, execute_as_of
+from comity.store.txn_table import PreparedTxn, TxnId
 
 PREPARE = b"COMITY.PREPARE"
 DECIDE = b"COMITY.DECIDE"
@@ -38,11 +38,11 @@ REFUSED = b"-REFUSED\r\n"
 """A no vote: this group has already aborted the transaction."""
 FORGOTTEN = b"-FORGOTTEN\r\n"
 """No vote is given: the transaction is so old that its outcome may have been garbage-collected."""
-FOR_CLIENTS = b"-TOLD "
+CLIENT_ERROR = b"-TOLD "
 """The prefix of a no vote that carries an error for the client, such as an unknown outcome or a
 work limit.
 """
-NO_ROOM = b"-TRYAGAIN"
+WORK_LIMIT_PREFIX = b"-TRYAGAIN"
 """The prefix of the reply to a command that was rejected because its log entry exceeded a work limit."""
 COMMITTED = b"+COMMITTED\r\n"
 """The reply to a prepare or a vote query for a transaction that has already committed."""
@@ -54,22 +54,22 @@ _decode_commands = msgspec.msgpack.Decoder(list[list[bytes] | bytes]).decode
 _decode_replies = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
-_decode_name = msgspec.msgpack.Decoder(tuple[Name, list[int]]).decode
+_decode_name = msgspec.msgpack.Decoder(tuple[TxnId, list[int]]).decode
 
 
 def encode_prepare(
-    name: Name,
+    name: TxnId,
     participants: Sequence[int],
     version: int,
     watches: Sequence[Read],
     commands: Sequence[Sequence[bytes] | bytes],
 ) -> list[bytes]:
     """Return the COMITY.PREPARE command. `version` is the catalogue version that routed the keys."""
-    told = _encode((name, participants))
-    return [PREPARE, told, b"%d" % version, _encode(watches), _encode(commands)]
+    header = _encode((name, participants))
+    return [PREPARE, header, b"%d" % version, _encode(watches), _encode(commands)]
 
 
-def decode_prepare(args: list[bytes]) -> tuple[Name, list[int], list[list[bytes]]] | None:
+def decode_prepare(args: list[bytes]) -> tuple[TxnId, list[int], list[list[bytes]]] | None:
     """Return the transaction, participants and commands of a prepare request, or None if it is malformed."""
     try:
         (name, participants), commands = _decode_name(args[1]), _decode_commands(args[4])
@@ -78,22 +78,22 @@ def decode_prepare(args: list[bytes]) -> tuple[Name, list[int], list[list[bytes]
     return name, participants, [each for each in commands if isinstance(each, list) and each]
 
 
-def encode_ask(name: Name, participants: Sequence[int]) -> list[bytes]:
+def encode_ask(name: TxnId, participants: Sequence[int]) -> list[bytes]:
     """Return the COMITY.ASK command, which queries a participant's vote."""
     return [b"COMITY.ASK", _encode((name, participants))]
 
 
-def encode_decide(name: Name, participants: Sequence[int], committed: bool, floor: int) -> list[bytes]:
+def encode_decide(name: TxnId, participants: Sequence[int], committed: bool, floor: int) -> list[bytes]:
     """Return the COMITY.DECIDE command, which sends the outcome to a participant."""
     return [DECIDE, _encode((name, participants)), b"%d" % committed, b"%d" % floor]
 
 
-def encode_forget(name: Name, *, exactly: bool) -> list[bytes]:
+def encode_forget(name: TxnId, *, exactly: bool) -> list[bytes]:
     """Return the COMITY.FORGET command, which garbage-collects outcomes."""
     return [b"COMITY.FORGET", _encode((name, [])), b"%d" % exactly]
 
 
-def _named(args: list[bytes]) -> tuple[Name, list[int]]:
+def _named(args: list[bytes]) -> tuple[TxnId, list[int]]:
     """Decode the transaction ID and the participants from a command's first argument."""
     try:
         return _decode_name(args[1])
@@ -105,9 +105,9 @@ def versions(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.VERSIONS version key...: return the keys' WATCH versions, if the catalogue `version`
     is current.
     """
-    if integer(args[1]) < ctx.sealed:
+    if integer(args[1]) < ctx.frozen_version:
         return MOVED
-    return reply_of([ctx.version(key) for key in args[2:]])
+    return encode_versions_reply([ctx.version(key) for key in args[2:]])
 
 
 def encode_versions(version: int, keys: Sequence[bytes]) -> list[bytes]:
@@ -115,12 +115,12 @@ def encode_versions(version: int, keys: Sequence[bytes]) -> list[bytes]:
     return [VERSIONS, b"%d" % version, *keys]
 
 
-def reply_of(versions: Sequence[tuple[int, int]]) -> bytes:
+def encode_versions_reply(versions: Sequence[tuple[int, int]]) -> bytes:
     """Encode a reply to COMITY.VERSIONS."""
     return bulk(_encode(versions))
 
 
-def versions_in(reply: bytes) -> list[tuple[int, int]]:
+def decode_versions_reply(reply: bytes) -> list[tuple[int, int]]:
     """Decode a reply to COMITY.VERSIONS."""
     return _decode_versions(reply.partition(b"\r\n")[2][:-2])
 
@@ -135,53 +135,55 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     except msgspec.MsgspecError:
         raise CommandError(MALFORMED) from None
     name, participants = _named(args)
-    ledger = ctx.ledger
+    txns = ctx.txns
     once: list[bytes] = []
     if commands and isinstance(commands[0], list) and commands[0][0] == ONCE:
         once, commands = commands[0][1:], commands[1:]
-    vote = ledger.votes.get(name)
+    vote = txns.votes.get(name)
     if vote is not None:  # A duplicate prepare. The keys are locked, so a rerun gives the same replies.
-        if once and (known := _answered_before(ctx, once)):
+        if once and (known := _stored_replies(ctx, once)):
             return known
-        again = ctx.try_out(ctx, commands, vote.tried_ms, vote.tried_index)
-        crowded = next((reply for reply in again.replies if reply[:9] == NO_ROOM), b"")
+        again = ctx.speculate(ctx, commands, vote.tried_ms, vote.tried_index)
+        crowded = next((reply for reply in again.replies if reply[:9] == WORK_LIMIT_PREFIX), b"")
         return crowded or bulk(_encode(again.replies))  # The coordinator retries if a work limit was hit.
-    outcome = ledger.outcomes.get(name)
+    outcome = txns.outcomes.get(name)
     if outcome is not None:
         return COMMITTED if outcome.committed else REFUSED
-    if ledger.refuses(name):
+    if txns.rejects(name):
         return FORGOTTEN
-    objection = b""
-    if integer(args[2]) < ctx.sealed:
-        objection = MOVED
-    elif once and (known := _answered_before(ctx, once)):
+    no_vote = b""
+    if integer(args[2]) < ctx.frozen_version:
+        no_vote = MOVED
+    elif once and (known := _stored_replies(ctx, once)):
         if known[:1] == b"-":
-            objection = known
+            no_vote = known
         else:
-            ledger.keep(name, PreparedTxn(participants, [], [], [], ctx.now_ms, ctx.index))
+            txns.prepare(name, PreparedTxn(participants, [], [], [], ctx.now_ms, ctx.index))
             return known
     elif not all(ctx.unchanged(*watch) for watch in watches):
-        objection = CHANGED
+        no_vote = CHANGED
     else:
-        tried = ctx.try_out(ctx, commands, ctx.now_ms, ctx.index)
+        tried = ctx.speculate(ctx, commands, ctx.now_ms, ctx.index)
         reads = tried.reads.union(watch[0] for watch in watches) - tried.writes
-        objection = next((FOR_CLIENTS + reply[1:] for reply in tried.replies if reply[:9] == NO_ROOM), b"")
-        if ledger.blocks(tried.writes, writes=True) or ledger.blocks(reads, writes=False):
-            objection = LOCKED
-            ledger.hindered.add(name[0])
-    if objection:
-        ledger.end(name, False, participants, ctx.now_ms)
-        return objection
+        no_vote = next(
+            (CLIENT_ERROR + reply[1:] for reply in tried.replies if reply[:9] == WORK_LIMIT_PREFIX), b""
+        )
+        if txns.blocks(tried.writes, writes=True) or txns.blocks(reads, writes=False):
+            no_vote = LOCKED
+            txns.blocked_coordinators.add(name[0])
+    if no_vote:
+        txns.end(name, False, participants, ctx.now_ms)
+        return no_vote
     reads, writes, effects = sorted(reads), sorted(tried.writes), tried.effects
     if once:
         effects = [*effects, [KEEP, once[0], b"%d" % ctx.protocol, _encode(tried.replies), *once[1:]]]
-    ledger.keep(name, PreparedTxn(participants, reads, writes, effects, ctx.now_ms, ctx.index))
-    if ctx.changes.wanted:
+    txns.prepare(name, PreparedTxn(participants, reads, writes, effects, ctx.now_ms, ctx.index))
+    if ctx.changes.enabled:
         ctx.changes.locked += writes
     return bulk(_encode(tried.replies))
 
 
-def _answered_before(ctx: CommandContext, once: list[bytes]) -> bytes:
+def _stored_replies(ctx: CommandContext, once: list[bytes]) -> bytes:
     """Return the stored replies of a retried request, a no vote if they are lost, or empty bytes if it is
     new.
     """
@@ -191,7 +193,7 @@ def _answered_before(ctx: CommandContext, once: list[bytes]) -> bytes:
             return b"" if replies is None else bulk(_encode(replies))
         kept = ctx.clients.find(once[0], 1, ctx.now_ms)
     except CommandError as error:
-        return FOR_CLIENTS + error.text + b"\r\n"
+        return CLIENT_ERROR + error.text + b"\r\n"
     if kept is None or kept[1] is None:
         return b""
     protocol, answers = kept[0], _decode_replies(kept[1])
@@ -200,26 +202,26 @@ def _answered_before(ctx: CommandContext, once: list[bytes]) -> bytes:
     return bulk(_encode(answers))
 
 
-def keep(ctx: CommandContext, args: list[bytes]) -> bytes:
+def store_replies(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.KEEP name protocol answers [part]: store the replies of a committed exactly-once transaction."""
     if len(args) > 4:
         record_replies(ctx, args[1], integer(args[2]), args[3], args[4])
     else:
-        ctx.clients.keep(args[1], 1, integer(args[2]), args[3], ctx.now_ms)
+        ctx.clients.store_reply(args[1], 1, integer(args[2]), args[3], ctx.now_ms)
     return OK
 
 
-def ask(ctx: CommandContext, args: list[bytes]) -> bytes:
+def query_vote(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.ASK name: return this group's vote. If it has not voted, record a permanent no."""
     name, participants = _named(args)
-    if name in ctx.ledger.votes:
+    if name in ctx.txns.votes:
         return OK
-    outcome = ctx.ledger.outcomes.get(name)
+    outcome = ctx.txns.outcomes.get(name)
     if outcome is not None:
         return COMMITTED if outcome.committed else REFUSED
-    if ctx.ledger.refuses(name):
+    if ctx.txns.rejects(name):
         return FORGOTTEN  # It may have committed, so a late query must not get an abort.
-    ctx.ledger.end(name, False, participants, ctx.now_ms)
+    ctx.txns.end(name, False, participants, ctx.now_ms)
     return REFUSED
 
 
@@ -227,17 +229,17 @@ def decide(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.DECIDE name committed floor: apply or discard the prepared writes, and release the locks."""
     name, participants = _named(args)
     committed, floor = args[2] == b"1", integer(args[3])
-    vote = ctx.ledger.end(name, committed, participants, ctx.now_ms)
+    vote = ctx.txns.end(name, committed, participants, ctx.now_ms)
     if vote is not None and committed:
-        carry_out_as_of(ctx, vote.effects, vote.tried_ms)
+        execute_as_of(ctx, vote.effects, vote.tried_ms)
     if floor:
-        ctx.ledger.forget((name[0], name[1], floor), exactly=False)
+        ctx.txns.forget((name[0], name[1], floor), exactly=False)
     return OK
 
 
 def forget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.FORGET name exactly: garbage-collect an outcome that all participants know."""
-    ctx.ledger.forget(_named(args)[0], exactly=args[2] == b"1")
+    ctx.txns.forget(_named(args)[0], exactly=args[2] == b"1")
     return OK
 
 
@@ -245,27 +247,27 @@ def forget(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "COMITY.VERSIONS version key...", -3, "readonly internal", versions, "transactions", "7.0.0",
-        "Say in which versions keys are", key=(2, -1, 1),
+        "Return the versions of keys", key=(2, -1, 1),
     ),
     command(
         "COMITY.PREPARE name version watches commands", 5, "write internal", prepare,
-        "transactions", "7.0.0", "Vote on a transaction over several groups",
+        "transactions", "7.0.0", "Vote on a cross-shard transaction",
     ),
     command(
-        "COMITY.KEEP name protocol answers [part]", -4, "write internal", keep, "transactions", "7.0.0",
-        "Remember what a transaction was answered that is carried out once",
+        "COMITY.KEEP name protocol answers [part]", -4, "write internal", store_replies,
+        "transactions", "7.0.0", "Store the replies of an exactly-once transaction",
     ),
     command(
-        "COMITY.ASK name", 2, "write internal", ask, "transactions", "7.0.0",
-        "Say how this group has voted, or refuse",
+        "COMITY.ASK name", 2, "write internal", query_vote, "transactions", "7.0.0",
+        "Return this group's vote, or vote no",
     ),
     command(
         "COMITY.DECIDE name committed floor", 4, "write internal", decide, "transactions", "7.0.0",
-        "Carry out what was voted on, or not",
+        "Commit or abort a prepared transaction",
     ),
     command(
         "COMITY.FORGET name exactly", 3, "write internal", forget, "transactions", "7.0.0",
-        "Forget what has become of a transaction",
+        "Garbage-collect the outcome of a transaction",
     ),
 )
 # fmt: on

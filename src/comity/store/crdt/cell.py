@@ -245,7 +245,7 @@ def visible(entries: Entries, now_ms: int) -> tuple[bytes, int] | None:
     return None if 0 < expires_ms <= now_ms else (data, expires_ms)
 
 
-def without_removals(entries: Entries) -> dict[int, Entry]:
+def without_tombstones(entries: Entries) -> dict[int, Entry]:
     """Return a state without its tombstone entries.
 
     This is safe once the state is causally stable: every later delta has seen the removals too, so it merges

@@ -18,7 +18,7 @@ import msgspec
 from comity.store.crdt import cell
 from comity.store.crdt.cell import Entries, Entry
 from comity.store.engines.memory import MemoryEngine
-from comity.store.types.elements import HASH_BYTES, place_of
+from comity.store.types.elements import HASH_BYTES, member_key
 from comity.store.types.sorted_sets.order import SCORE_BYTES, score_of
 from comity.store.values.node import Node
 from comity.store.values.rows import Rows, ValueRows
@@ -40,7 +40,7 @@ _MAP_HEADERS = {0xDE: 3, 0xDF: 5}
 _ENCODED_KEY = _encode(KEY)
 
 _NO_ROWS = Rows(MemoryEngine(), b"", 0)
-_NO_ROWS.allow(0)
+_NO_ROWS.set_inline_limit(0)
 
 
 def name_of(kind: Kind, element: bytes) -> bytes:
@@ -97,13 +97,13 @@ def join(left: Cells, right: Cells) -> Cells:
     return joined
 
 
-def without_removals(cells: Cells) -> Cells:
+def without_tombstones(cells: Cells) -> Cells:
     """Return a state without its tombstone entries; see `cell.without_tombstones`."""
-    kept = {name: cell.without_removals(entries) for name, entries in cells.items()}
+    kept = {name: cell.without_tombstones(entries) for name, entries in cells.items()}
     return {name: entries for name, entries in kept.items() if entries}
 
 
-def removals(cells: Cells) -> tuple[int, int]:
+def count_tombstones(cells: Cells) -> tuple[int, int]:
     """Return the numbers of (tombstone, live) entries in a state."""
     dead = everything = 0
     for entries in cells.values():
@@ -114,11 +114,11 @@ def removals(cells: Cells) -> tuple[int, int]:
 
 def kind_of(cells: Cells) -> Kind | None:
     """Return the collection type that clients see for the live elements, or None if there are none."""
-    least = 0
+    lowest = 0
     for name, entries in cells.items():
-        if name and (not least or name[0] < least) and cell.content(entries) is not None:
-            least = name[0]
-    return KINDS[least] if least else None
+        if name and (not lowest or name[0] < lowest) and cell.content(entries) is not None:
+            lowest = name[0]
+    return KINDS[lowest] if lowest else None
 
 
 def elements(cells: Cells, kind: Kind) -> Iterator[tuple[bytes, bytes]]:
@@ -145,7 +145,7 @@ def visible(cells: Cells, now_ms: int) -> tuple[Any, int] | None:
 
 def value_of(kind: Kind, found: Mapping[bytes, bytes]) -> Value:
     """Build an in-memory `Value` from elements, for the ordinary command handlers to read."""
-    places = sorted([(place_of(element), data) for element, data in found.items()])
+    places = sorted([(member_key(element), data) for element, data in found.items()])
     keys = [place for place, _ in places]
     values: list[Any] = [data for _, data in places]
     nodes = [(keys, [] if kind is SET else values)]

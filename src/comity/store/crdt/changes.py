@@ -125,7 +125,7 @@ class Change:
             Deadline(position, self.stamp, expires_ms),
         )
 
-    def count(self, amount: int) -> None:
+    def increment(self, amount: int) -> None:
         """Add `amount` to the counter. Raise `CommandError` if this node's own sum would overflow 64 bits."""
         fresh = visible(self.entries, self.now_ms) is None
         if fresh:

@@ -30,7 +30,7 @@ CONDITIONS_REFUSED = (
 )
 
 
-def _begin(changes: Changes, kind: Kind) -> None:
+def _prepare_write(changes: Changes, kind: Kind) -> None:
     """Raise WRONGTYPE if the key holds another type. If it has expired, remove its data on all replicas."""
     own = changes.of(KEY).entries
     if 0 < expiry_ms(own) <= changes.now_ms:
@@ -49,7 +49,7 @@ def _put(changes: Changes, kind: Kind, element: bytes, data: bytes = b"") -> byt
 
 def sadd(changes: Changes, args: list[bytes]) -> bytes:
     """An add wins over a concurrent removal of the same member."""
-    _begin(changes, SET)
+    _prepare_write(changes, SET)
     return number(sum([_put(changes, SET, member) is None for member in args[2:]]))
 
 
@@ -57,7 +57,7 @@ def hset(changes: Changes, args: list[bytes]) -> bytes:
     """Each field is a last-writer-wins register, ordered by timestamp and then node ID."""
     if len(args) % 2:
         raise arity_error(args[0])
-    _begin(changes, HASH)
+    _prepare_write(changes, HASH)
     pairs = zip(args[2::2], args[3::2], strict=True)
     added = sum([_put(changes, HASH, field, data) is None for field, data in pairs])
     return OK if args[0].upper() == b"HMSET" else number(added)
@@ -66,7 +66,7 @@ def hset(changes: Changes, args: list[bytes]) -> bytes:
 def hincrby(changes: Changes, args: list[bytes]) -> bytes:
     """Each field is a counter: concurrent increments add up."""
     amount = integer(args[3])
-    _begin(changes, HASH)
+    _prepare_write(changes, HASH)
     change = changes.of(name_of(HASH, args[2]))
     try:
         total = integer(content(change.entries) or b"0") + amount
@@ -74,7 +74,7 @@ def hincrby(changes: Changes, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR hash value is not an integer") from None
     if not INTEGER_MIN <= total <= INTEGER_MAX:
         raise CommandError(OVERFLOW)
-    change.count(amount)
+    change.increment(amount)
     return number(total)
 
 
@@ -84,7 +84,7 @@ def zadd(changes: Changes, args: list[bytes]) -> bytes:
     if options - {b"CH"}:
         raise CommandError(CONDITIONS_REFUSED)
     scores = [sortable(decimal(text)) for text in pairs[::2]]
-    _begin(changes, SORTED_SET)
+    _prepare_write(changes, SORTED_SET)
     before = [
         (_put(changes, SORTED_SET, member, score), score)
         for member, score in zip(pairs[1::2], scores, strict=True)
@@ -97,10 +97,10 @@ def geoadd(changes: Changes, args: list[bytes]) -> bytes:
     return zadd(changes, as_scores(args))
 
 
-def _taken_from(kind: Kind) -> Add:
+def _remover(kind: Kind) -> Add:
     def take(changes: Changes, args: list[bytes]) -> bytes:
         """Removes the elements that this replica has seen. A concurrent add wins."""
-        _begin(changes, kind)
+        _prepare_write(changes, kind)
         found = [changes.of(name_of(kind, element)) for element in dict.fromkeys(args[2:])]
         gone = [change for change in found if content(change.entries) is not None]
         for change in gone:
@@ -112,7 +112,7 @@ def _taken_from(kind: Kind) -> Add:
     return take
 
 
-REMOVES = {b"SREM": _taken_from(SET), b"HDEL": _taken_from(HASH), b"ZREM": _taken_from(SORTED_SET)}
+REMOVES = {b"SREM": _remover(SET), b"HDEL": _remover(HASH), b"ZREM": _remover(SORTED_SET)}
 
 ADDS: dict[bytes, Add] = {
     b"SADD": sadd,

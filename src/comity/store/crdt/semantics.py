@@ -8,15 +8,15 @@ from typing import Any
 from comity.formats.resp import OK
 from comity.store.crdt import cell, cells
 from comity.store.crdt.changes import Changes
-from comity.store.crdt.commands import OneKey, refusal
+from comity.store.crdt.commands import CrdtContext, rejection
 from comity.store.crdt.payloads import Payload
 from comity.store.reclaim import Marker, Reclaim
 
-KNOWN_STATES = 32
+MAX_CACHED_STATES = 32
 """The size of the cache of decoded states. It is small because only one operation reuses a state."""
-KNOWN_STATE_BYTES = 4096
+MAX_CACHED_STATE_BYTES = 4096
 """Larger states are rare and are not cached."""
-SPARE_REMOVALS = 8
+MAX_TOMBSTONES = 8
 """A live key may keep this many tombstones, because collecting them rewrites its whole state."""
 
 
@@ -28,14 +28,14 @@ class CrdtSemantics:
     """
 
     def __init__(self) -> None:
-        self._known: dict[bytes, cells.Cells] = {}
+        self._cache: dict[bytes, cells.Cells] = {}
         """A cache of recently decoded states, which must not be modified."""
         self.made_deadline = False
         """Whether a command has ever given a key a TTL."""
 
     def refusal(self, name: bytes) -> str | None:
         """Return why a command is rejected and what to use instead, or None if it is supported."""
-        return refusal(name)
+        return rejection(name)
 
     def mutate(
         self,
@@ -66,7 +66,7 @@ class CrdtSemantics:
 
     def _run(self, changes: Changes, payload: Payload, held_bytes: int, *, writable: bool) -> bytes:
         protocol, commands = payload
-        key = OneKey(changes, protocol, held_bytes, writable=writable)
+        key = CrdtContext(changes, protocol, held_bytes, writable=writable)
         reply = key.run(commands[0]) if len(commands) == 1 else b"".join([key.run(args) for args in commands])
         if key.made_deadline:
             self.made_deadline = True
@@ -76,7 +76,7 @@ class CrdtSemantics:
         """Decode a state through the cache. The result must not be modified."""
         if state is None:
             return {}
-        found = self._known.get(state)
+        found = self._cache.get(state)
         if found is None:
             found = cells.decode(state)
             self._remember(state, found)
@@ -89,15 +89,15 @@ class CrdtSemantics:
         return state
 
     def _remember(self, state: bytes, found: cells.Cells) -> None:
-        if len(state) <= KNOWN_STATE_BYTES:
-            if len(self._known) >= KNOWN_STATES:
-                self._known.clear()
-            self._known[state] = found
+        if len(state) <= MAX_CACHED_STATE_BYTES:
+            if len(self._cache) >= MAX_CACHED_STATES:
+                self._cache.clear()
+            self._cache[state] = found
 
     def join(self, state: bytes | None, delta: bytes) -> bytes:
         """Return the least upper bound of a state and a delta. Raise `ValueError` if either is malformed."""
         # Do not cache the inputs: neither is needed again after the join.
-        known = self._known
+        known = self._cache
         arrived = known.get(delta) or cells.decode(delta)
         if state is None:
             return self._encode(arrived)
@@ -105,7 +105,7 @@ class CrdtSemantics:
 
     def check_seen(self, state: bytes, seen: Mapping[int, int]) -> None:
         """Raise `ValueError` if a state contains a write beyond the version vector `seen`."""
-        for entries in (self._known.get(state) or cells.decode(state)).values():
+        for entries in (self._cache.get(state) or cells.decode(state)).values():
             for node, entry in entries.items():
                 if entry.last > 2 * seen.get(node, 0):
                     raise ValueError(f"not a lattice value: a write of node {node} that was never made")
@@ -113,15 +113,15 @@ class CrdtSemantics:
     def collect(self, state: bytes) -> bytes | None:
         """Return a state without its tombstones, or None if nothing else is left."""
         found = self._decode(state)
-        if not cells.removals(found)[0]:
+        if not cells.count_tombstones(found)[0]:
             return state
-        kept = cells.without_removals(found)
+        kept = cells.without_tombstones(found)
         return self._encode(kept) if kept else None
 
     def worth_collecting(self, state: bytes) -> bool:
         """Return True if a state has only tombstones, or more than `MAX_TOMBSTONES` of them."""
-        removals, alive = cells.removals(self._decode(state))
-        return not alive or removals > SPARE_REMOVALS
+        removals, alive = cells.count_tombstones(self._decode(state))
+        return not alive or removals > MAX_TOMBSTONES
 
     def deadline(self, state: bytes) -> int:
         """Return the key's expiry time, or 0 for never."""

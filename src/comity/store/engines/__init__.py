@@ -55,7 +55,7 @@ class Engine(Protocol):
     def sync(self) -> None:
         """Make all earlier writes durable."""
 
-    def mend(self) -> None:
+    def recover(self) -> None:
         """Make the engine writable again after a recoverable error, keeping all earlier writes.
 
         Raise `EngineError` if the cause persists. No other thread may use the engine meanwhile, and open

@@ -15,9 +15,9 @@ from comity.store.engines import Engine, EngineView
 
 _HIDDEN = frozenset({layout.FAMILY_CELLS, layout.FAMILY_EXPIRY, layout.FAMILY_FIELDS})
 """The key families whose engine keys end with a client's key name."""
-_SHOWN = layout.PREFIX_BYTES + 1 + 8
+_PLAIN_BYTES = layout.PREFIX_BYTES + 1 + 8
 """The number of leading bytes of such an engine key that stay in plain text."""
-REMEMBERED = 256
+MIN_CACHED_ROWS = 256
 """If more rows than this share a plain-text prefix, their sorted order is cached until the next write."""
 
 Row = tuple[bytes, bytes]
@@ -39,7 +39,7 @@ class RowCipher(Protocol):
         """Decrypt the output of `hide`."""
 
 
-class SealedView:
+class EncryptedView:
     """A decrypting view of an underlying engine or engine view."""
 
     def __init__(self, view: EngineView, cipher: RowCipher) -> None:
@@ -51,28 +51,28 @@ class SealedView:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the decrypted value of a key, or None."""
-        place = _placed(self._cipher, key)
+        place = _encrypt_key(self._cipher, key)
         found = self._view.get(place)
         return None if found is None else self._cipher.open(found, place)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
         """Yield the decrypted (key, value) pairs with start <= key < end, in plain-text byte order."""
-        at_start, stop, writes = start[:_SHOWN], end, self._writes
-        start_of = at_start if _hides(start) else start
-        if _hides(end):
-            stop = (int.from_bytes(end[:_SHOWN], "big") + 1).to_bytes(_SHOWN, "big")
+        at_start, stop, writes = start[:_PLAIN_BYTES], end, self._writes
+        start_of = at_start if _has_key_name(start) else start
+        if _has_key_name(end):
+            stop = (int.from_bytes(end[:_PLAIN_BYTES], "big") + 1).to_bytes(_PLAIN_BYTES, "big")
         seen, place_of_many, many = self._many
         if place_of_many and (seen, place_of_many) == (writes, at_start):
             for row in many:  # An earlier scan already sorted these rows.
                 if start <= row[0] < end:
-                    yield row[0], self._cipher.open(row[1], _placed(self._cipher, row[0]))
-            start_of = (int.from_bytes(at_start, "big") + 1).to_bytes(_SHOWN, "big")
+                    yield row[0], self._cipher.open(row[1], _encrypt_key(self._cipher, row[0]))
+            start_of = (int.from_bytes(at_start, "big") + 1).to_bytes(_PLAIN_BYTES, "big")
         together: list[Row] = []
         shown = b""
         for place, value in self._view.scan(start_of, stop):
-            if place[:_SHOWN] != shown or not _hides(place):
+            if place[:_PLAIN_BYTES] != shown or not _has_key_name(place):
                 yield from self._in_order(together, start, end, writes)
-                together, shown = [], place[:_SHOWN]
+                together, shown = [], place[:_PLAIN_BYTES]
             together.append((place, value))
         yield from self._in_order(together, start, end, writes)
 
@@ -83,18 +83,20 @@ class SealedView:
         if not together:
             return
         reveal, first = self._cipher.reveal, together[0][0]
-        if _hides(first):
-            found = [(place[:_SHOWN] + reveal(place[_SHOWN:]), value) for place, value in together]
+        if _has_key_name(first):
+            found = [
+                (place[:_PLAIN_BYTES] + reveal(place[_PLAIN_BYTES:]), value) for place, value in together
+            ]
             found.sort()
         else:
             found = together
-        if len(found) > REMEMBERED:
-            self._many = (writes, first[:_SHOWN], found)
+        if len(found) > MIN_CACHED_ROWS:
+            self._many = (writes, first[:_PLAIN_BYTES], found)
         for key, value in found:
             if start <= key < end:
-                yield key, self._cipher.open(value, _placed(self._cipher, key))
+                yield key, self._cipher.open(value, _encrypt_key(self._cipher, key))
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Invalidate the cached row order, because of a write."""
         self._writes += 1
         self._many = (0, b"", [])
@@ -109,13 +111,13 @@ class EncryptedEngine:
     def __init__(self, engine: Engine, cipher: RowCipher) -> None:
         self._engine = engine
         self._cipher = cipher
-        self._now = SealedView(engine, cipher)
+        self._now = EncryptedView(engine, cipher)
 
     def get(self, key: bytes) -> bytes | None:
         return self._now.get(key)
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        places = [_placed(self._cipher, key) for key in keys]
+        places = [_encrypt_key(self._cipher, key) for key in keys]
         found = self._engine.get_many(places)
         read = self._cipher.open
         return [
@@ -128,27 +130,29 @@ class EncryptedEngine:
         """Encrypt and write `puts` after deleting the ranges in `clear`, whose bounds must not contain key
         names.
         """
-        self._now.forget()
-        self._engine.write(self._sealed(puts), clear)
-        self._now.forget()
+        self._now.invalidate()
+        self._engine.write(self._encrypt_puts(puts), clear)
+        self._now.invalidate()
 
-    def _sealed(self, puts: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes | None]]:
+    def _encrypt_puts(
+        self, puts: Iterable[tuple[bytes, bytes | None]]
+    ) -> Iterator[tuple[bytes, bytes | None]]:
         seal = self._cipher.seal
         for key, value in puts:
-            place = _placed(self._cipher, key)
+            place = _encrypt_key(self._cipher, key)
             yield place, None if value is None else seal(value, place)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
         return self._now.scan(start, end)
 
-    def view(self) -> SealedView:
-        return SealedView(self._engine.view(), self._cipher)
+    def view(self) -> EncryptedView:
+        return EncryptedView(self._engine.view(), self._cipher)
 
     def sync(self) -> None:
         self._engine.sync()
 
-    def mend(self) -> None:
-        self._engine.mend()
+    def recover(self) -> None:
+        self._engine.recover()
 
     def checkpoint(self, path: str) -> None:
         """Write an encrypted copy of the content to `path`."""
@@ -158,11 +162,11 @@ class EncryptedEngine:
         self._engine.close()
 
 
-def _hides(key: bytes) -> bool:
+def _has_key_name(key: bytes) -> bool:
     """Return True if an engine key contains a client's key name."""
-    return len(key) > _SHOWN and key[layout.PREFIX_BYTES] in _HIDDEN
+    return len(key) > _PLAIN_BYTES and key[layout.PREFIX_BYTES] in _HIDDEN
 
 
-def _placed(cipher: RowCipher, key: bytes) -> bytes:
+def _encrypt_key(cipher: RowCipher, key: bytes) -> bytes:
     """Return the key under which a row is stored in the underlying engine."""
-    return key[:_SHOWN] + cipher.hide(key[_SHOWN:]) if _hides(key) else key
+    return key[:_PLAIN_BYTES] + cipher.hide(key[_PLAIN_BYTES:]) if _has_key_name(key) else key

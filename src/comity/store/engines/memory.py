@@ -62,7 +62,7 @@ class MemoryEngine:
         if self._closed:
             raise EngineError("the engine is closed", "memory", "open another one", damage=True)
         if self._stopped:
-            raise _no_room()
+            raise _disk_full()
         changes: dict[bytes, bytes | None] = {}
         for start, end in clear:
             changes.update(dict.fromkeys((key for key, _ in self.scan(start, end)), None))
@@ -102,13 +102,13 @@ class MemoryEngine:
         """Mark all writes as surviving a simulated crash, or fail if the disk is simulated as full."""
         if self.full or self._stopped:
             self._stopped = True
-            raise _no_room()
+            raise _disk_full()
         self._unsynced = {}
 
-    def mend(self) -> None:
+    def recover(self) -> None:
         """Accept writes again, unless the simulated disk is still full."""
         if self._stopped and self.full:
-            raise _no_room()
+            raise _disk_full()
         self._stopped = False
 
     def crashed(self) -> MemoryEngine:
@@ -131,7 +131,7 @@ class MemoryEngine:
         self._closed = True
 
 
-def _no_room() -> EngineError:
+def _disk_full() -> EngineError:
     return EngineError("the disk is full", "memory", "free some space", full=True)
 
 

@@ -58,8 +58,8 @@ its memory.
 
 LEVEL_ZERO_FILES = 40
 """With more level-0 files than this, reads get slow, so writes wait for compaction to catch up."""
-MERGING_SECONDS = 0.005
-MERGING_WAITS = 2000
+COMPACTION_POLL_SECONDS = 0.005
+MAX_COMPACTION_POLLS = 2000
 """Bounds the wait for compaction, which may never catch up on a full disk."""
 
 TABLE_BYTES, SMALLEST_TABLE_BYTES = 64 << 20, 1 << 20
@@ -70,7 +70,7 @@ BASE_LEVEL_TABLES, STEP_TABLES, HEADROOM_TABLES = 4, 8, 16
 for compactions."""
 SMALL_DISK_LEVEL_ZERO_FILES = 6
 
-ROOM_BYTES = 8 << 20
+MAX_OPENING_BYTES = 8 << 20
 """The most disk space that opening a database needs, apart from the replayed writes."""
 THREADS_NICE = 10
 """The nice value of RocksDB's background threads: about a tenth of the CPU share of others, plus
@@ -107,19 +107,19 @@ class RocksView:
         iterator = self._opened()
         iterator.seek(key)
         found = iterator.value() if iterator.valid() and iterator.key() == key else None
-        self._engine.checked(iterator)
+        self._engine.check_status(iterator)
         return found
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the (key, value) pairs with start <= key < end, in byte order. Only one scan may be
         active.
         """
-        return self._engine.scanned(self._opened(), start, end)
+        return self._engine.scan_iterator(self._opened(), start, end)
 
     def close(self) -> None:
         """Let RocksDB reclaim what only this view needed."""
         self._iterator = None
-        self._engine.forget(self)
+        self._engine.on_view_closed(self)
 
 
 class RocksEngine:
@@ -161,7 +161,7 @@ class RocksEngine:
             database = Rdict(self.path, options, {"default": options})
         except Exception as error:
             raise _engine_error(error, self.path) from error
-        _let_others_first()
+        _lower_thread_priority()
         return database
 
     @property
@@ -221,7 +221,7 @@ class RocksEngine:
             self._unsynced += packed
         if largest >= LARGE_BYTES or self._written_bytes >= self._flush_bytes:
             self.sync()
-            self._wait_for_merging()
+            self._wait_for_compaction()
 
     def _write(self, batch: WriteBatch) -> None:
         database = self._writable()
@@ -230,16 +230,16 @@ class RocksEngine:
         except Exception as error:
             raise self._stop(error) from error
 
-    def _wait_for_merging(self) -> None:
+    def _wait_for_compaction(self) -> None:
         database = self._opened()
         most = LEVEL_ZERO_FILES if self._table_bytes == TABLE_BYTES else SMALL_DISK_LEVEL_ZERO_FILES
         errors = self._background_errors()
-        for _ in range(MERGING_WAITS):
+        for _ in range(MAX_COMPACTION_POLLS):
             if self._background_errors() > errors:
                 return
             if (database.property_int_value("rocksdb.num-files-at-level0") or 0) <= most:
                 return
-            time.sleep(MERGING_SECONDS)
+            time.sleep(COMPACTION_POLL_SECONDS)
 
     def _writable(self) -> Rdict:
         if self._stopped:
@@ -258,15 +258,15 @@ class RocksEngine:
             self._opened().cancel_all_background(False)
         return _engine_error(error, self.path)
 
-    def mend(self) -> None:
+    def recover(self) -> None:
         """Reopen the database if it has become read-only, and replay the unflushed writes."""
         if not self._stopped:
             return
         try:
-            _look_for_room(self.path, self._opening_bytes + sum(map(len, self._unsynced)))
+            _check_free_space(self.path, self._opening_bytes + sum(map(len, self._unsynced)))
         except OSError as error:
             raise _engine_error(error, self.path) from error
-        self._let_go()
+        self._close_database()
         for attempt in range(OPENING_ATTEMPTS):
             try:
                 self._database = self._open()
@@ -287,9 +287,9 @@ class RocksEngine:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the (key, value) pairs with start <= key < end, in byte order, as of this call."""
-        return self.scanned(self._opened().iter(), start, end)
+        return self.scan_iterator(self._opened().iter(), start, end)
 
-    def scanned(self, iterator: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_iterator(self, iterator: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield a range from `iterator`. Raise at a corrupt block, where rocksdict's own iteration
         just ends.
         """
@@ -300,9 +300,9 @@ class RocksEngine:
                 return
             yield key, iterator.value()
             iterator.next()
-        self.checked(iterator)
+        self.check_status(iterator)
 
-    def checked(self, iterator: RdictIter) -> None:
+    def check_status(self, iterator: RdictIter) -> None:
         """Raise `EngineError` if `iterator` stopped because of an error."""
         try:
             iterator.status()
@@ -314,7 +314,7 @@ class RocksEngine:
         self._views.append(view)
         return view
 
-    def forget(self, view: RocksView) -> None:
+    def on_view_closed(self, view: RocksView) -> None:
         """Stop tracking a view that was closed."""
         if view in self._views:
             self._views.remove(view)
@@ -331,7 +331,7 @@ class RocksEngine:
 
     @property
     def _opening_bytes(self) -> int:
-        return min(ROOM_BYTES, 2 * self._table_bytes)
+        return min(MAX_OPENING_BYTES, 2 * self._table_bytes)
 
     def _background_errors(self) -> int:
         return self._opened().property_int_value("rocksdb.background-errors") or 0
@@ -383,9 +383,9 @@ class RocksEngine:
     def close(self) -> None:
         """Close the database. RocksDB first flushes unsynced writes, if it can."""
         if self._database is not None:
-            self._let_go()
+            self._close_database()
 
-    def _let_go(self) -> None:
+    def _close_database(self) -> None:
         for view in [*self._views]:
             view.close()
         database, self._database = self._opened(), None
@@ -415,7 +415,7 @@ def _add(batches: list[WriteBatch], clear: Ranges, puts: Puts) -> int:
     return total + size
 
 
-def _look_for_room(path: str, size: int) -> None:
+def _check_free_space(path: str, size: int) -> None:
     """Raise `OSError` unless a file of `size` bytes can be allocated in `path`."""
     name = os.path.join(path, "room")
     fd = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
@@ -462,7 +462,7 @@ def _options(block_cache_bytes: int, open_tables: int, table_bytes: int) -> Opti
     return options
 
 
-def _let_others_first() -> None:
+def _lower_thread_priority() -> None:
     """Lower the priority of RocksDB's background threads, so that clients come first when the CPUs are busy.
 
     One flush can use half a second of CPU time.

@@ -19,8 +19,8 @@ VERSION = (11).to_bytes(2, "little")
 UNCHECKED = b"\0" * 8
 """The all-zero checksum, which tells RESTORE not to verify the payload."""
 
-END, DATABASE, SECONDS, MILLISECONDS, SIZES, TOLD = 0xFF, 0xFE, 0xFD, 0xFC, 0xFB, 0xFA
-SELDOM, IDLE, OF_MODULE, FUNCTIONS, SLOTS = 0xF9, 0xF8, 0xF7, 0xF5, 0xF4
+END, DATABASE, SECONDS, MILLISECONDS, SIZES, AUX = 0xFF, 0xFE, 0xFD, 0xFC, 0xFB, 0xFA
+FREQ, IDLE, MODULE_AUX, FUNCTIONS, SLOTS = 0xF9, 0xF8, 0xF7, 0xF5, 0xF4
 MODULE = 7
 STREAMS = {15: 0, 19: 1, 21: 2}
 """Maps the RDB types of streams to their revision. Later revisions have more fields."""
@@ -39,10 +39,10 @@ class Entry(NamedTuple):
     is_library: bool = False
 
 
-class _Measure(Reader):
+class _Skipper(Reader):
     """An RDB reader that skips over values without decoding them."""
 
-    def pass_by(self, size: int) -> None:
+    def skip(self, size: int) -> None:
         """Skip `size` bytes."""
         self.at += size
         if self.at > len(self.data):
@@ -61,20 +61,20 @@ class _Measure(Reader):
                 self.number()
             elif special:
                 size = 1 << size
-            self.pass_by(size)
+            self.skip(size)
 
     def old_scores(self) -> None:
         """Skip a sorted set whose scores are stored as text."""
         for _ in range(self.number()):
             self.text()
             size = self.take(1)[0]
-            self.pass_by(size if size < 253 else 0)
+            self.skip(size if size < 253 else 0)
 
     def scores(self) -> None:
         """Skip a sorted set whose scores are stored as 8-byte doubles."""
         for _ in range(self.number()):
             self.text()
-            self.pass_by(8)
+            self.skip(8)
 
     def nodes(self) -> None:
         """Skip the nodes of a quicklist, each with its container type."""
@@ -92,19 +92,19 @@ class _Measure(Reader):
             for _ in range(3 if newer else 2):
                 self.number()
             for _ in range(self.number()):
-                self.pass_by(24)
+                self.skip(24)
                 self.number()
             for _ in range(self.number()):
                 self.text()
-                self.pass_by(16 if newer > 1 else 8)
-                self.pass_by(16 * self.number())
+                self.skip(16 if newer > 1 else 8)
+                self.skip(16 * self.number())
 
     def module(self) -> None:
         """Skip the data of a Redis module."""
         self.number()
         while kind := self.number():
             if kind in (3, 4):
-                self.pass_by(4 if kind == 3 else 8)
+                self.skip(4 if kind == 3 else 8)
             elif kind == 5:
                 self.text()
             else:
@@ -120,17 +120,17 @@ class _Measure(Reader):
             raise FormatError(f"unsupported RDB value type {form}")
 
 
-_FORMS: dict[int, Callable[[_Measure], None]] = {
-    0: _Measure.text,
+_FORMS: dict[int, Callable[[_Skipper], None]] = {
+    0: _Skipper.text,
     1: lambda reader: reader.text(reader.number()),
     2: lambda reader: reader.text(reader.number()),
-    3: _Measure.old_scores,
+    3: _Skipper.old_scores,
     4: lambda reader: reader.text(2 * reader.number()),
-    5: _Measure.scores,
-    MODULE: _Measure.module,
-    **dict.fromkeys((10, 11, 12, 13, 16, 17, 20), _Measure.text),
+    5: _Skipper.scores,
+    MODULE: _Skipper.module,
+    **dict.fromkeys((10, 11, 12, 13, 16, 17, 20), _Skipper.text),
     14: lambda reader: reader.text(reader.number()),
-    18: _Measure.nodes,
+    18: _Skipper.nodes,
 }
 
 
@@ -138,7 +138,7 @@ def entries(data: bytes) -> Iterator[Entry]:
     """Yield the keys and libraries of an RDB file in order. `data` may be an mmap. Raise `FormatError`."""
     if not MAGIC.fullmatch(data[:HEAD_BYTES]):
         raise FormatError("not an RDB file")
-    reader = _Measure(data)
+    reader = _Skipper(data)
     reader.at = HEAD_BYTES
     database = expires_ms = 0
     while (kind := reader.take(1)[0]) != END:
@@ -148,16 +148,16 @@ def entries(data: bytes) -> Iterator[Entry]:
             expires_ms = 1000 * int.from_bytes(reader.take(4), "little")
         elif kind == MILLISECONDS:
             expires_ms = int.from_bytes(reader.take(8), "little")
-        elif kind == TOLD:
+        elif kind == AUX:
             reader.text(2)
         elif kind in (SIZES, SLOTS):
             for _ in range(2 if kind == SIZES else 3):
                 reader.number()
-        elif kind == SELDOM:
-            reader.pass_by(1)
+        elif kind == FREQ:
+            reader.skip(1)
         elif kind == IDLE:
             reader.number()
-        elif kind == OF_MODULE:
+        elif kind == MODULE_AUX:
             reader.module()
         elif kind == FUNCTIONS:
             yield Entry(database, b"", reader.string(), 0, reader.at, is_library=True)

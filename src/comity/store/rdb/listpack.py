@@ -21,7 +21,7 @@ def listpack(data: bytes) -> list[bytes]:
         while data[at] != END:
             element, size = _listpack_element(data, at)
             found.append(element)
-            at += size + _behind(size)
+            at += size + _backlen_size(size)
     except IndexError:
         raise FormatError("truncated listpack") from None
     return found
@@ -67,11 +67,11 @@ def _packed(element: int | bytes) -> bytes:
     """Encode one listpack element followed by its back-length."""
     data = _number(element) if isinstance(element, int) else _text(element)
     size = len(data)
-    first, *others = (size >> 7 * place & 127 for place in reversed(range(_behind(size))))
+    first, *others = (size >> 7 * place & 127 for place in reversed(range(_backlen_size(size))))
     return data + bytes((first, *(part | 128 for part in others)))
 
 
-def _behind(size: int) -> int:
+def _backlen_size(size: int) -> int:
     """Return the size of the back-length that follows an element of `size` bytes."""
     return 1 + (size > 127) + (size >= 16383) + (size >= 2097151) + (size >= 268435455)
 

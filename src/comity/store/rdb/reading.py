@@ -55,7 +55,7 @@ class Reader:
         if size > 3:
             raise FormatError(f"invalid string encoding {size}")
         compressed, whole = self.length()[0], self.length()[0]
-        return expanded(self.take(compressed), whole)
+        return lzf_decompress(self.take(compressed), whole)
 
     def strings(self, times: int = 1) -> list[bytes]:
         """Read a count, and then `times` strings for each counted item."""
@@ -65,7 +65,7 @@ class Reader:
         return [self.string() for _ in range(count)]
 
 
-def expanded(data: bytes, size: int) -> bytes:
+def lzf_decompress(data: bytes, size: int) -> bytes:
     """Decompress LZF data that must expand to exactly `size` bytes."""
     if size > MAX_STRING_BYTES:
         raise FormatError("a string is too long")
@@ -148,7 +148,7 @@ FORMS: dict[int, tuple[str, Callable[[Reader], list[bytes]]]] = {
 """The type name and decoder for each RDB type byte."""
 
 
-def read(data: bytes) -> Content:
+def decode_value(data: bytes) -> Content:
     """Decode a DUMP payload without its footer, or raise `FormatError`."""
     reader = Reader(data)
     form = reader.take(1)[0]

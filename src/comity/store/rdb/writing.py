@@ -34,7 +34,7 @@ def _string_of(place: bytes, held: bytes) -> bytes:
     return string(place[HASH_BYTES:]) + string(held)
 
 
-def written(data: bytes | Value, now_ms: int) -> bytes:
+def encode_value(data: bytes | Value, now_ms: int) -> bytes:
     """Encode any value but a stream as a DUMP payload without the footer, omitting expired hash fields."""
     if isinstance(data, bytes):
         return b"\0" + string(data)

@@ -29,7 +29,7 @@ def encode_effects(reads: Sequence[Read], commands: Sequence[Sequence[bytes]], n
     return [b"COMITY.EFFECTS", _encode(reads), _encode(commands), b"%d" % now_ms]
 
 
-def contained(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
+def decode_effects(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
     """Return the keys read and the write commands of COMITY.EFFECTS, or empty lists if it is malformed."""
     try:
         return [read[0] for read in _decode_reads(args[1])], _decode_commands(args[2])
@@ -49,20 +49,24 @@ def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
     ctx.prefetch([read[0] for read in reads])
     if not all(ctx.unchanged(*read) for read in reads):
         return ctx.null_array
-    carry_out_as_of(ctx, commands, tried_ms)
+    execute_as_of(ctx, commands, tried_ms)
     return OK
 
 
-def carry_out_as_of(ctx: CommandContext, commands: Sequence[list[bytes]], tried_ms: int) -> None:
+def execute_as_of(ctx: CommandContext, commands: Sequence[list[bytes]], tried_ms: int) -> None:
     """Execute commands as of the time of their speculative run, so that they give the same result."""
     # They were within the work limits when they ran, so the rest of this entry must not count against them.
-    made, visited, left, now_ms = ctx.made, ctx.visited, ctx.left, ctx.now_ms
-    ctx.made = ctx.visited = 0
+    made, visited, left, now_ms = ctx.generated_bytes, ctx.visited, ctx.reply_budget, ctx.now_ms
+    ctx.generated_bytes = ctx.visited = 0
     ctx.now_ms = tried_ms  # Keys that were unexpired in the speculative run must be unexpired here.
     for each in commands:
-        ctx.left = 1
+        ctx.reply_budget = 1
         ctx.execute(ctx, each)
-    ctx.made, ctx.visited, ctx.left = max(made, ctx.made), max(visited, ctx.visited), left
+    ctx.generated_bytes, ctx.visited, ctx.reply_budget = (
+        max(made, ctx.generated_bytes),
+        max(visited, ctx.visited),
+        left,
+    )
     ctx.now_ms = now_ms
 
 
@@ -70,7 +74,7 @@ def carry_out_as_of(ctx: CommandContext, commands: Sequence[list[bytes]], tried_
 COMMANDS = (
     command(
         "COMITY.EFFECTS reads commands time", 4, "write internal", effects, "scripting", "7.0.0",
-        "Do what was tried elsewhere",
+        "Commit the writes of a speculative run",
     ),
 )
 # fmt: on

@@ -9,7 +9,7 @@ import msgspec
 
 from comity.store.client_sessions import SessionTable
 from comity.store.commands.excerpts import Fetched
-from comity.store.commands.migration import brought
+from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender
 from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
@@ -26,13 +26,13 @@ _decode = msgspec.msgpack.Decoder(list[Fetched]).decode
 
 ROUNDS_BEFORE_WHOLE = 8
 """After this many excerpts of one value, the whole value is fetched if it is small enough."""
-MOST_EXCERPTS = 64
+MAX_EXCERPTS = 64
 """After this many, all rows are requested, which fails if the value is too large."""
 
 _CACHE_BYTES = 1 << 20
 
 
-class _Held(NamedTuple):
+class _PartialValue(NamedTuple):
     """Bookkeeping for a large collection of which only some rows were fetched."""
 
     number: int
@@ -48,7 +48,7 @@ class FetchedKeys(CommandContext):
 
     __slots__ = ("excerpts", "missing", "partial", "versions")
 
-    whole = False
+    has_all_keys = False
 
     def __init__(self, now_ms: int, draw: int) -> None:
         limits, engine = ReplicatedLimits(), MemoryEngine()
@@ -61,8 +61,8 @@ class FetchedKeys(CommandContext):
         self.versions: dict[bytes, tuple[int, int]] = {}
         self.missing: dict[bytes, None] = {}
         self.rows = self.partial = PartialRows(_CACHE_BYTES)
-        self.rows.allow(limits.node_entries)
-        self.excerpts: dict[bytes, _Held] = {}
+        self.rows.set_inline_limit(limits.node_entries)
+        self.excerpts: dict[bytes, _PartialValue] = {}
         """The keys of which only some rows are here."""
 
     def add(self, keys: Sequence[bytes], answer: bytes) -> None:
@@ -77,18 +77,20 @@ class FetchedKeys(CommandContext):
             if fetched.excerpt is not None:
                 value = self.partial.add_excerpt(fetched.excerpt)
                 rounds = 1 if earlier is None else earlier.rounds + 1
-                self.excerpts[key] = _Held(value.rows.number, value.weight, rounds, [*fetched.excerpt.rows])
+                self.excerpts[key] = _PartialValue(
+                    value.rows.number, value.weight, rounds, [*fetched.excerpt.rows]
+                )
                 self.put(key, value, fetched.excerpt.expires_ms)
             for args in fetched.commands:
-                self.left = 1
+                self.reply_budget = 1
                 execute(self, args)
 
-    def lacking(self) -> list[bytes]:
+    def keys_to_fetch(self) -> list[bytes]:
         """Return the keys that were read but have not been fetched, or of which rows were missing."""
         numbers = {row >> ROW_BITS for row in self.partial.missing}
         return [*self.missing, *(key for key, held in self.excerpts.items() if held.number in numbers)]
 
-    def wanted_rows(self, key: bytes, most_bytes: int) -> list[int] | None:
+    def wanted_rows(self, key: bytes, max_bytes: int) -> list[int] | None:
         """Return the rows to fetch of a key, or None for all of them.
 
         The rows that are here already are fetched again, so that all rows are from one version.
@@ -96,7 +98,7 @@ class FetchedKeys(CommandContext):
         held = self.excerpts.get(key)
         if held is None:
             return []
-        if held.rounds >= (ROUNDS_BEFORE_WHOLE if 2 * held.weight < most_bytes else MOST_EXCERPTS):
+        if held.rounds >= (ROUNDS_BEFORE_WHOLE if 2 * held.weight < max_bytes else MAX_EXCERPTS):
             return None
         missing = sorted([row & LAST_ROW for row in self.partial.missing if row >> ROW_BITS == held.number])
         return held.rows + missing
@@ -124,26 +126,26 @@ def run_on(
     found: FetchedKeys, do: Callable[[Overlay], bytes], protocol: int
 ) -> tuple[Overlay, bytes, Outcome]:
     """Run commands on the fetched keys. The result is valid only if `found` has no `keys_to_fetch`."""
-    trial = Overlay(found)
-    trial.speak(protocol)
+    overlay = Overlay(found)
+    overlay.set_protocol(protocol)
     senders = {}
     for key in found.excerpts:
         cell = found.cell(key)
         if cell is not None:
-            senders[key] = PatchSender(trial.own(cell[0]), copied=True)
-    reply = do(trial)
+            senders[key] = PatchSender(overlay.own(cell[0]), copied=True)
+    reply = do(overlay)
     outcome: Outcome = []
-    if found.lacking() or trial.spoiled:
-        return trial, reply, outcome
-    for key, read in trial.reads.items():
-        cell = trial.dirty.get(key)
+    if found.keys_to_fetch() or overlay.abort_reason:
+        return overlay, reply, outcome
+    for key, read in overlay.reads.items():
+        cell = overlay.dirty.get(key)
         if cell is None:
             commands = []
-        elif cell[0] is None or 0 < cell[2] <= trial.now_ms:
-            commands = brought(key, None)
+        elif cell[0] is None or 0 < cell[2] <= overlay.now_ms:
+            commands = copy_commands(key, None)
         elif key in senders and senders[key].follows(cell[0]):
             commands = senders[key].commands(key, cell[0], cell[2])
         else:
-            commands = brought(key, cell)
+            commands = copy_commands(key, cell)
         outcome.append((key, read, commands))
-    return trial, reply, outcome
+    return overlay, reply, outcome

@@ -14,9 +14,9 @@ from comity.store.rdb.writing import string
 ENGINE = "LUA"
 VERSION = 10
 """The RDB version that FUNCTION DUMP writes, which Redis 7 and later can read."""
-NEWEST = 80
+MAX_VERSION = 80
 FOOTER_BYTES = 10
-OF_FUNCTIONS = 0xF5
+FUNCTION_OPCODE = 0xF5
 """The RDB opcode that precedes each library."""
 BAD_NAME = (
     "Library names can only contain letters, numbers, or underscores(_) and must be at least one character "
@@ -68,25 +68,25 @@ def name_of(code: bytes) -> str:
     return names[0]
 
 
-def written(codes: Mapping[str, bytes]) -> bytes:
+def encode_dump(codes: Mapping[str, bytes]) -> bytes:
     """Serialize libraries as FUNCTION DUMP does."""
-    data = b"".join([bytes((OF_FUNCTIONS,)) + string(code) for code in codes.values()])
+    data = b"".join([bytes((FUNCTION_OPCODE,)) + string(code) for code in codes.values()])
     data += VERSION.to_bytes(2, "little")
     return data + crc64(data).to_bytes(8, "little")
 
 
-def read(data: bytes) -> list[bytes]:
+def decode_dump(data: bytes) -> list[bytes]:
     """Return the source of each library in a FUNCTION DUMP payload, or raise `FormatError`."""
     version = int.from_bytes(data[-FOOTER_BYTES:-8], "little")
     if (
         len(data) < FOOTER_BYTES
-        or version > NEWEST
+        or version > MAX_VERSION
         or crc64(data[:-8]) != int.from_bytes(data[-8:], "little")
     ):
         raise FormatError("DUMP payload version or checksum are wrong")
     reader, found = Reader(data[:-FOOTER_BYTES]), []
     while reader.at < len(reader.data):
-        if reader.take(1)[0] != OF_FUNCTIONS:
+        if reader.take(1)[0] != FUNCTION_OPCODE:
             raise FormatError("given type is not a function")
         found.append(reader.string())
     return found

@@ -20,7 +20,7 @@ from comity.store.scripts.libraries import Function
 
 MEMORY_BYTES = 64 << 20
 """The memory that a script may hold when it calls into Python, and when it ends."""
-MOST_BYTES = 4 * MEMORY_BYTES
+HARD_LIMIT_BYTES = 4 * MEMORY_BYTES
 """The hard memory limit between those checks. Allocations made from Python must never reach it, or Lua would
 abort the process.
 """
@@ -28,12 +28,12 @@ REPLY_BYTES = 16 << 20
 """The size limit of a command reply passed to a script. As Lua tables it takes several times more."""
 REPLY_LINES = 200_000
 """The line limit of a command reply passed to a script, since each element becomes a Lua object."""
-INSTRUCTIONS = 100_000
+INSTRUCTIONS_PER_MS = 100_000
 """The instruction budget per millisecond of time limit. Counting instructions makes aborts nearly
 deterministic.
 """
-USUAL_MS = 500
-LOADING_MS, KNOWN_MS = 20, 500
+DEFAULT_TIMEOUT_MS = 500
+LOAD_TIMEOUT_MS, RELOAD_TIMEOUT_MS = 20, 500
 """Time limits for loading a new library, and one that was already accepted, possibly by a faster node."""
 LIBRARY_BYTES, LIBRARIES_BYTES = 4 << 20, 32 << 20
 """The memory limits of one loaded library and of all libraries together."""
@@ -41,12 +41,12 @@ FLAGS = frozenset({"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow
 TOO_LARGE = (
     b"ERR the script exceeded its memory limit of %d bytes and was aborted: nothing was done" % MEMORY_BYTES
 )
-ANSWER_BYTES = 64 << 20
+MAX_RESULT_BYTES = 64 << 20
 COMPILED_BYTES = 4 << 20
 """The limit on the total source size of cached compiled scripts."""
-FEW = 100
+MAX_VARARGS = 100
 """Up to this many keys and arguments are passed as Lua varargs. More go in tables, to spare the Lua stack."""
-EACH_BYTES = 16
+ELEMENT_OVERHEAD_BYTES = 16
 """The overhead charged for each element of a script's reply, on top of its length."""
 
 Call = Callable[[list[bytes]], bytes]
@@ -75,10 +75,10 @@ def flags_of(text: bytes) -> tuple[str, ...] | None:
         raise ScriptError(b"ERR Unexpected engine in script shebang: %b" % engine[:128])
     flags: list[str] = []
     for option in options:
-        name, _, told = option.partition(b"=")
+        name, _, declared = option.partition(b"=")
         if name != b"flags":
             raise ScriptError(b"ERR Unknown lua shebang option: %b" % option[:128])
-        flags += told.decode("latin-1").split(",")
+        flags += declared.decode("latin-1").split(",")
     for flag in flags:
         if flag and flag not in FLAGS:
             raise ScriptError(b"ERR Unexpected flag in script shebang: %b" % flag[:128].encode("latin-1"))
@@ -122,14 +122,14 @@ class Lua:
         self._log = log
         self._seed = seed
         self._call: Call = _nothing
-        self._speak: Callable[[int], None] = _ignore
-        self.may: Callable[[list[bytes]], bool | None] = lambda _: True
+        self._set_protocol: Callable[[int], None] = _ignore
+        self.is_permitted: Callable[[list[bytes]], bool | None] = lambda _: True
         """Returns whether the script's user may run a command, or None if the command is unknown."""
         self._protocol = 2
         self._room = 0
-        self.most_ms = USUAL_MS
+        self.timeout_ms = DEFAULT_TIMEOUT_MS
         """The time limit of a script."""
-        self.ended = False
+        self.aborted = False
         """Whether the last script was aborted, in which case its writes must be discarded."""
         self._reader = hiredis.Reader()
         self._scripts: dict[bytes, Any] = {}
@@ -139,7 +139,7 @@ class Lua:
         self._runtime: Any = None
         """The Lua runtime, created on first use."""
 
-    def _begin(self) -> None:
+    def _restart(self) -> None:
         """Start a fresh runtime, discarding all compiled scripts and loaded libraries."""
         self._scripts.clear()
         self._libraries.clear()
@@ -150,7 +150,7 @@ class Lua:
             register_builtins=False,
             attribute_filter=_deny,
             unpack_returned_tuples=True,
-            max_memory=MOST_BYTES,
+            max_memory=HARD_LIMIT_BYTES,
         )
         table = runtime.table_from
         given = {
@@ -168,7 +168,7 @@ class Lua:
             _guarded(sha_of),
             _guarded(lambda level, text: self._log(int(level), text.decode("utf-8", "replace"))),
             table(given),
-            INSTRUCTIONS,
+            INSTRUCTIONS_PER_MS,
             MEMORY_BYTES >> 10,
         )
 
@@ -177,7 +177,7 @@ class Lua:
         """The bytes of memory that the Lua runtime uses."""
         return self._runtime.get_memory_used() or 0 if self._runtime is not None else 0
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard the runtime with all its compiled scripts and libraries."""
         self._runtime = None
 
@@ -188,7 +188,7 @@ class Lua:
     def check(self, sha: bytes, text: bytes) -> None:
         """Compile and cache a script unless it is cached already. Raise `ScriptError` if it is invalid."""
         if self._runtime is None:
-            self._begin()
+            self._restart()
         if sha not in self._scripts:
             first, _, rest = text.partition(b"\n")
             if first.startswith(b"#!"):
@@ -197,7 +197,7 @@ class Lua:
             try:
                 found = self._compile(text)
             except lua51.LuaError:  # Out of memory.
-                self._begin()
+                self._restart()
                 raise ScriptError(TOO_LARGE) from None
             if isinstance(found, tuple):
                 raise ScriptError(b"ERR Error compiling script (new function): %b" % found[1])
@@ -217,14 +217,14 @@ class Lua:
         A `known` library was accepted before, by this node or another, so it gets relaxed limits.
         """
         if self._runtime is None:
-            self._begin()
+            self._restart()
         if text not in self._libraries:
             try:
                 found, place, *ran = self._library(
-                    b"\n" + text.partition(b"\n")[2], KNOWN_MS if known else LOADING_MS
+                    b"\n" + text.partition(b"\n")[2], RELOAD_TIMEOUT_MS if known else LOAD_TIMEOUT_MS
                 )
             except lua51.LuaError:
-                self._begin()
+                self._restart()
                 raise ScriptError(TOO_LARGE) from None
             if found is None:
                 why = place if isinstance(place, bytes) else b"unknown error"
@@ -262,36 +262,36 @@ class Lua:
         keys: Sequence[bytes],
         arguments: Sequence[bytes],
         call: Call,
-        speak: Callable[[int], None],
+        set_protocol: Callable[[int], None],
         protocol: int,
     ) -> bytes:
         """Run a script or function and return its reply in RESP version `protocol`.
 
         `call` executes the script's commands, and `set_protocol` is called for `redis.setresp`.
         """
-        self._call, self._speak, self._protocol, self.ended = call, speak, 2, False
+        self._call, self._set_protocol, self._protocol, self.aborted = call, set_protocol, 2, False
         try:
             script, place = self._prepared(program)
-            if len(keys) + len(arguments) <= FEW:
-                ok, found = self._run(script, place, self.most_ms, len(keys), *keys, *arguments)
+            if len(keys) + len(arguments) <= MAX_VARARGS:
+                ok, found = self._run(script, place, self.timeout_ms, len(keys), *keys, *arguments)
             else:
                 table = self._runtime.table_from
-                ok, found = self._run(script, place, self.most_ms, -1, table(keys), table(arguments))
+                ok, found = self._run(script, place, self.timeout_ms, -1, table(keys), table(arguments))
             if ok:
-                self._room = ANSWER_BYTES
+                self._room = MAX_RESULT_BYTES
                 return self._encoded(found, protocol)
             if found == b"not enough memory":
                 found = _HOLDS_TOO_MUCH[5:-2]
             error = self._failed(found, program.name)
-            self.ended = error.startswith((_HOLDS_TOO_MUCH, _TOO_LONG))
+            self.aborted = error.startswith((_HOLDS_TOO_MUCH, _TOO_LONG))
             if error == _HOLDS_TOO_MUCH:
-                self._begin()
+                self._restart()
             return error
         except ScriptError as error:
             return replies.error(error.text)
         except Exception:  # noqa: BLE001  # A fresh runtime leaves the next script unaffected by the failure.
-            self._begin()
-            self.ended = True
+            self._restart()
+            self.aborted = True
             return replies.error(TOO_LARGE)
         finally:
             self._call = _nothing
@@ -319,7 +319,7 @@ class Lua:
         """Wrap `_on_call` so that no Python exception reaches a script, which could use it to escape the
         sandbox.
         """
-        carry_out = self._carry_out
+        carry_out = self._on_call
 
         def call(*words: Any) -> Any:
             try:
@@ -329,12 +329,14 @@ class Lua:
 
         return call
 
-    def _carry_out(self, is_command: bool | None, *words: Any) -> Any:
+    def _on_call(self, is_command: bool | None, *words: Any) -> Any:
         if is_command is None:
-            return self.may([word if word.__class__ is bytes else _worded(word) or b"" for word in words])
+            return self.is_permitted(
+                [word if word.__class__ is bytes else _format_number(word) or b"" for word in words]
+            )
         if not is_command:
             self._protocol = int(words[0])
-            self._speak(self._protocol)
+            self._set_protocol(self._protocol)
             return None
         if not words:
             return self._error(_NO_COMMAND)
@@ -342,7 +344,7 @@ class Lua:
         # Long argument lists arrive as a table.
         if first.__class__ is not bytes and lua51.lua_type(first) == "table":
             words = tuple([first[at] for at in range(1, len(first) + 1)])
-        args = [word if word.__class__ is bytes else _worded(word) for word in words]
+        args = [word if word.__class__ is bytes else _format_number(word) for word in words]
         if None in args:
             return self._error(_NOT_WORDS)
         reply = self._call(args)
@@ -387,9 +389,9 @@ class Lua:
 
     def _encoded(self, found: Any, protocol: int) -> bytes:
         """Encode a script's return value as a RESP reply."""
-        self._room -= EACH_BYTES + (len(found) if isinstance(found, bytes) else 0)
+        self._room -= ELEMENT_OVERHEAD_BYTES + (len(found) if isinstance(found, bytes) else 0)
         if self._room < 0:
-            raise ScriptError(b"ERR the script's reply exceeds %d bytes" % ANSWER_BYTES)
+            raise ScriptError(b"ERR the script's reply exceeds %d bytes" % MAX_RESULT_BYTES)
         if found.__class__ is int:
             return resp.integer(max(INTEGER_MIN, min(found, INTEGER_MAX)))
         if isinstance(found, bytes):
@@ -427,7 +429,7 @@ def _deny(held: Any, name: Any, setting: bool) -> Any:
     raise AttributeError("not for scripts")
 
 
-def _worded(held: Any) -> Any:
+def _format_number(held: Any) -> Any:
     """Format a Lua number as a command argument, or return None for other types."""
     if isinstance(held, int) and not isinstance(held, bool):
         return b"%d" % held

@@ -12,9 +12,9 @@ WORD = 1 << 32
 
 _FORMAT = re.compile(rb"([<>=!bBhHlLiIfdsxcT ])(\d*)")
 _SIZES = {b"b": 1, b"h": 2, b"i": 4, b"l": 8, b"t": 8}
-MOST_BYTES = 1 << 20
+MAX_PACKED_BYTES = 1 << 20
 """The size limit of one `struct.pack` result."""
-MOST_PARTS = 4096
+MAX_FORMAT_BYTES = 4096
 
 
 def _signed(number: int) -> int:
@@ -55,7 +55,7 @@ BIT: dict[bytes, Callable[..., Any]] = {
 
 def _parts(text: bytes) -> list[tuple[bytes, int | None, bool]]:
     """Parse a struct format into (type code, size, is little-endian) items."""
-    if len(text) > MOST_PARTS:
+    if len(text) > MAX_FORMAT_BYTES:
         raise ValueError("format string too long")
     found: list[tuple[bytes, int | None, bool]] = []
     little = True
@@ -81,7 +81,7 @@ def _text(value: Any) -> bytes:
 def _pack(text: bytes, *values: Any) -> bytes:
     made: list[bytes] = []
     given = iter(values)
-    room = MOST_BYTES
+    room = MAX_PACKED_BYTES
     for what, size, little in _parts(text):
         if what == b"x":
             made.append(b"\0")

@@ -19,7 +19,7 @@ from comity.store.command import Command
 from comity.store.command_table import INTERNAL, arity_fits, find, keys_of
 from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
-from comity.store.execution import execute_within, guarded
+from comity.store.execution import execute_guarded, execute_within
 from comity.store.layout import ABSENT, Cell
 from comity.store.scripts.effects import Read
 from comity.store.values.node import Node
@@ -35,7 +35,7 @@ EPOCH = -2
 ANY_KEYS = frozenset({b"SORT", b"SORT_RO"})
 """Commands that may read keys that they do not name."""
 
-_NEVER = frozenset({"connection", "noscript", "internal"})
+_FORBIDDEN_FLAGS = frozenset({"connection", "noscript", "internal"})
 """The flags of commands that scripts may not call."""
 _NOT_ALL = (
     b"-CROSSSLOT a command on all keys cannot be combined with keys of other keyspaces or shards: "
@@ -44,7 +44,7 @@ _NOT_ALL = (
 _NOT_HERE = b"-ERR This Redis command is not allowed from script\r\n"
 
 
-class _TrialRows(Rows):
+class _OverlayRows(Rows):
     """Copy-on-write collection rows over those of the underlying state."""
 
     __slots__ = ("below",)
@@ -52,13 +52,13 @@ class _TrialRows(Rows):
     def __init__(self, below: Rows) -> None:
         super().__init__(MemoryEngine(), b"", below.cache_bytes)
         self.below = below
-        self.allow(below.most_entries)
+        self.set_inline_limit(below.max_inline_entries)
         self.values, self.epoch = OWN_VALUES, EPOCH
 
     def load(self, number: int) -> Node:
         return self.dirty.get(number) or self.below.load(number)
 
-    def own(self, number: int) -> Node:
+    def load_for_update(self, number: int) -> Node:
         node = self.dirty.get(number)
         if node is None:
             node = self.dirty[number] = self.below.load(number).copy(EPOCH)
@@ -73,12 +73,12 @@ class Overlay(CommandContext):
     executed.
     """
 
-    __slots__ = ("below", "effects", "emptied", "reads", "room", "spoiled", "touched", "written")
+    __slots__ = ("abort_reason", "below", "effects", "emptied", "reads", "room", "touched", "written")
 
     def __init__(self, below: CommandContext) -> None:
         super().__init__(MemoryEngine(), b"", below.cache_bytes, below.clients)
         self.below = below
-        self.rows = _TrialRows(below.rows)
+        self.rows = _OverlayRows(below.rows)
         self.now_ms = below.now_ms
         self.index = below.index + 1
         self.format = below.format
@@ -93,11 +93,11 @@ class Overlay(CommandContext):
         """The total bytes of the write commands."""
         self.room = self.limits.answer_bytes
         """The remaining byte budget for the replies of a transaction."""
-        self.spoiled = b""
+        self.abort_reason = b""
         """The reason why the overlay is unusable, if it holds partial writes of an aborted script."""
         self.begin()
 
-    def _from_below(self, key: bytes) -> Cell:
+    def _read_through(self, key: bytes) -> Cell:
         below = self.below
         self.reads[key] = (key, *below.version(key))
         cell = below.dirty.get(key) or below.load(key)
@@ -113,7 +113,7 @@ class Overlay(CommandContext):
 
     def store(self, key: bytes, cell: Cell) -> Cell:
         """Write the cell of a key and return the previous one, without size accounting."""
-        old = self.dirty.get(key) or self.hot.get(key) or self._from_below(key)
+        old = self.dirty.get(key) or self.hot.get(key) or self._read_through(key)
         self.dirty[key] = cell
         return old
 
@@ -145,14 +145,14 @@ class Overlay(CommandContext):
         if command is None:
             command = find(args[0])
             if command is None or not arity_fits(command, len(args)):
-                return guarded(self, args)
-        return _NOT_HERE if not _NEVER.isdisjoint(command.flags) else self._do(args, command)
+                return execute_guarded(self, args)
+        return _NOT_HERE if not _FORBIDDEN_FLAGS.isdisjoint(command.flags) else self._do(args, command)
 
     def do(self, args: list[bytes]) -> bytes:
         """Execute a command of a transaction and return its reply."""
         command = INTERNAL.get(args[0]) or find(args[0])
         if command is None or not arity_fits(command, len(args)):
-            return guarded(self, args)
+            return execute_guarded(self, args)
         if "connection" in command.flags:
             return execute_within(self, args)  # This returns the error reply.
         reply = self._do(args, command)
@@ -160,16 +160,16 @@ class Overlay(CommandContext):
         return reply
 
     def _do(self, args: list[bytes], command: Command) -> bytes:
-        if not (self.below.whole or command.first_key):
+        if not (self.below.has_all_keys or command.first_key):
             return _NOT_ALL
-        self.left = self.room
+        self.reply_budget = self.room
         writes = "write" in command.flags
-        reply = guarded(self, args, command.apply if writes else None)
+        reply = execute_guarded(self, args, command.apply if writes else None)
         keys = () if command.name in ANY_KEYS else keys_of(command, args)
         self.touched.update(keys or (*self.reads, *self.dirty))
         if writes and reply[:1] != b"-":
-            if command.name in _DIFFERENT:
-                self.effects += _as_it_came_out(command.name, args, reply)
+            if command.name in _NONDETERMINISTIC:
+                self.effects += _deterministic_form(command.name, args, reply)
             else:
                 self.effects.append(args)
         return reply
@@ -186,29 +186,29 @@ class SpeculativeResult(NamedTuple):
     effects: list[list[bytes]]
 
 
-def try_out(
+def speculate(
     below: CommandContext, commands: Sequence[list[bytes] | bytes], now_ms: int, index: int
 ) -> SpeculativeResult:
     """Run commands on an overlay as of `now_ms` and log index `index`. A bytes item is a precomputed reply.
 
     Raise `CommandError` if the current log entry has used up its scan limit.
     """
-    below.visit(0)
+    below.charge_visits(0)
     plain = [given for given in commands if given[0] in PLAIN_SET and len(given) == 3]
     if len(plain) == len(commands):  # Plain SETs do not depend on the current state.
         effects = cast("list[list[bytes]]", plain)
         return SpeculativeResult([OK] * len(effects), set(), {args[1] for args in effects}, effects)
-    trial = Overlay(below)
-    trial.speak(below.protocol)
-    trial.now_ms, trial.index = now_ms, index
-    trial.made, trial.visited = below.made, below.visited
-    replies = [given if isinstance(given, bytes) else trial.do(given) for given in commands]
-    below.made, below.visited = trial.made, trial.visited
-    writes = set(trial.dirty)
-    return SpeculativeResult(replies, trial.reads.keys() - writes, writes, trial.effects)
+    overlay = Overlay(below)
+    overlay.set_protocol(below.protocol)
+    overlay.now_ms, overlay.index = now_ms, index
+    overlay.generated_bytes, overlay.visited = below.generated_bytes, below.visited
+    replies = [given if isinstance(given, bytes) else overlay.do(given) for given in commands]
+    below.generated_bytes, below.visited = overlay.generated_bytes, overlay.visited
+    writes = set(overlay.dirty)
+    return SpeculativeResult(replies, overlay.reads.keys() - writes, writes, overlay.effects)
 
 
-_DIFFERENT = frozenset({b"SPOP", b"XADD"})
+_NONDETERMINISTIC = frozenset({b"SPOP", b"XADD"})
 """Commands that may have a different effect when they are executed again."""
 
 
@@ -220,7 +220,7 @@ def _place_of_id(args: list[bytes]) -> int:
     return at
 
 
-def _as_it_came_out(name: bytes, args: list[bytes], reply: bytes) -> list[list[bytes]]:
+def _deterministic_form(name: bytes, args: list[bytes], reply: bytes) -> list[list[bytes]]:
     """Rewrite a nondeterministic command into commands that reproduce the result in `reply`."""
     if name == b"SPOP":
         reader = hiredis.Reader()

@@ -55,7 +55,7 @@ class PartialRows(Rows):
 
     def add_excerpt(self, excerpt: Excerpt) -> Value:
         """Return the value of an excerpt under a new number, since two groups may use the same one."""
-        number, kind = self.begin_value(), KINDS[excerpt.kind]
+        number, kind = self.allocate_value_id(), KINDS[excerpt.kind]
         for row, node in excerpt.rows.items():
             self.add(number << ROW_BITS | row, unpacked(node, number))
         rows = ValueRows(self, number, excerpt.last_row)

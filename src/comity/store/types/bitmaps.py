@@ -9,9 +9,9 @@ from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.command import CHANGE, ONE_KEY, READ, command
 from comity.store.commands.arguments import integer, syntax_error
-from comity.store.context import CommandContext, checked_length
+from comity.store.context import CommandContext, check_length
 from comity.store.errors import CommandError
-from comity.store.limits import COPIES_PER_MADE, MAX_STRING_BYTES
+from comity.store.limits import COPY_COST_DIVISOR, MAX_STRING_BYTES
 from comity.store.replies import ONE, ZERO
 
 OFFSET = b"ERR bit offset is not an integer or out of range"
@@ -43,8 +43,8 @@ def setbit(ctx: CommandContext, args: list[bytes]) -> bytes:
     cell = ctx.string(args[1])
     data: bytes = cell[0] if cell else b""
     at, mask = place >> 3, 0x80 >> (place & 7)
-    checked_length(at + 1)
-    ctx.make(max(at + 1 - len(data), len(data) // COPIES_PER_MADE))
+    check_length(at + 1)
+    ctx.charge_bytes(max(at + 1 - len(data), len(data) // COPY_COST_DIVISOR))
     byte = data[at] if at < len(data) else 0
     changed = byte | mask if args[3] == b"1" else byte & ~mask
     if changed != byte or at >= len(data):
@@ -144,7 +144,7 @@ def bitop(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR BITOP NOT must be called with a single source key.")
     sources = [ctx.get(key) or b"" for key in args[3:]]
     size = max(map(len, sources))
-    ctx.make(max(size, size * len(sources) // COPIES_PER_MADE))
+    ctx.charge_bytes(max(size, size * len(sources) // COPY_COST_DIVISOR))
     if not size:
         ctx.delete(args[2])
         return ZERO
@@ -203,13 +203,13 @@ def _fields(words: list[bytes]) -> list[_Field]:
 
 def _fit(field: _Field, total: int) -> int | None:
     """Apply a field's overflow policy to `total`. Return None if it overflows under FAIL."""
-    least = -(1 << field.width - 1) if field.signed else 0
-    most = least + (1 << field.width) - 1
-    if least <= total <= most:
+    minimum = -(1 << field.width - 1) if field.signed else 0
+    maximum = minimum + (1 << field.width) - 1
+    if minimum <= total <= maximum:
         return total
     if field.overflow == b"WRAP":
-        return (total - least) % (1 << field.width) + least
-    return None if field.overflow == b"FAIL" else max(least, min(most, total))
+        return (total - minimum) % (1 << field.width) + minimum
+    return None if field.overflow == b"FAIL" else max(minimum, min(maximum, total))
 
 
 def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -220,8 +220,8 @@ def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
     writes = [field for field in fields if field.name != b"GET"]
     if writes:
         size = max((field.place + field.width + 7) >> 3 for field in writes)
-        checked_length(size)
-        ctx.make(max(size - len(data), len(data) // COPIES_PER_MADE))
+        check_length(size)
+        ctx.charge_bytes(max(size - len(data), len(data) // COPY_COST_DIVISOR))
         data.extend(bytes(max(0, size - len(data))))
     replies = []
     for field in fields:

@@ -41,13 +41,13 @@ def milliseconds(text: bytes) -> int:
     return found
 
 
-def patience_ms(entry: Command, args: list[bytes]) -> float | None:
+def timeout_ms(entry: Command, args: list[bytes]) -> float | None:
     """Return how long a command may block: 0 for no limit, or None if it does not block.
 
     Raise `CommandError` for an invalid timeout.
     """
     if "streams" not in entry.flags:
-        return 1000 * _seconds(args[entry.waits]) if entry.waits else None
+        return 1000 * _seconds(args[entry.timeout_at]) if entry.timeout_at else None
     for at, word in enumerate(args[1:-1], start=1):
         if word.upper() == b"STREAMS":
             return None
@@ -59,7 +59,7 @@ def patience_ms(entry: Command, args: list[bytes]) -> float | None:
 def _pop(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
     _seconds(args[-1])
     for key in args[1:-1]:
-        if lists.held(ctx, key) is not None:
+        if lists.list_tree(ctx, key) is not None:
             return array([bulk(key), bulk(lists.pop(ctx, key, 1, left)[0])])
     return ctx.null_array
 
@@ -92,23 +92,23 @@ def blmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     return lists.lmpop(ctx, [args[0], *args[2:]])
 
 
-def _pop_scored(ctx: CommandContext, args: list[bytes], least: bool) -> bytes:
+def _pop_scored(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
     _seconds(args[-1])
     for key in args[1:-1]:
         if sorted_set(ctx, key) is not None:
-            ((member, score),) = changes.pop(ctx, key, 1, least)
+            ((member, score),) = changes.pop(ctx, key, 1, lowest)
             return array([bulk(key), bulk(member), score_reply(ctx, score)])
     return ctx.null_array
 
 
 def bzpopmin(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BZPOPMIN: blocking variant of ZPOPMIN."""
-    return _pop_scored(ctx, args, least=True)
+    return _pop_scored(ctx, args, lowest=True)
 
 
 def bzpopmax(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BZPOPMAX: blocking variant of ZPOPMAX."""
-    return _pop_scored(ctx, args, least=False)
+    return _pop_scored(ctx, args, lowest=False)
 
 
 def bzmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -125,46 +125,46 @@ COMMANDS = (
     command(
         "BLPOP key... timeout", -3, "write blocking removes", blpop, "list", "2.0.0",
         "Blocking variant of LPOP", key=_SEVERAL, access=_POP,
-        complexity="O(N) in the number of keys", waits=-1,
+        complexity="O(N) in the number of keys", timeout_at=-1,
     ),
     command(
         "BRPOP key... timeout", -3, "write blocking removes", brpop, "list", "2.0.0",
         "Blocking variant of RPOP", key=_SEVERAL, access=_POP,
-        complexity="O(N) in the number of keys", waits=-1,
+        complexity="O(N) in the number of keys", timeout_at=-1,
     ),
     command(
         "BLMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT} timeout", 6, "write denyoom blocking",
         blmove, "list", "6.2.0",
         "Blocking variant of LMOVE", key=(1, 2, 1),
-        access=_MOVE, waits=-1,
+        access=_MOVE, timeout_at=-1,
     ),
     command(
         "BRPOPLPUSH source destination timeout", 4, "write denyoom blocking", brpoplpush,
         "list", "2.2.0",
         "Blocking variant of RPOPLPUSH", key=(1, 2, 1),
-        access=_MOVE, waits=-1,
+        access=_MOVE, timeout_at=-1,
     ),
     command(
         "BLMPOP timeout numkeys key... {LEFT|RIGHT} [COUNT count]", -5, "write blocking movablekeys removes",
         blmpop,
-        "list", "7.0.0", "Blocking variant of LMPOP", counted=2,
-        access=_POP, complexity="O(N+M), N keys and M elements", waits=1,
+        "list", "7.0.0", "Blocking variant of LMPOP", numkeys_at=2,
+        access=_POP, complexity="O(N+M), N keys and M elements", timeout_at=1,
     ),
     command(
         "BZPOPMIN key... timeout", -3, "write fast blocking removes", bzpopmin, "sorted-set", "5.0.0",
         "Blocking variant of ZPOPMIN", key=_SEVERAL, access=_POP,
-        complexity="O(log N) in the size of the set", waits=-1,
+        complexity="O(log N) in the size of the set", timeout_at=-1,
     ),
     command(
         "BZPOPMAX key... timeout", -3, "write fast blocking removes", bzpopmax, "sorted-set", "5.0.0",
         "Blocking variant of ZPOPMAX", key=_SEVERAL, access=_POP,
-        complexity="O(log N) in the size of the set", waits=-1,
+        complexity="O(log N) in the size of the set", timeout_at=-1,
     ),
     command(
         "BZMPOP timeout numkeys key... {MIN|MAX} [COUNT count]", -5, "write blocking movablekeys removes",
         bzmpop,
         "sorted-set", "7.0.0", "Blocking variant of ZMPOP",
-        counted=2, access=_POP, complexity="O(K + M log N), K keys and M members", waits=1,
+        numkeys_at=2, access=_POP, complexity="O(K + M log N), K keys and M members", timeout_at=1,
     ),
 )
 # fmt: on

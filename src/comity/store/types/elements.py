@@ -14,60 +14,64 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.replies import bulk
-from comity.store.values.field_ttl import Visible
+from comity.store.values.field_ttl import UnexpiredFields
 from comity.store.values.tree import Tree
 
 HASH_BYTES = 8
 
-LOOKUPS = 8
+LOOKUPS_PER_VISIT = 8
 """This many membership lookups are charged as scanning one element."""
 
-COMPARED_BYTES = 1 << 18
+MAX_MATCHED_BYTES = 1 << 18
 """The bytes that one HSCAN, SSCAN or ZSCAN call matches against a pattern before it returns."""
 
-MOST_DRAWN = 100_000
+MAX_RANDOM_COUNT = 100_000
 """The limit on a negative count of random members, which allows repetitions."""
 
-MOST_AT_ONCE = 200_000
+MAX_ELEMENTS = 200_000
 """The number of elements that one command may hold in memory to sort, combine or list them."""
 
-MOST_BYTES_AT_ONCE = 64 << 20
+MAX_ELEMENT_BYTES = 64 << 20
 
-TOO_MANY = b"ERR more than %d elements at once; ask for fewer at a time" % MOST_AT_ONCE
+TOO_MANY = b"ERR more than %d elements at once; ask for fewer at a time" % MAX_ELEMENTS
 TOO_LONG = b"ERR the answer would have more than %d bytes; ask for less at a time"
 
 
 BULK_BYTES = 5
 """A lower bound on the framing bytes of a bulk string in a reply."""
-HANDED_BYTES = 64
+MAX_OVERHEAD_BYTES = 64
 """An upper bound on the reply overhead of an element, including its score or ID."""
 
 
-def place_of(member: bytes) -> bytes:
+def member_key(member: bytes) -> bytes:
     """Return a member's tree key: its hash followed by the member. Hash order keeps SCAN cursors valid."""
     return xxh3_64_digest(member) + member
 
 
-def few(count: int) -> int:
+def check_count(count: int) -> int:
     """Return `count`, or raise `CommandError` if it exceeds `MAX_ELEMENTS`."""
-    if count > MOST_AT_ONCE:
+    if count > MAX_ELEMENTS:
         raise CommandError(TOO_MANY)
     return count
 
 
-def compared(sizes: list[int], ctx: CommandContext) -> None:
+def charge_combination(sizes: list[int], ctx: CommandContext) -> None:
     """Charge the work of combining sets of these sizes, or raise `CommandError` if it exceeds a limit."""
-    ctx.visit(few(sum(sizes)) + few(max(sizes, default=0) * len(sizes) // LOOKUPS))
+    ctx.charge_visits(
+        check_count(sum(sizes)) + check_count(max(sizes, default=0) * len(sizes) // LOOKUPS_PER_VISIT)
+    )
 
 
-def light(places: list[bytes]) -> list[bytes]:
+def check_bytes(places: list[bytes]) -> list[bytes]:
     """Return `places`, or raise `CommandError` if their total size exceeds `MAX_ELEMENT_BYTES`."""
-    if sum(map(len, places)) > MOST_BYTES_AT_ONCE:
-        raise CommandError(TOO_LONG % MOST_BYTES_AT_ONCE)
+    if sum(map(len, places)) > MAX_ELEMENT_BYTES:
+        raise CommandError(TOO_LONG % MAX_ELEMENT_BYTES)
     return places
 
 
-def strings(ctx: CommandContext, count: int, parts: Iterable[Sequence[bytes]], head: bytes = b"*") -> bytes:
+def strings_reply(
+    ctx: CommandContext, count: int, parts: Iterable[Sequence[bytes]], head: bytes = b"*"
+) -> bytes:
     """Encode `count` strings, given in chunks, as an array reply. Raise `CommandError` if it gets
     too large.
     """
@@ -81,7 +85,7 @@ def strings(ctx: CommandContext, count: int, parts: Iterable[Sequence[bytes]], h
     return b"".join(encoded)
 
 
-def gathered(ctx: CommandContext, count: int, pieces: Iterable[bytes], head: bytes = b"*") -> bytes:
+def array_reply(ctx: CommandContext, count: int, pieces: Iterable[bytes], head: bytes = b"*") -> bytes:
     """Join `count` encoded items into an array reply. Raise `CommandError` if it gets too large."""
     room = ctx.limits.answer_bytes
     encoded = [b"%b%d\r\n" % (head, count)]
@@ -93,13 +97,13 @@ def gathered(ctx: CommandContext, count: int, pieces: Iterable[bytes], head: byt
     return b"".join(encoded)
 
 
-def hand_out(ctx: CommandContext, found: Sequence[bytes]) -> None:
+def charge_removed(ctx: CommandContext, found: Sequence[bytes]) -> None:
     """Charge for elements that a command will remove and return. Call first, because it may raise."""
-    size = sum(map(len, found)) + HANDED_BYTES * len(found)
+    size = sum(map(len, found)) + MAX_OVERHEAD_BYTES * len(found)
     if size > ctx.limits.answer_bytes:
         raise CommandError(TOO_LONG % ctx.limits.answer_bytes)
-    ctx.visit(len(found))
-    ctx.make(size)
+    ctx.charge_visits(len(found))
+    ctx.charge_bytes(size)
 
 
 def batched(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
@@ -107,8 +111,8 @@ def batched(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     yield found
 
 
-def scanned(
-    ctx: CommandContext, args: list[bytes], tree: Tree | Visible | None
+def scan_elements(
+    ctx: CommandContext, args: list[bytes], tree: Tree | UnexpiredFields | None
 ) -> tuple[int, list[tuple[bytes, object]], bool]:
     """Run HSCAN, SSCAN or ZSCAN and return (next cursor, (member, value) pairs, whether to reply with
     values).
@@ -134,13 +138,13 @@ def scanned(
                 raise syntax_error()
     if tree is None:
         return 0, [], valued
-    ctx.visit(min(count, len(tree)))
+    ctx.charge_visits(min(count, len(tree)))
     start = tree.rank(position.to_bytes(HASH_BYTES, "big"))
     matches = matcher(pattern)
     found: list[tuple[bytes, object]] = []
     last, left, seen = b"", ctx.limits.answer_bytes, 0
     if pattern != b"*":
-        left = min(left, COMPARED_BYTES)  # Pattern matching can be slow.
+        left = min(left, MAX_MATCHED_BYTES)  # Pattern matching can be slow.
     for keys, values in tree.spans(start):
         for at, key in enumerate(keys):
             if (seen >= count or left <= 0) and key[:HASH_BYTES] != last:
@@ -154,12 +158,14 @@ def scanned(
     return 0, found, valued
 
 
-def drawn(ctx: CommandContext, tree: Tree | Visible, count: int) -> list[int]:
+def random_positions(ctx: CommandContext, tree: Tree | UnexpiredFields, count: int) -> list[int]:
     """Return up to `count` distinct random positions, or for a negative count that many with repetitions."""
     size = len(tree)
     if count < 0:
-        if -count > MOST_DRAWN:
-            raise CommandError(b"ERR value is out of range, at most %d are drawn at a time" % MOST_DRAWN)
+        if -count > MAX_RANDOM_COUNT:
+            raise CommandError(
+                b"ERR value is out of range, at most %d are drawn at a time" % MAX_RANDOM_COUNT
+            )
         return [ctx.random_word() % size for _ in range(-count)]
     if count >= size:
         return list(range(size))
@@ -176,17 +182,17 @@ def drawn(ctx: CommandContext, tree: Tree | Visible, count: int) -> list[int]:
 
 
 _NUMBER = re.compile(rb"[+-]?(?:(?:\d+\.?\d*|\.\d+)(?:e[+-]?\d+)?|inf(?:inity)?)", re.IGNORECASE)
-MOST_DIGITS = 4096
+MAX_DIGITS = 4096
 EXACT_DIGITS = 16
 """Digit strings shorter than this skip the regular expression and are exact as doubles."""
 
 
-def decimal(text: bytes, wrong: bytes = b"ERR value is not a valid float") -> float:
+def decimal(text: bytes, error_text: bytes = b"ERR value is not a valid float") -> float:
     """Parse a double as C's strtod does, or raise `CommandError` with `error_text`. NaN is invalid."""
     if text.isdigit() and len(text) < EXACT_DIGITS:
         return float(text)
-    if len(text) > MOST_DIGITS or _NUMBER.fullmatch(text) is None:
-        raise CommandError(wrong)
+    if len(text) > MAX_DIGITS or _NUMBER.fullmatch(text) is None:
+        raise CommandError(error_text)
     return float(text)
 
 
@@ -194,7 +200,7 @@ EXACT = 1 << 62
 """Integral doubles up to this magnitude are formatted as integers."""
 
 
-def text_of(number: float) -> bytes:
+def format_double(number: float) -> bytes:
     """Format a double as Redis does, with the fewest digits that round-trip."""
     if number in (float("inf"), float("-inf")):
         return b"inf" if number > 0 else b"-inf"
@@ -220,9 +226,9 @@ def text_of(number: float) -> bytes:
     return (sign + text).encode()
 
 
-def counted(args: list[bytes], at: int) -> tuple[list[bytes], list[bytes]]:
+def split_numkeys(args: list[bytes], at: int) -> tuple[list[bytes], list[bytes]]:
     """Return the keys that follow the numkeys argument at index `at`, and the arguments after them."""
-    number = positive(args[at], b"ERR numkeys should be greater than 0", least=1)
+    number = positive(args[at], b"ERR numkeys should be greater than 0", minimum=1)
     if number > len(args) - at - 1:
         raise CommandError(b"ERR Number of keys can't be greater than number of args")
     return args[at + 1 : at + 1 + number], args[at + 1 + number :]

@@ -8,7 +8,7 @@ from comity.store.command import ONE_KEY, READ, UPDATE, Apply, Command, command
 from comity.store.commands.arguments import INTEGER_MAX, expiry_error, integer
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.types.elements import place_of
+from comity.store.types.elements import member_key
 from comity.store.values.field_ttl import deadline_of, set_deadline
 from comity.store.values.value import HASH
 
@@ -30,7 +30,7 @@ def _fields(args: list[bytes], at: int) -> list[bytes]:
     return args[at + 2 :]
 
 
-def _holds(condition: bytes, now: int, wanted: int) -> bool:
+def _condition_met(condition: bytes, now: int, wanted: int) -> bool:
     """Return True if an NX, XX, GT or LT condition allows changing a field's expiry from `now` to `wanted`.
 
     A field without a TTL (0) counts as expiring later than any time.
@@ -53,25 +53,25 @@ def _expire(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) 
     fields = _fields(args, 4 if condition else 3)
     if ctx.value(args[1], HASH) is None:
         return array([number(NO_FIELD)] * len(fields))
-    value = ctx.change(args[1], HASH)
+    value = ctx.for_update(args[1], HASH)
     tree = value.trees[0]
-    said = []
+    results = []
     for field in fields:
-        place = place_of(field)
+        place = member_key(field)
         if place not in tree:
-            said.append(NO_FIELD)
-        elif not _holds(condition, deadline_of(value, place), at_ms):
-            said.append(NOT_MET)
+            results.append(NO_FIELD)
+        elif not _condition_met(condition, deadline_of(value, place), at_ms):
+            results.append(NOT_MET)
         elif at_ms <= ctx.now_ms:
             set_deadline(value, place, 0)
             tree.remove(place)
-            said.append(GONE)
+            results.append(GONE)
         else:
             set_deadline(value, place, at_ms)
-            said.append(DONE)
-    if DONE in said or GONE in said:
-        ctx.keep(args[1], value)
-    return array([number(each) for each in said])
+            results.append(DONE)
+    if DONE in results or GONE in results:
+        ctx.save(args[1], value)
+    return array([number(each) for each in results])
 
 
 def hexpire(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -99,34 +99,34 @@ def hpersist(ctx: CommandContext, args: list[bytes]) -> bytes:
     fields = _fields(args, 2)
     if ctx.value(args[1], HASH) is None:
         return array([number(NO_FIELD)] * len(fields))
-    value = ctx.change(args[1], HASH)
-    said = []
+    value = ctx.for_update(args[1], HASH)
+    results = []
     for field in fields:
-        place = place_of(field)
+        place = member_key(field)
         if place not in value.trees[0]:
-            said.append(NO_FIELD)
+            results.append(NO_FIELD)
         elif deadline_of(value, place):
             set_deadline(value, place, 0)
-            said.append(DONE)
+            results.append(DONE)
         else:
-            said.append(NO_EXPIRY)
-    if DONE in said:
-        ctx.keep(args[1], value)
-    return array([number(each) for each in said])
+            results.append(NO_EXPIRY)
+    if DONE in results:
+        ctx.save(args[1], value)
+    return array([number(each) for each in results])
 
 
 def _times(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) -> bytes:
     fields = _fields(args, 2)
     value = ctx.value(args[1], HASH)
-    said = []
+    results = []
     for field in fields:
-        place = place_of(field)
+        place = member_key(field)
         deadline = 0 if value is None else deadline_of(value, place)
         if value is None or place not in value.trees[0] or 0 < deadline <= ctx.now_ms:
-            said.append(NO_FIELD)
+            results.append(NO_FIELD)
         else:
-            said.append((deadline - base_ms + unit_ms // 2) // unit_ms if deadline else NO_EXPIRY)
-    return array([number(each) for each in said])
+            results.append((deadline - base_ms + unit_ms // 2) // unit_ms if deadline else NO_EXPIRY)
+    return array([number(each) for each in results])
 
 
 def httl(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -149,14 +149,14 @@ def hpexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
     return _times(ctx, args, 0, 1)
 
 
-def _setting(name: str, time: str, apply: Apply, summary: str) -> Command:
+def _expire_command(name: str, time: str, apply: Apply, summary: str) -> Command:
     usage = f"{name} key {time} [NX|XX|GT|LT] FIELDS numfields field..."
     return command(
         usage, -6, "write fast removes", apply, "hash", "7.4.0", summary, key=ONE_KEY, access=UPDATE
     )
 
 
-def _asking(
+def _fields_command(
     name: str, apply: Apply, summary: str, flags: str = "readonly fast", access: tuple[str, ...] = READ
 ) -> Command:
     usage = f"{name} key FIELDS numfields field..."
@@ -164,20 +164,24 @@ def _asking(
 
 
 COMMANDS = (
-    _setting("HEXPIRE", "seconds", hexpire, "Set the time to live of fields, in seconds"),
-    _setting("HPEXPIRE", "milliseconds", hpexpire, "Set the time to live of fields, in milliseconds"),
-    _setting(
+    _expire_command("HEXPIRE", "seconds", hexpire, "Set the time to live of fields, in seconds"),
+    _expire_command("HPEXPIRE", "milliseconds", hpexpire, "Set the time to live of fields, in milliseconds"),
+    _expire_command(
         "HEXPIREAT", "unix-time-seconds", hexpireat, "Set the expiration time of fields, in Unix seconds"
     ),
-    _setting(
+    _expire_command(
         "HPEXPIREAT",
         "unix-time-milliseconds",
         hpexpireat,
         "Set the expiration time of fields, in Unix milliseconds",
     ),
-    _asking("HPERSIST", hpersist, "Remove the expiration time of fields", "write fast", UPDATE),
-    _asking("HTTL", httl, "Return the time to live of fields, in seconds", "readonly fast timed"),
-    _asking("HPTTL", hpttl, "Return the time to live of fields, in milliseconds", "readonly fast timed"),
-    _asking("HEXPIRETIME", hexpiretime, "Return the expiration time of fields, in Unix seconds"),
-    _asking("HPEXPIRETIME", hpexpiretime, "Return the expiration time of fields, in Unix milliseconds"),
+    _fields_command("HPERSIST", hpersist, "Remove the expiration time of fields", "write fast", UPDATE),
+    _fields_command("HTTL", httl, "Return the time to live of fields, in seconds", "readonly fast timed"),
+    _fields_command(
+        "HPTTL", hpttl, "Return the time to live of fields, in milliseconds", "readonly fast timed"
+    ),
+    _fields_command("HEXPIRETIME", hexpiretime, "Return the expiration time of fields, in Unix seconds"),
+    _fields_command(
+        "HPEXPIRETIME", hpexpiretime, "Return the expiration time of fields, in Unix milliseconds"
+    ),
 )

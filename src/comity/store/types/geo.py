@@ -17,7 +17,7 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
 from comity.store.types.elements import decimal
-from comity.store.types.elements import place_of as member_place
+from comity.store.types.elements import member_key as member_place
 from comity.store.types.sorted_sets.changes import zadd
 from comity.store.types.sorted_sets.order import SCORE_BYTES, score_of, sortable, sorted_set
 from comity.store.types.sorted_sets.reads import store
@@ -43,7 +43,7 @@ def _spread(number: int) -> int:
     return number
 
 
-def _gathered(number: int) -> int:
+def _compact(number: int) -> int:
     """Collect the even bits of a number, reversing `_spread`."""
     number &= 0x5555555555555555
     for shift, mask in (
@@ -59,16 +59,16 @@ def _step(value: float, limits: tuple[float, float], steps: int) -> int:
     return int((value - low) / (high - low) * (1 << steps))
 
 
-def encoded(longitude: float, latitude: float, limits: tuple[float, float] = LATITUDE) -> int:
+def encode_position(longitude: float, latitude: float, limits: tuple[float, float] = LATITUDE) -> int:
     """Return the 52-bit geohash score of a position."""
     return _spread(_step(latitude, limits, STEPS)) | _spread(_step(longitude, LONGITUDE, STEPS)) << 1
 
 
-def decoded(score: float) -> tuple[float, float]:
+def decode_position(score: float) -> tuple[float, float]:
     """Return the (longitude, latitude) at the centre of a score's geohash cell."""
     bits = int(score)
     found = []
-    for part, (low, high) in ((_gathered(bits >> 1), LONGITUDE), (_gathered(bits), LATITUDE)):
+    for part, (low, high) in ((_compact(bits >> 1), LONGITUDE), (_compact(bits), LATITUDE)):
         size = high - low
         least = low + part / (1 << STEPS) * size
         most = low + (part + 1) / (1 << STEPS) * size
@@ -86,7 +86,7 @@ def distance(one: tuple[float, float], other: tuple[float, float]) -> float:
     return 2 * EARTH_M * math.asin(math.sqrt(u * u + math.cos(lat1) * math.cos(lat2) * v * v))
 
 
-def _place(longitude: bytes, latitude: bytes) -> tuple[float, float]:
+def _parse_position(longitude: bytes, latitude: bytes) -> tuple[float, float]:
     place = decimal(longitude), decimal(latitude)
     if not (LONGITUDE[0] <= place[0] <= LONGITUDE[1] and LATITUDE[0] <= place[1] <= LATITUDE[1]):
         raise CommandError(b"ERR invalid longitude,latitude pair %.6f,%.6f" % place)
@@ -114,12 +114,12 @@ def as_scores(args: list[bytes]) -> list[bytes]:
         raise syntax_error()
     pairs = []
     for place in range(at, len(args), 3):
-        score = encoded(*_place(args[place], args[place + 1]))
+        score = encode_position(*_parse_position(args[place], args[place + 1]))
         pairs += [b"%d" % score, args[place + 2]]
     return [b"ZADD", *args[1:at], *pairs]
 
 
-def _places(ctx: CommandContext, args: list[bytes]) -> list[float | None]:
+def _member_scores(ctx: CommandContext, args: list[bytes]) -> list[float | None]:
     trees = sorted_set(ctx, args[1])
     scores = [None if trees is None else trees[0].get(member_place(member)) for member in args[2:]]
     return [score if score is not None and math.isfinite(score) else None for score in scores]
@@ -128,7 +128,10 @@ def _places(ctx: CommandContext, args: list[bytes]) -> list[float | None]:
 def geopos(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GEOPOS: return the coordinates of members."""
     return array(
-        [ctx.null_array if score is None else _pair(ctx, decoded(score)) for score in _places(ctx, args)]
+        [
+            ctx.null_array if score is None else _pair(ctx, decode_position(score))
+            for score in _member_scores(ctx, args)
+        ]
     )
 
 
@@ -141,11 +144,13 @@ def _pair(ctx: CommandContext, place: tuple[float, float]) -> bytes:
 def geohash(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GEOHASH: return the geohashes of members."""
     replies = []
-    for score in _places(ctx, args):
+    for score in _member_scores(ctx, args):
         if score is None:
             replies.append(ctx.null)
             continue
-        bits = encoded(*decoded(score), limits=(-90.0, 90.0))  # Standard geohashes span all latitudes.
+        bits = encode_position(
+            *decode_position(score), limits=(-90.0, 90.0)
+        )  # Standard geohashes span all latitudes.
         text = bytes(ALPHABET[bits >> 2 * STEPS - 5 * (place + 1) & 31] for place in range(10)) + b"0"
         replies.append(bulk(text))
     return array(replies)
@@ -156,10 +161,10 @@ def geodist(ctx: CommandContext, args: list[bytes]) -> bytes:
     if len(args) > 5:
         raise syntax_error()
     unit = _unit(args[4]) if len(args) == 5 else 1.0
-    one, other = _places(ctx, args[:4])
+    one, other = _member_scores(ctx, args[:4])
     if one is None or other is None:
         return ctx.null
-    return bulk(b"%.4f" % (distance(decoded(one), decoded(other)) / unit))
+    return bulk(b"%.4f" % (distance(decode_position(one), decode_position(other)) / unit))
 
 
 # -- searching
@@ -211,19 +216,19 @@ def _cells(area: _Area) -> list[tuple[int, int]]:
     return sorted((cell << shift, cell + 1 << shift) for cell in cells)
 
 
-def _search(ctx: CommandContext, order: Tree, area: _Area, most: int) -> list[_Found]:
+def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_Found]:
     """Return the members within an area, in score order, stopping after `limit` unless that is 0."""
     found: list[_Found] = []
     cells = [tuple(order.rank(sortable(float(end))) for end in ends) for ends in _cells(area)]
-    ctx.visit(sum(max(0, stop - start) for start, stop in cells))
+    ctx.charge_visits(sum(max(0, stop - start) for start, stop in cells))
     for start, stop in cells:
         for keys, _ in order.spans(start, stop) if start < stop else ():
             for key in keys:
                 score = score_of(key)
-                away = area.distance(decoded(score))
+                away = area.distance(decode_position(score))
                 if away is not None:
                     found.append(_Found(key[SCORE_BYTES:], away, score))
-                    if len(found) == most:
+                    if len(found) == limit:
                         return found
     return found
 
@@ -241,14 +246,14 @@ class _Options:
         self.target = b""
         self.stores_distance = False
 
-    def member(self, name: bytes) -> None:
+    def center_on(self, name: bytes) -> None:
         """Centre the search on the member `name`."""
         score = None if self.members is None else self.members.get(member_place(name))
         if score is None and self.members is not None:
             raise CommandError(b"ERR member %b does not exist" % name)
         if score is not None and not math.isfinite(score):
             raise CommandError(b"ERR could not decode requested zset member")
-        self.middle = (0.0, 0.0) if score is None else decoded(score)
+        self.middle = (0.0, 0.0) if score is None else decode_position(score)
 
     def read(self, words: list[bytes], stores: bool, old: bool) -> None:
         """Parse the trailing options. `old` selects the GEORADIUS syntax, and `stores` that of
@@ -273,9 +278,9 @@ class _Options:
             elif name in (b"STORE", b"STOREDIST") and old and words:
                 self.target, self.stores_distance = words.pop(), name == b"STOREDIST"
             elif name == b"FROMMEMBER" and words and not old and self.middle is None:
-                self.member(words.pop())
+                self.center_on(words.pop())
             elif name == b"FROMLONLAT" and len(words) > 1 and not old and self.middle is None:
-                self.middle = _place(words.pop(), words.pop())
+                self.middle = _parse_position(words.pop(), words.pop())
             elif name == b"BYRADIUS" and len(words) > 1 and not old and self.radius < 0 and self.width < 0:
                 self.radius = _length(
                     words.pop(), b"ERR need numeric radius", b"ERR radius cannot be negative"
@@ -292,7 +297,7 @@ class _Options:
             else:
                 raise syntax_error()
 
-    def found(self, ctx: CommandContext) -> list[_Found]:
+    def search(self, ctx: CommandContext) -> list[_Found]:
         """Run the search, and return the matches in the requested order and number."""
         assert self.middle is not None
         if self.order is None:
@@ -332,20 +337,20 @@ def _reply(ctx: CommandContext, options: _Options, found: list[_Found]) -> bytes
         if options.shown[b"WITHHASH"]:
             parts.append(number(int(each.score)))
         if options.shown[b"WITHCOORD"]:
-            parts.append(_pair(ctx, decoded(each.score)))
+            parts.append(_pair(ctx, decode_position(each.score)))
         replies.append(array(parts))
     return array(replies)
 
 
-def _keep(ctx: CommandContext, options: _Options, target: bytes) -> bytes:
-    found = options.found(ctx)
+def _store_results(ctx: CommandContext, options: _Options, target: bytes) -> bytes:
+    found = options.search(ctx)
     scored = [
         (each.member, each.away / options.unit if options.stores_distance else each.score) for each in found
     ]
     return store(ctx, target, scored)
 
 
-def _asked(ctx: CommandContext, args: list[bytes], key: int) -> _Options:
+def _search_options(ctx: CommandContext, args: list[bytes], key: int) -> _Options:
     trees = sorted_set(ctx, args[key])
     options = _Options(None, None) if trees is None else _Options(trees[1], trees[0])
     options.read(args[key + 1 :], stores=key == 2, old=False)
@@ -358,25 +363,25 @@ def _asked(ctx: CommandContext, args: list[bytes], key: int) -> _Options:
 
 def geosearch(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GEOSEARCH: list the members within an area."""
-    options = _asked(ctx, args, 1)
-    return _reply(ctx, options, options.found(ctx))
+    options = _search_options(ctx, args, 1)
+    return _reply(ctx, options, options.search(ctx))
 
 
 def geosearchstore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GEOSEARCHSTORE: store the members within an area."""
-    return _keep(ctx, _asked(ctx, args, 2), args[1])
+    return _store_results(ctx, _search_options(ctx, args, 2), args[1])
 
 
-def _old(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes:
+def _georadius(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes:
     trees = sorted_set(ctx, args[1])
     options = _Options(None, None) if trees is None else _Options(trees[1], trees[0])
     at = 3 if by_member else 4
     if len(args) < at + 2:
         raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())
     if by_member:
-        options.member(args[2])
+        options.center_on(args[2])
     else:
-        options.middle = _place(args[2], args[3])
+        options.middle = _parse_position(args[2], args[3])
     if trees is not None or not by_member:  # Redis does not parse the radius in the remaining case.
         options.radius = _length(args[at], b"ERR need numeric radius", b"ERR radius cannot be negative")
         options.unit = _unit(args[at + 1])
@@ -385,17 +390,21 @@ def _old(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes:
         raise CommandError(
             b"ERR STORE option in GEORADIUS is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
         )
-    return _keep(ctx, options, options.target) if options.target else _reply(ctx, options, options.found(ctx))
+    return (
+        _store_results(ctx, options, options.target)
+        if options.target
+        else _reply(ctx, options, options.search(ctx))
+    )
 
 
 def georadius(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GEORADIUS and GEORADIUS_RO: deprecated form of GEOSEARCH."""
-    return _old(ctx, args, by_member=False)
+    return _georadius(ctx, args, by_member=False)
 
 
 def georadiusbymember(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GEORADIUSBYMEMBER and GEORADIUSBYMEMBER_RO: deprecated form of GEOSEARCH with FROMMEMBER."""
-    return _old(ctx, args, by_member=True)
+    return _georadius(ctx, args, by_member=True)
 
 
 # fmt: off

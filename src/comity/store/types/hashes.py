@@ -6,21 +6,28 @@ from collections.abc import Iterator
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
-from comity.store.command import ADD, CHANGE, LOOK, ONE_KEY, READ, command
+from comity.store.command import ADD, CHANGE, ONE_KEY, PEEK, READ, command
 from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, arity_error, integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ONE, ZERO, bulk
-from comity.store.types.elements import HASH_BYTES, drawn, gathered, place_of, scanned, strings
-from comity.store.types.strings import OVERFLOW, check_finite, sum_of
-from comity.store.values.field_ttl import Visible, set_deadline, visible
+from comity.store.types.elements import (
+    HASH_BYTES,
+    array_reply,
+    member_key,
+    random_positions,
+    scan_elements,
+    strings_reply,
+)
+from comity.store.types.strings import OVERFLOW, add_decimals, check_finite
+from comity.store.values.field_ttl import UnexpiredFields, set_deadline, visible
 from comity.store.values.tree import Tree
 from comity.store.values.value import HASH
 
 LARGE = "the hash is large"
 
 
-def _tree(ctx: CommandContext, key: bytes) -> Tree | Visible | None:
+def _tree(ctx: CommandContext, key: bytes) -> Tree | UnexpiredFields | None:
     value = ctx.value(key, HASH)
     if value is None or not 0 < (value.facts or 0) <= ctx.now_ms:
         return None if value is None else value.trees[0]
@@ -30,23 +37,23 @@ def _tree(ctx: CommandContext, key: bytes) -> Tree | Visible | None:
 
 def _field(ctx: CommandContext, args: list[bytes]) -> bytes | None:
     tree = _tree(ctx, args[1])
-    found: bytes | None = None if tree is None else tree.get(place_of(args[2]))
+    found: bytes | None = None if tree is None else tree.get(member_key(args[2]))
     return found
 
 
-def hset(ctx: CommandContext, args: list[bytes], keeps: bool = False) -> bytes:
+def hset(ctx: CommandContext, args: list[bytes], keep_ttl: bool = False) -> bytes:
     """HSET: set fields and return how many are new. This clears their TTLs unless `keep_ttl` is set."""
     if len(args) % 2:
         raise arity_error(args[0])
-    value = ctx.change(args[1], HASH)
+    value = ctx.for_update(args[1], HASH)
     put = value.trees[0].put
     added = 0
     for at in range(2, len(args), 2):
-        place = place_of(args[at])
+        place = member_key(args[at])
         added += put(place, args[at + 1]) is None
-        if value.facts and not keeps:
+        if value.facts and not keep_ttl:
             set_deadline(value, place, 0)
-    ctx.keep(args[1], value)
+    ctx.save(args[1], value)
     return number(added)
 
 
@@ -73,22 +80,22 @@ def hget(ctx: CommandContext, args: list[bytes]) -> bytes:
 def hmget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HMGET: return the values of several fields."""
     tree = _tree(ctx, args[1])
-    found = (None if tree is None else tree.get(place_of(field)) for field in args[2:])
-    return gathered(ctx, len(args) - 2, (ctx.null if each is None else bulk(each) for each in found))
+    found = (None if tree is None else tree.get(member_key(field)) for field in args[2:])
+    return array_reply(ctx, len(args) - 2, (ctx.null if each is None else bulk(each) for each in found))
 
 
 def hdel(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HDEL: remove fields of a hash."""
     if ctx.value(args[1], HASH) is None:
         return ZERO
-    value = ctx.change(args[1], HASH)
+    value = ctx.for_update(args[1], HASH)
     removed = 0
     for field in args[2:]:
-        place = place_of(field)
+        place = member_key(field)
         removed += value.trees[0].remove(place)
         set_deadline(value, place, 0)
     if removed:
-        ctx.keep(args[1], value)
+        ctx.save(args[1], value)
     return number(removed)
 
 
@@ -108,12 +115,12 @@ def hstrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     return number(len(_field(ctx, args) or b""))
 
 
-def _fields(tree: Tree | Visible | None) -> Iterator[list[bytes]]:
+def _fields(tree: Tree | UnexpiredFields | None) -> Iterator[list[bytes]]:
     for keys, _ in () if tree is None else tree.spans():
         yield [key[HASH_BYTES:] for key in keys]
 
 
-def _pairs(tree: Tree | Visible | None) -> Iterator[list[bytes]]:
+def _pairs(tree: Tree | UnexpiredFields | None) -> Iterator[list[bytes]]:
     for keys, values in () if tree is None else tree.spans():
         yield [each for key, value in zip(keys, values, strict=True) for each in (key[HASH_BYTES:], value)]
 
@@ -121,13 +128,15 @@ def _pairs(tree: Tree | Visible | None) -> Iterator[list[bytes]]:
 def hkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HKEYS: list the fields of a hash."""
     tree = _tree(ctx, args[1])
-    return strings(ctx, 0 if tree is None else len(tree), _fields(tree))
+    return strings_reply(ctx, 0 if tree is None else len(tree), _fields(tree))
 
 
 def hvals(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HVALS: list the values of a hash."""
     tree = _tree(ctx, args[1])
-    return b"*0\r\n" if tree is None else strings(ctx, len(tree), (values for _, values in tree.spans()))
+    return (
+        b"*0\r\n" if tree is None else strings_reply(ctx, len(tree), (values for _, values in tree.spans()))
+    )
 
 
 def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -135,9 +144,9 @@ def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
     tree = _tree(ctx, args[1])
     count = 0 if tree is None else len(tree)
     return (
-        strings(ctx, count, _pairs(tree), b"%")
+        strings_reply(ctx, count, _pairs(tree), b"%")
         if ctx.protocol == 3
-        else strings(ctx, 2 * count, _pairs(tree))
+        else strings_reply(ctx, 2 * count, _pairs(tree))
     )
 
 
@@ -154,15 +163,15 @@ def hincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
         ) from None
     if not INTEGER_MIN <= total <= INTEGER_MAX:
         raise CommandError(OVERFLOW)
-    hset(ctx, [*args[:3], b"%d" % total], keeps=True)
+    hset(ctx, [*args[:3], b"%d" % total], keep_ttl=True)
     return number(total)
 
 
 def hincrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HINCRBYFLOAT: increment the floating-point number in a hash field."""
     check_finite(args[3])
-    text = sum_of(_field(ctx, args) or b"0", args[3], b"ERR hash value is not a float")
-    hset(ctx, [*args[:3], text], keeps=True)
+    text = add_decimals(_field(ctx, args) or b"0", args[3], b"ERR hash value is not a float")
+    hset(ctx, [*args[:3], text], keep_ttl=True)
     return bulk(text)
 
 
@@ -175,21 +184,21 @@ def hrandfield(ctx: CommandContext, args: list[bytes]) -> bytes:
     tree = _tree(ctx, args[1])
     if tree is None or not count:
         return ctx.null if len(args) == 2 else b"*0\r\n"
-    chosen = drawn(ctx, tree, count)
+    chosen = random_positions(ctx, tree, count)
     found = (tree.at(place) for place in chosen)
     if len(args) == 2:
         return bulk(next(found)[0][HASH_BYTES:])
     if not valued:
-        return strings(ctx, len(chosen), ([key[HASH_BYTES:]] for key, _ in found))
+        return strings_reply(ctx, len(chosen), ([key[HASH_BYTES:]] for key, _ in found))
     if ctx.protocol == 3:
         pairs = (array([bulk(key[HASH_BYTES:]), bulk(value)]) for key, value in found)
-        return gathered(ctx, len(chosen), pairs)
-    return strings(ctx, 2 * len(chosen), ((key[HASH_BYTES:], value) for key, value in found))
+        return array_reply(ctx, len(chosen), pairs)
+    return strings_reply(ctx, 2 * len(chosen), ((key[HASH_BYTES:], value) for key, value in found))
 
 
 def hscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HSCAN: iterate over the fields of a hash."""
-    following, found, valued = scanned(ctx, args, _tree(ctx, args[1]))
+    following, found, valued = scan_elements(ctx, args, _tree(ctx, args[1]))
     encoded = [
         bulk(each) for pair in found for each in (pair if valued else pair[:1]) if isinstance(each, bytes)
     ]
@@ -226,16 +235,16 @@ COMMANDS = (
     ),
     command(
         "HLEN key", 2, "readonly fast", hlen, "hash", "2.0.0", "Count the fields of a hash",
-        key=ONE_KEY, access=LOOK,
+        key=ONE_KEY, access=PEEK,
     ),
     command(
         "HEXISTS key field", 3, "readonly fast", hexists, "hash", "2.0.0",
         "Check whether a hash field exists",
-        key=ONE_KEY, access=LOOK,
+        key=ONE_KEY, access=PEEK,
     ),
     command(
         "HSTRLEN key field", 3, "readonly fast", hstrlen, "hash", "3.2.0",
-        "Return the length of the value of a field", key=ONE_KEY, access=LOOK,
+        "Return the length of the value of a field", key=ONE_KEY, access=PEEK,
     ),
     command(
         "HKEYS key", 2, "readonly", hkeys, "hash", "2.0.0", "List the fields of a hash", key=ONE_KEY,

@@ -16,12 +16,12 @@ from comity.store.command import ADD, ALL_KEYS, ONE_KEY, command
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ONE, ZERO
-from comity.store.types.elements import few
+from comity.store.types.elements import check_count
 
 INDEX_BITS = 14
 REGISTERS = 1 << INDEX_BITS
-MOST = 64 - INDEX_BITS + 1
-ESTIMATED = 32
+MAX_RANK = 64 - INDEX_BITS + 1
+REGISTERS_PER_VISIT = 32
 """Reading this many registers is charged as scanning one key."""
 HEADER_BYTES = 16
 BYTES = HEADER_BYTES + REGISTERS * 6 // 8
@@ -52,14 +52,14 @@ def murmur(data: bytes) -> int:
     return found ^ found >> 47
 
 
-def place_of(element: bytes) -> tuple[int, int]:
+def register_and_rank(element: bytes) -> tuple[int, int]:
     """Return an element's register index and its rank, the minimum value for that register."""
     found = murmur(element)
     rest = found >> INDEX_BITS | 1 << 64 - INDEX_BITS
     return found & REGISTERS - 1, (rest & -rest).bit_length()
 
 
-def _held(ctx: CommandContext, key: bytes) -> bytes | None:
+def _get_hll(ctx: CommandContext, key: bytes) -> bytes | None:
     """Return the HyperLogLog at a key, or None if it is missing. Raise WRONGTYPE for any other value."""
     data = ctx.get(key)
     if data is None:
@@ -79,7 +79,7 @@ def _registers(data: bytes) -> bytearray:
     return registers
 
 
-_POSSIBLE = bytes(range(MOST + 1))
+_POSSIBLE = bytes(range(MAX_RANK + 1))
 """All valid register values."""
 
 # Base64 also has six bits per symbol, so its fast codec unpacks the registers if the bytes are reversed.
@@ -120,15 +120,15 @@ def _packed(registers: bytearray) -> bytes:
 
 def estimate(registers: bytearray) -> int:
     """Return the estimated cardinality for the given registers."""
-    histogram = [0] * (MOST + 1)
+    histogram = [0] * (MAX_RANK + 1)
     left = REGISTERS
-    for value in range(MOST + 1):
+    for value in range(MAX_RANK + 1):
         histogram[value] = registers.count(value)
         left -= histogram[value]
         if not left:
             break
-    sum_of = REGISTERS * _tau((REGISTERS - histogram[MOST]) / REGISTERS)
-    for value in range(MOST - 1, 0, -1):
+    sum_of = REGISTERS * _tau((REGISTERS - histogram[MAX_RANK]) / REGISTERS)
+    for value in range(MAX_RANK - 1, 0, -1):
         sum_of = (sum_of + histogram[value]) / 2
     sum_of += REGISTERS * _sigma(histogram[0] / REGISTERS)
     return math.floor(0.5 / math.log(2) * REGISTERS * REGISTERS / sum_of + 0.5)
@@ -160,18 +160,18 @@ def _sigma(share: float) -> float:
 
 def pfadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """PFADD: add elements to a HyperLogLog."""
-    data = _held(ctx, args[1])
+    data = _get_hll(ctx, args[1])
     if data is not None and data[4] == DENSE:
         return _add_to_dense(ctx, args[1], data, args[2:])
     changed = data is None
     registers = bytearray(REGISTERS) if data is None else _registers(data)
     for element in args[2:]:
-        place, least = place_of(element)
-        if registers[place] < least:
-            registers[place] = least
+        place, rank = register_and_rank(element)
+        if registers[place] < rank:
+            registers[place] = rank
             changed = True
     if changed:
-        _keep(ctx, args[1], _packed(registers))
+        _save(ctx, args[1], _packed(registers))
     return ONE if changed else ZERO
 
 
@@ -180,30 +180,30 @@ def _add_to_dense(ctx: CommandContext, key: bytes, data: bytes, elements: list[b
     found = bytearray(data)
     changed = False
     for element in elements:
-        place, least = place_of(element)
+        place, rank = register_and_rank(element)
         byte, shift = divmod(6 * place, 8)
         here = slice(HEADER_BYTES + byte, HEADER_BYTES + byte + 2)
         word = int.from_bytes(found[here], "little")
-        if word >> shift & 63 < least:
-            word += least - (word >> shift & 63) << shift
+        if word >> shift & 63 < rank:
+            word += rank - (word >> shift & 63) << shift
             found[here] = word.to_bytes(len(found[here]), "little")
             changed = True
     if changed:
         found[8:HEADER_BYTES] = UNKNOWN
-        _keep(ctx, key, bytes(found))
+        _save(ctx, key, bytes(found))
     return ONE if changed else ZERO
 
 
-def _keep(ctx: CommandContext, key: bytes, data: bytes) -> None:
-    ctx.make(BYTES)
+def _save(ctx: CommandContext, key: bytes, data: bytes) -> None:
+    ctx.charge_bytes(BYTES)
     cell = ctx.cell(key)
     ctx.put(key, data, cell[2] if cell else 0)
 
 
 def _merged(ctx: CommandContext, keys: list[bytes]) -> bytearray:
     keys = list(dict.fromkeys(keys))
-    ctx.visit(few(len(keys) * REGISTERS // ESTIMATED))
-    found = [_registers(data) for key in keys if (data := _held(ctx, key)) is not None]
+    ctx.charge_visits(check_count(len(keys) * REGISTERS // REGISTERS_PER_VISIT))
+    found = [_registers(data) for key in keys if (data := _get_hll(ctx, key)) is not None]
     return bytearray(map(max, *found)) if len(found) > 1 else found[0] if found else bytearray(REGISTERS)
 
 
@@ -214,7 +214,7 @@ def pfcount(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def pfmerge(ctx: CommandContext, args: list[bytes]) -> bytes:
     """PFMERGE: store the union of HyperLogLogs."""
-    _keep(ctx, args[1], _packed(_merged(ctx, args[1:])))
+    _save(ctx, args[1], _packed(_merged(ctx, args[1:])))
     return OK
 
 

@@ -8,12 +8,19 @@ from itertools import islice
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.store.command import ADD, LOOK, ONE_KEY, READ, TWO_KEYS, UPDATE, command
+from comity.store.command import ADD, ONE_KEY, PEEK, READ, TWO_KEYS, UPDATE, command
 from comity.store.commands.arguments import NO_SUCH_KEY, integer, positive, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ZERO, bulk
-from comity.store.types.elements import MOST_AT_ONCE, batched, counted, few, hand_out, strings
+from comity.store.types.elements import (
+    MAX_ELEMENTS,
+    batched,
+    charge_removed,
+    check_count,
+    split_numkeys,
+    strings_reply,
+)
 from comity.store.values.tree import Tree
 from comity.store.values.value import LIST
 
@@ -25,19 +32,19 @@ OUT_OF_RANGE = b"ERR index out of range"
 NOT_POSITIVE = b"ERR value is out of range, must be positive"
 
 
-def held(ctx: CommandContext, key: bytes) -> Tree | None:
+def list_tree(ctx: CommandContext, key: bytes) -> Tree | None:
     """Return the tree of a list for reading, or None if the key does not exist."""
     value = ctx.value(key, LIST)
     return None if value is None else value.trees[0]
 
 
 def _push(ctx: CommandContext, key: bytes, elements: list[bytes], left: bool) -> bytes:
-    value = ctx.change(key, LIST)
+    value = ctx.for_update(key, LIST)
     tree = value.trees[0]
     for element in elements:
         tree.insert(0 if left else len(tree), element)
-    ctx.keep(key, value)
-    ctx.arrive(key)
+    ctx.save(key, value)
+    ctx.signal_ready(key)
     return number(len(tree))
 
 
@@ -53,29 +60,29 @@ def rpush(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def lpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LPUSHX: prepend elements to a list if it exists."""
-    return ZERO if held(ctx, args[1]) is None else lpush(ctx, args)
+    return ZERO if list_tree(ctx, args[1]) is None else lpush(ctx, args)
 
 
 def rpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
     """RPUSHX: append elements to a list if it exists."""
-    return ZERO if held(ctx, args[1]) is None else rpush(ctx, args)
+    return ZERO if list_tree(ctx, args[1]) is None else rpush(ctx, args)
 
 
 def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
     """Remove and return up to `count` elements from one end of a list, outermost first."""
-    value = ctx.change(key, LIST)
+    value = ctx.for_update(key, LIST)
     tree = value.trees[0]
     if count == 1:
-        found = [tree.pop(left, lambda element: hand_out(ctx, [element]))]
-        ctx.keep(key, value)
+        found = [tree.pop(left, lambda element: charge_removed(ctx, [element]))]
+        ctx.save(key, value)
         return found
     size = len(tree)
-    count = few(min(count, size))
+    count = check_count(min(count, size))
     start, stop = (0, count) if left else (size - count, size)
     found = tree.span_values(start, stop)
-    hand_out(ctx, found)
+    charge_removed(ctx, found)
     tree.cut(start, stop)
-    ctx.keep(key, value)
+    ctx.save(key, value)
     return found if left else found[::-1]
 
 
@@ -85,10 +92,10 @@ def _popped(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
     count = 1
     if len(args) == 3:
         count = positive(args[2], NOT_POSITIVE)
-    if held(ctx, args[1]) is None:
+    if list_tree(ctx, args[1]) is None:
         return ctx.null if len(args) == 2 else ctx.null_array
     found = pop(ctx, args[1], count, left) if count else []
-    return bulk(found[0]) if len(args) == 2 else strings(ctx, len(found), batched(found))
+    return bulk(found[0]) if len(args) == 2 else strings_reply(ctx, len(found), batched(found))
 
 
 def lpop(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -103,13 +110,13 @@ def rpop(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def llen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LLEN: count the elements of a list."""
-    tree = held(ctx, args[1])
+    tree = list_tree(ctx, args[1])
     return ZERO if tree is None else number(len(tree))
 
 
 def lindex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LINDEX: return the element at a position."""
-    tree = held(ctx, args[1])
+    tree = list_tree(ctx, args[1])
     if tree is None:
         return ctx.null
     place = integer(args[2])
@@ -119,16 +126,16 @@ def lindex(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def lset(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LSET: replace the element at a position."""
-    if held(ctx, args[1]) is None:
+    if list_tree(ctx, args[1]) is None:
         raise CommandError(NO_SUCH_KEY)
     place = integer(args[2])
-    value = ctx.change(args[1], LIST)
+    value = ctx.for_update(args[1], LIST)
     tree = value.trees[0]
     place += len(tree) if place < 0 else 0
     if not 0 <= place < len(tree):
         raise CommandError(OUT_OF_RANGE)
     tree.set(place, args[3])
-    ctx.keep(args[1], value)
+    ctx.save(args[1], value)
     return OK
 
 
@@ -142,19 +149,19 @@ def window(size: int, start: int, end: int) -> tuple[int, int]:
 def lrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LRANGE: list the elements between two positions."""
     start, end = integer(args[2]), integer(args[3])
-    tree = held(ctx, args[1])
+    tree = list_tree(ctx, args[1])
     if tree is None:
         return b"*0\r\n"
     start, stop = window(len(tree), start, end)
-    return strings(ctx, stop - start, (values for _, values in tree.spans(start, stop)) if stop else ())
+    return strings_reply(ctx, stop - start, (values for _, values in tree.spans(start, stop)) if stop else ())
 
 
 def ltrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LTRIM: trim a list to a range."""
     start, end = integer(args[2]), integer(args[3])
-    if held(ctx, args[1]) is None:
+    if list_tree(ctx, args[1]) is None:
         return OK
-    value = ctx.change(args[1], LIST)
+    value = ctx.for_update(args[1], LIST)
     tree = value.trees[0]
     start, stop = window(len(tree), start, end)
     if not stop:
@@ -162,7 +169,7 @@ def ltrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     elif stop - start < len(tree):
         tree.cut(stop, len(tree))
         tree.cut(0, start)
-        ctx.keep(args[1], value)
+        ctx.save(args[1], value)
     return OK
 
 
@@ -184,18 +191,18 @@ def _find(
     size = len(tree)
     length = min(maxlen or size, size)
     if ctx.format < WITH_ENTRY_FORMATS:
-        ctx.visit(size)
+        ctx.charge_visits(size)
         found = _places(tree, element, backwards)
         return [at for at in found if (size - at if backwards else at + 1) <= length][: count or None]
-    ctx.visit(0)
+    ctx.charge_visits(0)
     # Earlier formats checked the number of matches before each leaf, and so accepted one more leaf of them.
     slack = ctx.limits.node_entries
-    most = MOST_AT_ONCE + slack + 1
-    found = list(islice(_matches(tree, element, backwards, length), min(count or most, most)))
+    limit = MAX_ELEMENTS + slack + 1
+    found = list(islice(_matches(tree, element, backwards, length), min(count or limit, limit)))
     if count and len(found) == count:
         length = size - found[-1] if backwards else found[-1] + 1
-    ctx.visit(length)
-    few(len(found) - slack)
+    ctx.charge_visits(length)
+    check_count(len(found) - slack)
     return found
 
 
@@ -204,7 +211,7 @@ def _places(tree: Tree, element: bytes, backwards: bool) -> list[int]:
     found: list[int] = []
     position = 0
     for _, values in tree.spans():
-        few(len(found))
+        check_count(len(found))
         if element in values:
             found += [position + at for at, each in enumerate(values) if each == element]
         position += len(values)
@@ -214,15 +221,15 @@ def _places(tree: Tree, element: bytes, backwards: bool) -> list[int]:
 def lrem(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LREM: remove the elements that equal a value."""
     count = integer(args[2])
-    tree = held(ctx, args[1])
+    tree = list_tree(ctx, args[1])
     if tree is None:
         return ZERO
     found = _find(ctx, tree, args[3], abs(count), backwards=count < 0)
     if found:
-        value = ctx.change(args[1], LIST)
+        value = ctx.for_update(args[1], LIST)
         for place in sorted(found, reverse=True):
             value.trees[0].cut(place, place + 1)
-        ctx.keep(args[1], value)
+        ctx.save(args[1], value)
     return number(len(found))
 
 
@@ -231,15 +238,15 @@ def linsert(ctx: CommandContext, args: list[bytes]) -> bytes:
     where = args[2].upper()
     if where not in (b"BEFORE", b"AFTER"):
         raise syntax_error()
-    tree = held(ctx, args[1])
+    tree = list_tree(ctx, args[1])
     if tree is None:
         return ZERO
     found = _find(ctx, tree, args[3], 1)
     if not found:
         return b":-1\r\n"
-    value = ctx.change(args[1], LIST)
+    value = ctx.for_update(args[1], LIST)
     value.trees[0].insert(found[0] + (where == b"AFTER"), args[4])
-    ctx.keep(args[1], value)
+    ctx.save(args[1], value)
     return number(len(value.trees[0]))
 
 
@@ -265,13 +272,13 @@ def lpos(ctx: CommandContext, args: list[bytes]) -> bytes:
             raise CommandError(
                 b"ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807"
             )
-    rank, count, most = given[b"RANK"], given[b"COUNT"], given[b"MAXLEN"]
-    tree = held(ctx, args[1])
+    rank, count, maxlen = given[b"RANK"], given[b"COUNT"], given[b"MAXLEN"]
+    tree = list_tree(ctx, args[1])
     found: list[int] = []
     if tree is not None:
         skipped = abs(rank) - 1
         wanted = skipped + count if count else 0
-        found = _find(ctx, tree, args[2], wanted, backwards=rank < 0, maxlen=most)[skipped:]
+        found = _find(ctx, tree, args[2], wanted, backwards=rank < 0, maxlen=maxlen)[skipped:]
     if several:
         return array([number(place) for place in (found[:count] if count else found)])
     return number(found[0]) if found else ctx.null
@@ -284,9 +291,9 @@ def _side(word: bytes) -> bool:
 
 
 def _move(ctx: CommandContext, source: bytes, target: bytes, taken_left: bool, put_left: bool) -> bytes:
-    if held(ctx, source) is None:
+    if list_tree(ctx, source) is None:
         return ctx.null
-    held(ctx, target)  # Raise WRONGTYPE before anything is popped.
+    list_tree(ctx, target)  # Raise WRONGTYPE before anything is popped.
     (element,) = pop(ctx, source, 1, taken_left)
     _push(ctx, target, [element], put_left)
     return bulk(element)
@@ -308,19 +315,19 @@ def popped_count(options: list[bytes]) -> int:
         return 1
     if len(options) != 2 or options[0].upper() != b"COUNT":
         raise syntax_error()
-    return positive(options[1], b"ERR count should be greater than 0", least=1)
+    return positive(options[1], b"ERR count should be greater than 0", minimum=1)
 
 
 def lmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LMPOP: pop elements from the first non-empty list."""
-    keys, rest = counted(args, 1)
+    keys, rest = split_numkeys(args, 1)
     if not rest:
         raise syntax_error()
     left, count = _side(rest[0]), popped_count(rest[1:])
     for key in keys:
-        if held(ctx, key) is not None:
+        if list_tree(ctx, key) is not None:
             found = pop(ctx, key, count, left)
-            return array([bulk(key), strings(ctx, len(found), batched(found))])
+            return array([bulk(key), strings_reply(ctx, len(found), batched(found))])
     return ctx.null_array
 
 
@@ -358,7 +365,7 @@ COMMANDS = (
     ),
     command(
         "LLEN key", 2, "readonly fast", llen, "list", "1.0.0", "Count the elements of a list", key=ONE_KEY,
-        access=LOOK,
+        access=PEEK,
     ),
     command(
         "LINDEX key index", 3, "readonly", lindex, "list", "1.0.0", "Return the element at a position",
@@ -408,7 +415,7 @@ COMMANDS = (
     command(
         "LMPOP numkeys key... {LEFT|RIGHT} [COUNT count]", -4, "write movablekeys removes",
         lmpop, "list", "7.0.0",
-        "Pop elements from the first non-empty list", counted=1, access=("RW access delete",),
+        "Pop elements from the first non-empty list", numkeys_at=1, access=("RW access delete",),
         complexity="O(N+M), N keys and M elements",
     ),
 )

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.store.context import CommandContext
-from comity.store.types.elements import LOOKUPS, compared, few
+from comity.store.types.elements import LOOKUPS_PER_VISIT, charge_combination, check_count
 from comity.store.values.tree import Tree
 
 Inputs = Sequence[Tree | None]
@@ -19,11 +19,11 @@ Inputs = Sequence[Tree | None]
 
 def charge_all(ctx: CommandContext, trees: Inputs) -> None:
     """Count the work of reading every input in full. Raises `CommandError` if it exceeds a limit."""
-    compared([len(tree) for tree in trees if tree is not None], ctx)
+    charge_combination([len(tree) for tree in trees if tree is not None], ctx)
 
 
 def _cost(members: int, inputs: int) -> int:
-    return few(members) + few(members * inputs // LOOKUPS)
+    return check_count(members) + check_count(members * inputs // LOOKUPS_PER_VISIT)
 
 
 def _charge(ctx: CommandContext, trees: Inputs, members: int) -> None:
@@ -31,7 +31,7 @@ def _charge(ctx: CommandContext, trees: Inputs, members: int) -> None:
     if ctx.format < WITH_ENTRY_FORMATS:
         charge_all(ctx, trees)
     else:
-        ctx.visit(_cost(members, sum([tree is not None for tree in trees])))
+        ctx.charge_visits(_cost(members, sum([tree is not None for tree in trees])))
 
 
 def _members(tree: Tree | None) -> Iterator[bytes]:
@@ -58,7 +58,7 @@ def intersection_size(ctx: CommandContext, trees: Inputs, limit: int) -> int:
         size = len(intersection(ctx, trees))
         return min(size, limit or size)
     smallest, others = _smallest_first(trees)
-    ctx.visit(0)
+    ctx.charge_visits(0)
     count = cost = 0
     try:
         for scanned, key in enumerate(_members(smallest), start=1):

@@ -6,28 +6,20 @@ from collections.abc import Callable, Iterator, Sequence
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.store.command import (
-    ADD,
-    ALL_KEYS,
-    LOOK,
-    ONE_KEY,
-    READ,
-    TWO_KEYS,
-    command,
-)
+from comity.store.command import ADD, ALL_KEYS, ONE_KEY, PEEK, READ, TWO_KEYS, command
 from comity.store.commands.arguments import integer, positive, syntax_error
 from comity.store.context import CommandContext
 from comity.store.replies import ONE, ZERO, bulk
 from comity.store.types.elements import (
     HASH_BYTES,
     batched,
-    counted,
-    drawn,
-    few,
-    hand_out,
-    place_of,
-    scanned,
-    strings,
+    charge_removed,
+    check_count,
+    member_key,
+    random_positions,
+    scan_elements,
+    split_numkeys,
+    strings_reply,
 )
 from comity.store.types.set_algebra import Inputs, difference, intersection, intersection_size, union
 from comity.store.values.node import ENTRY_BYTES
@@ -35,7 +27,7 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import SET, new_value
 
 LARGE = "the set is large"
-MANY = 1000
+REBUILD_THRESHOLD = 1000
 
 
 def _members(tree: Tree) -> Iterator[list[bytes]]:
@@ -51,14 +43,14 @@ def _tree(ctx: CommandContext, key: bytes) -> Tree | None:
 
 def sadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SADD: add members to a set."""
-    value = ctx.change(args[1], SET)
+    value = ctx.for_update(args[1], SET)
     tree = value.trees[0]
     before = len(tree)
     for member in args[2:]:
-        tree.put(place_of(member))
+        tree.put(member_key(member))
     added = len(tree) - before
     if added:
-        ctx.keep(args[1], value)
+        ctx.save(args[1], value)
     return number(added)
 
 
@@ -66,10 +58,10 @@ def srem(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SREM: remove members from a set."""
     if ctx.value(args[1], SET) is None:
         return ZERO
-    value = ctx.change(args[1], SET)
-    removed = sum([value.trees[0].remove(place_of(member)) for member in args[2:]])
+    value = ctx.for_update(args[1], SET)
+    removed = sum([value.trees[0].remove(member_key(member)) for member in args[2:]])
     if removed:
-        ctx.keep(args[1], value)
+        ctx.save(args[1], value)
     return number(removed)
 
 
@@ -82,13 +74,13 @@ def scard(ctx: CommandContext, args: list[bytes]) -> bytes:
 def sismember(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SISMEMBER: check whether a value is a member of a set."""
     tree = _tree(ctx, args[1])
-    return ONE if tree is not None and place_of(args[2]) in tree else ZERO
+    return ONE if tree is not None and member_key(args[2]) in tree else ZERO
 
 
 def smismember(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SMISMEMBER: check whether each value is a member of a set."""
     tree = _tree(ctx, args[1])
-    return array([ONE if tree is not None and place_of(each) in tree else ZERO for each in args[2:]])
+    return array([ONE if tree is not None and member_key(each) in tree else ZERO for each in args[2:]])
 
 
 def _head(ctx: CommandContext) -> bytes:
@@ -99,9 +91,9 @@ def smembers(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SMEMBERS: list all members of a set."""
     tree = _tree(ctx, args[1])
     return (
-        strings(ctx, 0, (), _head(ctx))
+        strings_reply(ctx, 0, (), _head(ctx))
         if tree is None
-        else strings(ctx, len(tree), _members(tree), _head(ctx))
+        else strings_reply(ctx, len(tree), _members(tree), _head(ctx))
     )
 
 
@@ -112,13 +104,13 @@ def srandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
     count = integer(args[2]) if len(args) == 3 else 1
     tree = _tree(ctx, args[1])
     if len(args) == 2:
-        return ctx.null if tree is None else bulk(tree.at(drawn(ctx, tree, -1)[0])[0][HASH_BYTES:])
+        return ctx.null if tree is None else bulk(tree.at(random_positions(ctx, tree, -1)[0])[0][HASH_BYTES:])
     if tree is None or not count:
         return b"*0\r\n"
     if count >= len(tree):
-        return strings(ctx, len(tree), _members(tree))
-    chosen = drawn(ctx, tree, count)
-    return strings(ctx, len(chosen), ([tree.at(place)[0][HASH_BYTES:]] for place in chosen))
+        return strings_reply(ctx, len(tree), _members(tree))
+    chosen = random_positions(ctx, tree, count)
+    return strings_reply(ctx, len(chosen), ([tree.at(place)[0][HASH_BYTES:]] for place in chosen))
 
 
 def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -130,25 +122,29 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
         count = positive(args[2], b"ERR value is out of range, must be positive")
     tree = _tree(ctx, args[1])
     if tree is None or not count:
-        return ctx.null if len(args) == 2 else strings(ctx, 0, (), _head(ctx))
-    places = range(few(len(tree))) if count >= len(tree) else sorted(drawn(ctx, tree, few(count)))
-    if len(places) > MANY:
-        return _popped(ctx, args[1], tree, places)
+        return ctx.null if len(args) == 2 else strings_reply(ctx, 0, (), _head(ctx))
+    places = (
+        range(check_count(len(tree)))
+        if count >= len(tree)
+        else sorted(random_positions(ctx, tree, check_count(count)))
+    )
+    if len(places) > REBUILD_THRESHOLD:
+        return _pop_by_rebuilding(ctx, args[1], tree, places)
     members = [tree.at(place)[0] for place in places]
-    hand_out(ctx, members)
+    charge_removed(ctx, members)
     found = [member[HASH_BYTES:] for member in members]
-    value = ctx.change(args[1], SET)
+    value = ctx.for_update(args[1], SET)
     for place in reversed(places):
         value.trees[0].cut(place, place + 1)
-    ctx.keep(args[1], value)
-    return bulk(found[0]) if len(args) == 2 else strings(ctx, len(found), batched(found), _head(ctx))
+    ctx.save(args[1], value)
+    return bulk(found[0]) if len(args) == 2 else strings_reply(ctx, len(found), batched(found), _head(ctx))
 
 
-def _popped(ctx: CommandContext, key: bytes, tree: Tree, places: Sequence[int]) -> bytes:
+def _pop_by_rebuilding(ctx: CommandContext, key: bytes, tree: Tree, places: Sequence[int]) -> bytes:
     """Pop many members by rebuilding the set from the rest, which is faster than removing each."""
-    ctx.visit(len(tree))
+    ctx.charge_visits(len(tree))
     members, gone = tree.span_keys(), set(places)
-    hand_out(ctx, [members[place] for place in places])
+    charge_removed(ctx, [members[place] for place in places])
     found = [members[place][HASH_BYTES:] for place in places]
     kept = [member for place, member in enumerate(members) if place not in gone]
     cell = ctx.cell(key)
@@ -156,25 +152,25 @@ def _popped(ctx: CommandContext, key: bytes, tree: Tree, places: Sequence[int]) 
         ctx.put(key, new_value(SET, ctx.rows).fill((kept, [])), cell[2])
     else:
         ctx.delete(key)
-    return strings(ctx, len(found), batched(found), _head(ctx))
+    return strings_reply(ctx, len(found), batched(found), _head(ctx))
 
 
 def smove(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SMOVE: move a member from one set to another."""
-    source, member = _tree(ctx, args[1]), place_of(args[3])
+    source, member = _tree(ctx, args[1]), member_key(args[3])
     if source is None:
         return ZERO
     target = _tree(ctx, args[2])  # Raises WRONGTYPE before anything is changed.
     if member not in source:
         return ZERO
     if args[1] != args[2]:
-        value = ctx.change(args[1], SET)
+        value = ctx.for_update(args[1], SET)
         value.trees[0].remove(member)
-        ctx.keep(args[1], value)
+        ctx.save(args[1], value)
         if target is None or member not in target:
-            value = ctx.change(args[2], SET)
+            value = ctx.for_update(args[2], SET)
             value.trees[0].put(member)
-            ctx.keep(args[2], value)
+            ctx.save(args[2], value)
     return ONE
 
 
@@ -190,12 +186,12 @@ def _trees(ctx: CommandContext, keys: list[bytes]) -> Inputs:
 
 def _combine(ctx: CommandContext, args: list[bytes], operation: Operation) -> bytes:
     found = operation(ctx, _trees(ctx, args[1:]))
-    return strings(ctx, len(found), ([key[HASH_BYTES:]] for key in found), _head(ctx))
+    return strings_reply(ctx, len(found), ([key[HASH_BYTES:]] for key in found), _head(ctx))
 
 
 def _store(ctx: CommandContext, args: list[bytes], operation: Operation) -> bytes:
     found = operation(ctx, _trees(ctx, args[2:]))
-    ctx.make(sum(map(len, found)) + ENTRY_BYTES * len(found))
+    ctx.charge_bytes(sum(map(len, found)) + ENTRY_BYTES * len(found))
     ctx.delete(args[1])
     if found:
         ctx.put(args[1], new_value(SET, ctx.rows).fill((found, [])))
@@ -234,7 +230,7 @@ def sdiffstore(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def sintercard(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SINTERCARD: count the members of the intersection of sets."""
-    keys, options = counted(args, 1)
+    keys, options = split_numkeys(args, 1)
     limit = limit_of(options)
     return number(intersection_size(ctx, _trees(ctx, keys), limit))
 
@@ -251,7 +247,7 @@ def limit_of(options: list[bytes]) -> int:
 
 def sscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SSCAN: iterate over the members of a set."""
-    following, found, _ = scanned(ctx, args, _tree(ctx, args[1]))
+    following, found, _ = scan_elements(ctx, args, _tree(ctx, args[1]))
     return array([bulk(b"%d" % following), array([bulk(member) for member, _ in found])])
 
 
@@ -267,11 +263,11 @@ COMMANDS = (
     ),
     command(
         "SCARD key", 2, "readonly fast", scard, "set", "1.0.0", "Count the members of a set",
-        key=ONE_KEY, access=LOOK,
+        key=ONE_KEY, access=PEEK,
     ),
     command(
         "SISMEMBER key member", 3, "readonly fast", sismember, "set", "1.0.0",
-        "Check whether a value is a member of a set", key=ONE_KEY, access=LOOK,
+        "Check whether a value is a member of a set", key=ONE_KEY, access=PEEK,
     ),
     command(
         "SMISMEMBER key member...", -3, "readonly fast", smismember, "set", "6.2.0",
@@ -331,7 +327,7 @@ COMMANDS = (
     ),
     command(
         "SINTERCARD numkeys key... [LIMIT limit]", -3, "readonly movablekeys", sintercard, "set", "7.0.0",
-        "Count the members of the intersection of sets", counted=1, access=READ,
+        "Count the members of the intersection of sets", numkeys_at=1, access=READ,
         complexity="O(N*M), N members of the smallest of M sets", slow_on=LARGE,
     ),
     command(

@@ -12,10 +12,10 @@ from comity.store.command import (
     CHANGE,
     INSERT,
     LARGE_VALUE,
-    LOOK,
     ONE_KEY,
     OVERWRITE,
     PAIRS,
+    PEEK,
     READ,
     UPDATE,
     command,
@@ -29,9 +29,9 @@ from comity.store.commands.arguments import (
     integer,
     syntax_error,
 )
-from comity.store.context import CommandContext, checked_length
+from comity.store.context import CommandContext, check_length
 from comity.store.errors import CommandError
-from comity.store.limits import COPIES_PER_MADE
+from comity.store.limits import COPY_COST_DIVISOR
 from comity.store.replies import EMPTY, ONE, ZERO, bulk
 
 ANSWER_TOO_LONG = b"ERR the answer would have more than %d bytes; ask for fewer keys at a time"
@@ -84,7 +84,7 @@ def _set_with_options(ctx: CommandContext, args: list[bytes]) -> bytes:
         ctx.string(key)
     old = None if cell is None or not wants_old else cell[0]
     if old is not None:
-        ctx.make(len(old))
+        ctx.charge_bytes(len(old))
     reply = (ctx.null if old is None else bulk(old)) if wants_old else OK
     if (condition == b"NX" and cell is not None) or (condition == b"XX" and cell is None):
         return reply if wants_old else ctx.null
@@ -133,25 +133,25 @@ def psetex(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def getset(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GETSET: set the value of a key and return the old value."""
-    reply = _hand_out(ctx, args[1])
+    reply = _old_value_reply(ctx, args[1])
     ctx.put(args[1], args[2])
     return reply
 
 
-def _hand_out(ctx: CommandContext, key: bytes) -> bytes:
+def _old_value_reply(ctx: CommandContext, key: bytes) -> bytes:
     """Return a key's value as a reply, and charge for its size. Call before the write, because it
     may raise.
     """
     data = ctx.get(key)
     if data is None:
         return ctx.null
-    ctx.make(len(data))
+    ctx.charge_bytes(len(data))
     return bulk(data)
 
 
 def getdel(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GETDEL: return the value of a key and delete the key."""
-    reply = _hand_out(ctx, args[1])
+    reply = _old_value_reply(ctx, args[1])
     ctx.delete(args[1])
     return reply
 
@@ -178,7 +178,7 @@ def getex(ctx: CommandContext, args: list[bytes]) -> bytes:
     if cell is None:
         return ctx.null
     data = cell[0] or b""
-    ctx.make(len(data))
+    ctx.charge_bytes(len(data))
     if expiry is not None:
         ctx.put(key, data, expiry_time(ctx, b"getex", *expiry))
     elif persists and cell[2]:
@@ -233,8 +233,8 @@ def append(ctx: CommandContext, args: list[bytes]) -> bytes:
         ctx.put(args[1], args[2])
         return number(len(args[2]))
     data = cell[0] or b""
-    checked_length(len(data) + len(args[2]), ctx.limits.string_bytes)
-    ctx.make(len(data) // COPIES_PER_MADE)
+    check_length(len(data) + len(args[2]), ctx.limits.string_bytes)
+    ctx.charge_bytes(len(data) // COPY_COST_DIVISOR)
     data += args[2]
     ctx.put(args[1], data, cell[2])
     return number(len(data))
@@ -268,8 +268,8 @@ def setrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     data = b"" if cell is None else cell[0] or b""
     if not part:
         return number(len(data))
-    checked_length(offset + len(part), ctx.limits.string_bytes)
-    ctx.make(max(offset - len(data), len(data) // COPIES_PER_MADE))
+    check_length(offset + len(part), ctx.limits.string_bytes)
+    ctx.charge_bytes(max(offset - len(data), len(data) // COPY_COST_DIVISOR))
     # One join, with zeros that are only read, so that a long value is allocated once.
     data = b"".join((data[:offset], bytes(max(0, offset - len(data))), part, data[offset + len(part) :]))
     ctx.put(args[1], data, 0 if cell is None else cell[2])
@@ -315,12 +315,12 @@ def decrby(ctx: CommandContext, args: list[bytes]) -> bytes:
 def incrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
     """INCRBYFLOAT: increment a floating-point number."""
     cell = ctx.string(args[1])
-    text = sum_of(cell[0] if cell else b"0", args[2], NOT_A_FLOAT)
+    text = add_decimals(cell[0] if cell else b"0", args[2], NOT_A_FLOAT)
     ctx.put(args[1], text, cell[2] if cell else 0)
     return bulk(text)
 
 
-def sum_of(number: bytes, amount: bytes, wrong: bytes) -> bytes:
+def add_decimals(number: bytes, amount: bytes, error_text: bytes) -> bytes:
     """Add two decimal strings in extended precision. Raise `error_text` if `number` is not a valid float."""
     # Parse both before checking for infinity, because Redis reports an invalid number first.
     try:
@@ -330,7 +330,7 @@ def sum_of(number: bytes, amount: bytes, wrong: bytes) -> bytes:
     try:
         left = _decimal(number)
     except ValueError:
-        raise CommandError(wrong) from None
+        raise CommandError(error_text) from None
     try:
         if left is None or right is None:
             raise long_double.Infinite
@@ -416,7 +416,7 @@ COMMANDS = (
     ),
     command(
         "STRLEN key", 2, "readonly fast", strlen, "string", "2.2.0",
-        "Return the length of a value in bytes", key=ONE_KEY, access=LOOK,
+        "Return the length of a value in bytes", key=ONE_KEY, access=PEEK,
     ),
     command(
         "GETRANGE key start end", 4, "readonly", getrange, "string", "2.4.0",

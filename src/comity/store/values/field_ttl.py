@@ -41,36 +41,36 @@ def set_deadline(value: Value, place: bytes, at_ms: int) -> None:
         order.put(_order(at_ms) + place)
 
 
-def next_due(value: Value) -> int:
+def first_expiry_ms(value: Value) -> int:
     """Return the earliest expiry time of any field, or 0 if no field has a TTL."""
     if len(value.trees) == 1 or not len(value.trees[2]):
         return 0
     return int.from_bytes(value.trees[2].at(0)[0][:TIME_BYTES], "big")
 
 
-def all_due(value: Value) -> int:
+def last_expiry_ms(value: Value) -> int:
     """Return the time at which all fields will have expired, or 0 if some field has no TTL."""
-    if not next_due(value) or len(value.trees[2]) < len(value.trees[0]):
+    if not first_expiry_ms(value) or len(value.trees[2]) < len(value.trees[0]):
         return 0
     return int.from_bytes(value.trees[2].at(len(value.trees[2]) - 1)[0][:TIME_BYTES], "big")
 
 
-def due(value: Value, now_ms: int, most: int | None = None) -> list[bytes]:
+def expired_fields(value: Value, now_ms: int, limit: int | None = None) -> list[bytes]:
     """Return the tree keys of up to `limit` fields that have expired by `now_ms`, earliest first."""
     if len(value.trees) == 1:
         return []
     order = value.trees[2]
     stop = order.rank(_order(now_ms + 1))
     return (
-        [key[TIME_BYTES:] for key in order.span_keys(0, stop if most is None else min(stop, most))]
+        [key[TIME_BYTES:] for key in order.span_keys(0, stop if limit is None else min(stop, limit))]
         if stop
         else []
     )
 
 
-def drop_due(value: Value, now_ms: int, most: int) -> int:
+def drop_expired(value: Value, now_ms: int, limit: int) -> int:
     """Remove up to `limit` expired fields, and return the number removed."""
-    found = due(value, now_ms, most)
+    found = expired_fields(value, now_ms, limit)
     if found:
         fields, times, order = value.trees
         order.cut(0, len(found))
@@ -80,7 +80,7 @@ def drop_due(value: Value, now_ms: int, most: int) -> int:
     return len(found)
 
 
-class Visible:
+class UnexpiredFields:
     """A read-only view of a hash's `Tree` that hides fields that are expired but not yet reclaimed."""
 
     def __init__(self, tree: Tree, hidden: list[bytes]) -> None:
@@ -115,7 +115,7 @@ class Visible:
             yield [keys[at] for at in kept], [values[at] for at in kept]
 
 
-def visible(value: Value, now_ms: int) -> Tree | Visible:
+def visible(value: Value, now_ms: int) -> Tree | UnexpiredFields:
     """Return the field tree of a hash, without the fields that have expired by `now_ms`."""
-    hidden = due(value, now_ms)
-    return Visible(value.trees[0], hidden) if hidden else value.trees[0]
+    hidden = expired_fields(value, now_ms)
+    return UnexpiredFields(value.trees[0], hidden) if hidden else value.trees[0]

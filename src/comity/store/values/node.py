@@ -77,7 +77,7 @@ class Node:
             self.size -= size_of(self.values[start:stop])
             del self.values[start:stop]
 
-    def part(self, at: int) -> Node:
+    def split(self, at: int) -> Node:
         """Move the entries from index `at` on into a new node, and return that node."""
         counts = self.counts
         right = Node(self.keys[at:], self.values[at:], None if counts is None else counts[at:], self.epoch)
@@ -89,7 +89,7 @@ class Node:
         self.size -= right.size
         return right
 
-    def absorb(self, right: Node, least: bytes) -> None:
+    def absorb(self, right: Node, separator: bytes) -> None:
         """Append the entries of the right sibling, whose lower bound in the parent is `separator`."""
         self.keys += right.keys
         self.values += right.values
@@ -98,10 +98,10 @@ class Node:
             self.counts += right.counts
             self.total += right.total
             if self.keys:
-                self.keys[-len(right.keys)] = least
-                self.size += len(least)
+                self.keys[-len(right.keys)] = separator
+                self.size += len(separator)
 
 
-def size_of(held: list[Any]) -> int:
+def size_of(items: list[Any]) -> int:
     """Return the total size of keys or values, counting each non-bytes item as 8 bytes."""
-    return sum([len(each) if each.__class__ is bytes else 8 for each in held])
+    return sum([len(each) if each.__class__ is bytes else 8 for each in items])

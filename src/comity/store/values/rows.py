@@ -39,6 +39,7 @@ class Rows:
     __slots__ = (
         "cache_bytes",
         "cold",
+        "deleted",
         "dirty",
         "dirty_bytes",
         "engine",
@@ -46,16 +47,15 @@ class Rows:
         "family",
         "flushing",
         "flushing_bytes",
-        "forgotten",
-        "forgotten_before",
+        "flushing_deleted",
         "format",
         "hot",
         "hot_bytes",
         "inner_entries",
         "journals",
         "leaf_entries",
+        "max_inline_entries",
         "misses",
-        "most_entries",
         "values",
     )
 
@@ -65,7 +65,7 @@ class Rows:
         self.family = layout.family_prefix(prefix, layout.FAMILY_ROWS)
         self.values = 0
         """The last collection ID allocated. Each log entry allocates from its own range."""
-        self.allow(128)
+        self.set_inline_limit(128)
         self.epoch = 0
         """The number of flushes begun. Nodes from earlier epochs are copied on write."""
         self.format = FIRST
@@ -73,18 +73,18 @@ class Rows:
         self.journals: dict[int, Journal] = {}
         """The journals that record edits, by the number of their value."""
         self.misses = 0
-        self.forgotten: list[int] = []
+        self.deleted: list[int] = []
         """The IDs of the collections deleted since the last flush began."""
-        self.forgotten_before: list[int] = []
+        self.flushing_deleted: list[int] = []
         """The IDs of the deleted collections that the current or last flush removes."""
         self._clear()
 
-    def allow(self, entries: int) -> None:
+    def set_inline_limit(self, entries: int) -> None:
         """Set how many entries a collection holds inline before it is split into rows; 0 means never split.
 
         Leaves get fewer entries, because changing one entry rewrites its whole leaf. Inner nodes get more.
         """
-        self.most_entries = entries
+        self.max_inline_entries = entries
         self.leaf_entries = max(3, entries // 4)
         self.inner_entries = 2 * entries
 
@@ -111,7 +111,7 @@ class Rows:
             self.hot_bytes += node.weight
         return node
 
-    def own(self, number: int) -> Node:
+    def load_for_update(self, number: int) -> Node:
         """Return the node in row `number` and mark it dirty. It is copied if a flush may be writing it."""
         node = self.dirty.get(number)
         if node is None:
@@ -135,14 +135,14 @@ class Rows:
         """Mark a row as deleted."""
         self.dirty[number] = None
 
-    def begin_value(self) -> int:
+    def allocate_value_id(self) -> int:
         """Allocate the ID of a collection that is getting its first row."""
         self.values += 1
         return self.values
 
-    def forget(self, value: int) -> None:
+    def delete_value(self, value: int) -> None:
         """Schedule the deletion of all rows of the collection with ID `value`."""
-        self.forgotten.append(value)
+        self.deleted.append(value)
 
     def rotate(self) -> None:
         """Start a new cache generation, evicting the rows that were unused for a whole generation."""
@@ -155,7 +155,7 @@ class Rows:
         self.epoch += 1
         self.flushing, self.dirty = self.dirty, {}
         self.flushing_bytes, self.dirty_bytes = self.dirty_bytes, 0
-        self.forgotten_before, self.forgotten = self.forgotten, []
+        self.flushing_deleted, self.deleted = self.deleted, []
 
     def end_flush(self) -> None:
         """Move the flushed rows into the hot generation, if they fit."""
@@ -171,7 +171,7 @@ class Rows:
         """Drop all cached and dirty rows, and continue on `engine`."""
         self.engine = engine
         self.epoch += 1
-        self.forgotten = []
+        self.deleted = []
         self._clear()
 
 
@@ -181,12 +181,12 @@ def packed(node: Node) -> Packed:
     return node.keys, values, node.counts
 
 
-def unpacked(held: Packed, value: int, size: int = -1) -> Node:
+def unpacked(stored: Packed, value: int, size: int = -1) -> Node:
     """Build a node of the collection with ID `value` from its stored form.
 
     For a leaf, the encoded `size` serves as its approximate size. With -1, the size is computed.
     """
-    keys, values, counts = held
+    keys, values, counts = stored
     if counts is None:
         return Node(keys, values, None, SHARED, size)
     return Node(keys, [value << ROW_BITS | row for row in values], counts, SHARED)
@@ -221,7 +221,7 @@ class ValueRows:
     def add(self, node: Node) -> int:
         """Store `node` in a new row and return the row number."""
         if not self.number:
-            self.number = self.rows.begin_value()
+            self.number = self.rows.allocate_value_id()
         self.last += 1
         number = self.number << ROW_BITS | self.last
         self.rows.add(number, node)

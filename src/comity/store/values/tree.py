@@ -19,7 +19,7 @@ from comity.store.values.journal import Action
 from comity.store.values.node import ENTRY_BYTES, Node
 from comity.store.values.rows import ValueRows
 
-MOST_BYTES = 8 << 10
+MAX_LEAF_BYTES = 8 << 10
 """The size limit of a leaf that has more than one entry."""
 
 Path = list[tuple[Node, int]]
@@ -114,13 +114,13 @@ class Tree:
         at += position > 0
         self._inserted(path, leaf, at, 0, value)
 
-    def pop(self, left: bool, hand_out: Callable[[Any], None]) -> Any:
+    def pop(self, left: bool, check: Callable[[Any], None]) -> Any:
         """Remove and return the first or last value of a sequence. `check` sees it first, and may raise to
         cancel.
         """
         path, leaf, at = self._own_place_of(0 if left else len(self) - 1)
         value = leaf.values[at]
-        hand_out(value)
+        check(value)
         self._delete(path, leaf, at, at + 1)
         return value
 
@@ -170,7 +170,7 @@ class Tree:
             rows.journals[self.nodes.number].invalidate()
         root = Node(keys, values, None, rows.epoch)
         self.nodes.held += root.size
-        if self._fits(root, rows.most_entries):
+        if self._fits(root, rows.max_inline_entries):
             self.root = root
             return
         step = rows.leaf_entries - rows.leaf_entries // 4
@@ -178,13 +178,16 @@ class Tree:
             Node(keys[at : at + step], values[at : at + step], None, rows.epoch)
             for at in range(0, root.entries, step)
         ]
-        level = [leaf for part in parts for leaf in _fitting(part)]
-        leasts = [b"", *(between(left.keys[-1], right.keys[0]) for left, right in pairwise(level) if keys)]
+        level = [leaf for part in parts for leaf in _split_by_size(part)]
+        separators = [
+            b"",
+            *(separator_key(left.keys[-1], right.keys[0]) for left, right in pairwise(level) if keys),
+        ]
         step = rows.inner_entries - rows.inner_entries // 4
         while len(level) > 1:
             starts = range(0, len(level), step)
-            groups = [(leasts[at : at + step], level[at : at + step]) for at in starts]
-            leasts = [group[0][0] for group in groups if group[0]]
+            groups = [(separators[at : at + step], level[at : at + step]) for at in starts]
+            separators = [group[0][0] for group in groups if group[0]]
             level = [
                 Node(
                     [b"", *below[1:]] if keys else [],
@@ -215,7 +218,7 @@ class Tree:
                 at = bisect_right(node.keys, key) - 1
                 path.append((node, at))
                 number = node.values[at]
-                node = dirty.get(number) or rows.own(number)
+                node = dirty.get(number) or rows.load_for_update(number)
         return path, node
 
     def _own_place_of(self, position: int) -> tuple[Path, Node, int]:
@@ -225,7 +228,7 @@ class Tree:
             at, position = node.child_at(position)
             path.append((node, at))
             number = node.values[at]
-            node = rows.dirty.get(number) or rows.own(number)
+            node = rows.dirty.get(number) or rows.load_for_update(number)
         return path, node, position
 
     def _record(self, action: Action, path: Path, leaf: Node, at: int, value: Any) -> None:
@@ -250,7 +253,7 @@ class Tree:
             self.nodes.held += grown
             if path:
                 self.nodes.rows.dirty_bytes += grown
-            self._fit(path, leaf, at)
+            self._split(path, leaf, at)
         return before
 
     def _inserted(self, path: Path, leaf: Node, at: int, size: int, value: Any) -> None:
@@ -266,30 +269,30 @@ class Tree:
         rows = nodes.rows
         if rows.journals:
             self._record(Action.INSERT, path, leaf, at, value)
-        most = rows.most_entries
+        limit = rows.max_inline_entries
         if path:
             rows.dirty_bytes += ENTRY_BYTES + size
-            most = rows.leaf_entries
+            limit = rows.leaf_entries
             for node, place in path:
                 node.counts[place] += 1  # type: ignore[index]
                 node.total += 1
-        if leaf.size > MOST_BYTES or (len(leaf.keys) or len(leaf.values)) > most:
-            self._fit(path, leaf, at)
+        if leaf.size > MAX_LEAF_BYTES or (len(leaf.keys) or len(leaf.values)) > limit:
+            self._split(path, leaf, at)
 
-    def _fits(self, node: Node, most: int) -> bool:
+    def _fits(self, node: Node, limit: int) -> bool:
         """Return True if a node is within `limit` entries and the leaf size limit. A limit of 0 means
         unbounded.
         """
         count = node.entries
-        return not most or (
-            count <= most and (node.size <= MOST_BYTES or node.counts is not None or count < 2)
+        return not limit or (
+            count <= limit and (node.size <= MAX_LEAF_BYTES or node.counts is not None or count < 2)
         )
 
-    def _fit(self, path: Path, node: Node, at: int) -> None:
+    def _split(self, path: Path, node: Node, at: int) -> None:
         """Split a node that has become too large at index `at`, and then its ancestors as needed."""
         rows = self.nodes.rows
-        most = rows.leaf_entries if path else rows.most_entries
-        while not self._fits(node, most):
+        limit = rows.leaf_entries if path else rows.max_inline_entries
+        while not self._fits(node, limit):
             inner = node.counts is not None
             full = rows.inner_entries if inner else rows.leaf_entries
             if not path:
@@ -298,20 +301,20 @@ class Tree:
                 path.append((self.root, 0))
             parent, place = path.pop()
             assert parent.counts is not None
-            for cut in reversed(cuts(node.entries, at, full)):
-                right = node.part(cut)
-                least = b""
+            for cut in reversed(split_points(node.entries, at, full)):
+                right = node.split(cut)
+                separator = b""
                 if right.keys:
-                    least = right.keys[0] if inner else between(node.keys[-1], right.keys[0])
-                    parent.keys.insert(place + 1, least)
+                    separator = right.keys[0] if inner else separator_key(node.keys[-1], right.keys[0])
+                    parent.keys.insert(place + 1, separator)
                     if inner:
-                        right.size -= len(least)
+                        right.size -= len(separator)
                         right.keys[0] = b""
                 parent.values.insert(place + 1, self.nodes.add(right))
                 parent.counts[place] -= len(right)
                 parent.counts.insert(place + 1, len(right))
-                parent.size += len(least) + 8
-            node, at, most = parent, place + 1, rows.inner_entries
+                parent.size += len(separator) + 8
+            node, at, limit = parent, place + 1, rows.inner_entries
 
     def _count(self, path: Path, more: int) -> None:
         """Add `more`, which may be negative, to the entry counts along a path."""
@@ -342,7 +345,7 @@ class Tree:
                 root = self.root = leaf  # The tree is now empty.
                 break
             number = root.values[0]
-            root = self.root = rows.own(number)
+            root = self.root = rows.load_for_update(number)
             rows.drop(number)
 
     def _shrink(self, parent: Node, place: int) -> bool:
@@ -356,10 +359,10 @@ class Tree:
                 return True  # There is no sibling, but the parent itself may be merged.
             place = max(1, place)
             one, other = rows.load(values[place - 1]), rows.load(values[place])
-            most = rows.leaf_entries if one.counts is None else rows.inner_entries
-            if one.entries + other.entries > most // 2 or one.size + other.size > MOST_BYTES:
+            limit = rows.leaf_entries if one.counts is None else rows.inner_entries
+            if one.entries + other.entries > limit // 2 or one.size + other.size > MAX_LEAF_BYTES:
                 return False
-            rows.own(values[place - 1]).absorb(other, keys[place] if keys else b"")
+            rows.load_for_update(values[place - 1]).absorb(other, keys[place] if keys else b"")
             counts[place - 1] += counts[place]
         rows.drop(values.pop(place))
         del counts[place]
@@ -372,7 +375,7 @@ class Tree:
         return True
 
 
-def cuts(count: int, at: int, full: int) -> Sequence[int]:
+def split_points(count: int, at: int, full: int) -> Sequence[int]:
     """Return the indexes at which to split a node of `count` entries that grew at index `at`.
 
     Growth at one end is likely to continue there, so in that case the other parts are left full.
@@ -385,17 +388,17 @@ def cuts(count: int, at: int, full: int) -> Sequence[int]:
     return range(step, count, step)
 
 
-def _fitting(leaf: Node) -> Iterator[Node]:
+def _split_by_size(leaf: Node) -> Iterator[Node]:
     """Yield a leaf, halved repeatedly until each part is within the size limit."""
-    if leaf.entries > 1 and leaf.size > MOST_BYTES:
-        right = leaf.part(leaf.entries // 2)
-        yield from _fitting(leaf)
-        yield from _fitting(right)
+    if leaf.entries > 1 and leaf.size > MAX_LEAF_BYTES:
+        right = leaf.split(leaf.entries // 2)
+        yield from _split_by_size(leaf)
+        yield from _split_by_size(right)
     else:
         yield leaf
 
 
-def between(left: bytes, right: bytes) -> bytes:
+def separator_key(left: bytes, right: bytes) -> bytes:
     """Return the shortest key that is greater than `left` and not greater than `right`."""
     for place, byte in enumerate(left):
         if right[place] != byte:

@@ -84,7 +84,7 @@ class Value:
         self.weight = weight + self.rows.held
         return size
 
-    def owned(self) -> Value:
+    def writable(self) -> Value:
         """Return this value if it is writable in the current epoch, and otherwise a copy-on-write copy."""
         rows = self.rows
         if self.epoch == rows.rows.epoch:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from comity.store.command_table import TABLE
-from comity.store.crdt import CrdtSemantics, payload_of, refusal
+from comity.store.crdt import CrdtSemantics, payload_of, rejection
 
 LATTICES = CrdtSemantics()
 
@@ -323,7 +323,7 @@ def test_a_removed_key_leaves_nothing_once_collected() -> None:
 def test_every_command_on_keys_is_supported_or_refused_with_a_reason_and_an_alternative() -> None:
     for name, entry in TABLE.items():
         if entry.first_key:
-            reason = refusal(name)
+            reason = rejection(name)
             assert reason is None or "readonly" not in entry.flags or entry.format > 1
             assert reason is None or ("; " in reason and name.decode() in reason)
 

@@ -89,7 +89,8 @@ class Replicas(RuleBasedStateMachine):
         }
         family = context.rows.family
         below = {
-            int.from_bytes(key[-12:], "big") for key, _ in self.busy.engine.scan(family, layout.after(family))
+            int.from_bytes(key[-12:], "big")
+            for key, _ in self.busy.engine.scan(family, layout.prefix_end(family))
         }
         assert below == held
 

@@ -11,7 +11,7 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.values import tree as trees
 from comity.store.values.node import Node, size_of
 from comity.store.values.rows import ROW_BITS, Rows, ValueRows, puts
-from comity.store.values.tree import Tree, between
+from comity.store.values.tree import Tree, separator_key
 
 keys = st.binary(min_size=1, max_size=3)
 values = st.sampled_from([b"", b"v", b"x" * 30, b"x" * 300])
@@ -21,7 +21,7 @@ places = st.integers(0, 60)
 @pytest.fixture(autouse=True, scope="module")
 def _small_nodes() -> None:
     patch = pytest.MonkeyPatch()
-    patch.setattr(trees, "MOST_BYTES", 200)
+    patch.setattr(trees, "MAX_LEAF_BYTES", 200)
 
 
 class Trees(RuleBasedStateMachine):
@@ -31,7 +31,7 @@ class Trees(RuleBasedStateMachine):
         super().__init__()
         self.engine = MemoryEngine()
         self.rows = Rows(self.engine, b"", 4000)
-        self.rows.allow(8)
+        self.rows.set_inline_limit(8)
         self.rows.values = 1 << 60  # As far along in a log.
         held = ValueRows(self.rows)
         self.map = Tree(held, Node([], [], None, 0))
@@ -146,12 +146,12 @@ TestTrees.settings = settings(max_examples=150, stateful_step_count=40)
     ("left", "right", "least"), [(b"a", b"b", b"b"), (b"a", b"abc", b"ab"), (b"ab", b"ac", b"ac")]
 )
 def test_the_shortest_key_between_two(left: bytes, right: bytes, least: bytes) -> None:
-    assert between(left, right) == least
+    assert separator_key(left, right) == least
 
 
 def test_a_queue_keeps_its_nodes_full() -> None:
     rows = Rows(MemoryEngine(), b"", 1 << 20)
-    rows.allow(8)
+    rows.set_inline_limit(8)
     tree = Tree(ValueRows(rows), Node([], [], None, 0))
     for number in range(1000):
         tree.insert(len(tree), b"%d" % number)

@@ -35,12 +35,12 @@ class ClientExport:
         """
         first = self._uses < 0
         records, self._uses = clients.since(self._uses), clients.uses
-        traces = [*forgotten, *clients.forgotten.fresh()]
+        traces = [*forgotten, *clients.expired.unflushed()]
         for at in range(0, max(len(records), len(traces)), CLIENTS_PER_COMMAND):
             end = at + CLIENTS_PER_COMMAND
             yield self._command(records[at:end], traces[at:end])
         place = b""
-        while first and (found := list(islice(clients.forgotten.flushed(place), TRACES_PER_COMMAND))):
+        while first and (found := list(islice(clients.expired.flushed(place), TRACES_PER_COMMAND))):
             yield self._command([], found)
             place = found[-1] + b"\0"
 

@@ -35,7 +35,7 @@ from comity.protocols.engine.contract import (
     place_of,
 )
 from comity.replica import NEVER
-from comity.store.commands.migration import GIVE, given
+from comity.store.commands.migration import GIVE, decode_give_reply
 
 Result = TypeVar("Result")
 
@@ -134,7 +134,7 @@ class EngineSource(Source):
             self._keys.pop(key, None)
             try:
                 reply = semantics.read([[GIVE, key]], key, row.value)
-                self._read.append((key, given(reply)))
+                self._read.append((key, decode_give_reply(reply)))
             except (ValueError, msgspec.MsgspecError):
                 self.impossible = (
                     f"the row of {key[:64]!r} was not written by comity: overwrite that key with SET"

@@ -25,7 +25,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import DirtyKeysRequest, DirtyKeysResponse
 from comity.replica import EVENTUAL, NEVER, Answered, KeyOperation, Outcome
-from comity.store.commands.migration import given
+from comity.store.commands.migration import decode_give_reply
 from comity.store.keyed_store import CLIENT
 
 TOLD_AT_ONCE = 1000
@@ -70,7 +70,7 @@ class DirtyKeyFeed:
     def _walk(self) -> list[bytes]:
         keys: list[bytes] = []
         last, size = -1, 0
-        for place, name, _ in self.served.machine.look(self._position or 0):
+        for place, name, _ in self.served.machine.peek_walk(self._position or 0):
             if (len(keys) >= TOLD_AT_ONCE or size >= TOLD_BYTES) and place != last:
                 self._position = place
                 return keys
@@ -278,7 +278,7 @@ class RegisterSource(Source):
         if not isinstance(outcome, Answered):
             self._keys[key] = None
         elif outcome.reply[:1] == b"$":
-            self._read.append((key, given(outcome.reply)))
+            self._read.append((key, decode_give_reply(outcome.reply)))
         else:
             self.trouble = outcome.reply[1:].strip().decode("utf-8", "replace")
 

@@ -9,7 +9,7 @@ from comity.formats import resp
 from comity.node.control.migration.client_export import ClientExport
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
-from comity.store.commands.migration import SEAL, brought
+from comity.store.commands.migration import SEAL, copy_commands
 from comity.store.commands.patches import PatchSender, is_large
 from comity.store.layout import Cell
 from comity.store.migration_cursor import MigrationCursor
@@ -96,7 +96,7 @@ class LogSource(Source):
         super().__init__(served, prefix, on_ready)
         self.machine = served.machine
         self.departure = MigrationCursor(self.machine.context, prefix)
-        self.machine.departures.append(self.departure)
+        self.machine.migration_cursors.append(self.departure)
         self._sealing = 0
         """The seal that the log was asked for and has not answered; 0 for none."""
         self._in_flight: Container[bytes] | None = None
@@ -116,19 +116,19 @@ class LogSource(Source):
     def _commands(self, key: bytes, cell: Cell | None) -> list[list[bytes]]:
         """Return the commands that update the target's copy of a key, or extend it by one chunk."""
         if self._in_flight is None:
-            return brought(key, cell)
+            return copy_commands(key, cell)
         if key in self._in_flight:
             return []
         if key in self._senders and (cell is None or not self._senders[key].follows(cell[0])):
             self._senders.pop(key).close()
         if cell is None or not (key in self._senders or is_large(cell[0])):
-            return brought(key, cell)
+            return copy_commands(key, cell)
         sender = self._senders.get(key)
         if sender is None:
             sender = self._senders[key] = PatchSender(cell[0], copied=False)
         commands = sender.commands(key, cell[0], cell[2])
         if not sender.complete:
-            self.departure.again([key])
+            self.departure.requeue([key])
             self.brought -= 1  # The key counts once, with its last chunk.
         return commands
 
@@ -138,14 +138,14 @@ class LogSource(Source):
 
     def postpone(self, keys: list[bytes]) -> None:
         """Hand out these keys again. Their journals still have the changes that were not sent."""
-        self.departure.again(keys)
+        self.departure.requeue(keys)
 
     def again(self, keys: list[bytes]) -> None:
         """Hand out these keys again from the start, because the state of their copies is unknown."""
         for key in keys:
             if key in self._senders:
                 self._senders.pop(key).close()
-        self.departure.again(keys)
+        self.departure.requeue(keys)
 
     def rewind(self) -> None:
         """All have to."""
@@ -154,21 +154,21 @@ class LogSource(Source):
     @property
     def rests(self) -> bool:
         """Whether there is nothing to hand out until it looks again."""
-        return self.departure.walked and self.departure.rests
+        return self.departure.walked and self.departure.is_drained
 
     def look(self) -> int:
         """Learn of what has changed; how many keys are left now."""
-        return self.departure.look()
+        return self.departure.collect_changes()
 
     @property
     def decided(self) -> bool:
         """Whether no transaction has voted there of which nobody knows yet whether it is committed."""
-        return not self.machine.context.ledger.votes
+        return not self.machine.context.txns.votes
 
     @property
     def forgotten(self) -> bool:
         """Whether nobody will ask any more what has become of one."""
-        return not self.machine.context.ledger.open
+        return not self.machine.context.txns.has_pending
 
     def seal(self, since: int, absent: Sequence[int]) -> None:
         """Have the log take nothing that came by an older map."""
@@ -194,6 +194,6 @@ class LogSource(Source):
 
     def end(self) -> None:
         """Nobody asks any more."""
-        self.machine.departures.remove(self.departure)
+        self.machine.migration_cursors.remove(self.departure)
         for sender in self._senders.values():
             sender.close()

@@ -4,7 +4,7 @@ compared before the switch."""
 from __future__ import annotations
 
 from comity.node.control.migration.log_source import Leaving
-from comity.store.commands.migration import given
+from comity.store.commands.migration import decode_give_reply
 from comity.store.registers import Registers, payload_of
 
 SKEW_MS = 10_000
@@ -23,7 +23,8 @@ class CopyVerifier:
     def differing(self, keys: Leaving, replies: list[bytes], now_ms: int) -> Leaving:
         """Those that a target does not have so, by its replies to COMITY.GIVE."""
         there = {
-            commands[0][1]: commands for commands in (given(each) for each in replies if each[:1] == b"$")
+            commands[0][1]: commands
+            for commands in (decode_give_reply(each) for each in replies if each[:1] == b"$")
         }
         found = []
         for key, commands in keys:

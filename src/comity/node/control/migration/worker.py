@@ -37,7 +37,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import MigrationProgress
 from comity.protocols.engine.contract import EngineError, Rejected, Space
 from comity.replica import NEVER, KeyedProtocol
-from comity.store.commands.migration import GIVE, GONE, element_by_element
+from comity.store.commands.migration import GIVE, GONE, as_element_commands
 from comity.store.errors import CommandError
 
 LEAST, MOST = 16, 512
@@ -372,7 +372,7 @@ class MigrationWorker:
             commands = [_blind_delete(args[1]) if args[0] == b"DEL" else args for args in commands]
         if is_lattice(served.protocol):
             try:
-                commands = [each for args in commands for each in element_by_element(args)]
+                commands = [each for args in commands for each in as_element_commands(args)]
             except CommandError as error:
                 self.impossible = error.text[4:].decode("utf-8", "replace")
                 return

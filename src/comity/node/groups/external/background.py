@@ -78,7 +78,7 @@ class ExternalWatch:
             self._tell(self._news.popleft()[1])
         if self._asking:
             return
-        if not (self.context.changes.wanted and core.abilities and core.abilities.watch):
+        if not (self.context.changes.enabled and core.abilities and core.abilities.watch):
             self._lose()
             self.due_ns = NEVER
         elif self.due_ns == NEVER or self.context.now_ns >= self.due_ns:
@@ -108,9 +108,9 @@ class ExternalWatch:
         self.core.fading.clear()
         if self.sure:
             self.sure = False
-            self.context.changes.lose()
+            self.context.changes.invalidate_all()
 
     def _tell(self, keys: list[bytes]) -> None:
         if keys:
             self.context.changes.locked += keys
-            self.context.changes.tell()
+            self.context.changes.publish()

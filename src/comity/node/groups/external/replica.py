@@ -20,7 +20,7 @@ from comity.protocols.engine.contract import Engine, EngineError, Space
 from comity.protocols.engine.core import FENCED, LARGE_BYTES, EngineCore
 from comity.replica import KeyedProtocol, Outcome, Refused
 from comity.store.keyed_store import KeyedStore
-from comity.store.scan import LOOKING
+from comity.store.scan import LISTING_OR_COUNTING
 from comity.store.semantics import Semantics
 
 Result = TypeVar("Result")
@@ -81,7 +81,7 @@ class ExternalGroup(KeyedReplica):
 
     def take(self, run: CommandGroup) -> None:
         """Listings ask the engine too."""
-        if run.route.name not in LOOKING:
+        if run.route.name not in LISTING_OR_COUNTING:
             super().take(run)
         elif len(self.listings) >= LISTINGS:
             self.clients.answer(run.connection, OVERLOADED)

@@ -15,7 +15,7 @@ from comity.store.commands.keys import scan_options
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.registers import type_of
-from comity.store.scan import COUNTED_EXACTLY, SPREAD
+from comity.store.scan import MAX_EXACT_COUNT, SPREAD
 
 PAGE = 1000
 MOST_BYTES = 16 << 20
@@ -35,7 +35,7 @@ class ExternalScan:
     ) -> None:
         self.context, self.core, self.run, self.done = context, core, run, done
         self.name = run.route.name
-        self.most = {"dbsize": COUNTED_EXACTLY, "randomkey": 10}.get(self.name, HASHES)
+        self.most = {"dbsize": MAX_EXACT_COUNT, "randomkey": 10}.get(self.name, HASHES)
         """Rows to look at."""
         self.type_name = b""
         self.found: list[bytes] = []

@@ -97,7 +97,7 @@ class DeadlineIndex:
         if self.size_bytes >= self.limit_bytes and self.has_due(before_ms):
             return
         size, last = 0, -1
-        for count, (place, name, cell) in enumerate(self.cells.look(self._position or 0)):
+        for count, (place, name, cell) in enumerate(self.cells.peek_walk(self._position or 0)):
             if (count >= SCAN_CELLS or size >= SCAN_BYTES) and place != last:
                 self._position = place
                 return

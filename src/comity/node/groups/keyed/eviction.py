@@ -17,7 +17,7 @@ from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log.eviction import CHOSEN
 from comity.node.groups.memory_budget import MemoryBudget
 from comity.node.runtime.config import MILLISECOND_NS
-from comity.store.access_tracker import FEWEST, AccessTracker
+from comity.store.access_tracker import MIN_GENERATION_KEYS, AccessTracker
 from comity.store.keyed_store import CLIENT
 from comity.store.write_back_cache import weight_of
 
@@ -100,7 +100,7 @@ class LeaderlessEviction:
         found: dict[bytes, int] = {}
         read_bytes, last = 0, -1
         following = None
-        for visited, (place, name, cell) in enumerate(replica.machine.look(start)):
+        for visited, (place, name, cell) in enumerate(replica.machine.peek_walk(start)):
             if (visited >= STEP_CELLS or read_bytes >= STEP_BYTES) and place != last:
                 following = place
                 break
@@ -118,8 +118,8 @@ class LeaderlessEviction:
             return
         keys = list(weights)
         if (uses := replica.uses) is not None:
-            uses.most = max(FEWEST, len(replica.machine) // 4)
-            rank = uses.age if budget.policy.endswith("lru") else uses.count
+            uses.generation_keys = max(MIN_GENERATION_KEYS, len(replica.machine) // 4)
+            rank = uses.lru_rank if budget.policy.endswith("lru") else uses.lfu_rank
             keys.sort(key=lambda key: rank(key, replica.machine.written_at(CLIENT + key)))
         victims: list[bytes] = []
         owed_bytes = self._owed_bytes

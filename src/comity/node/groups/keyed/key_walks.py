@@ -8,7 +8,7 @@ from comity.node.groups.keyed.pages import END, PAGE_CELLS
 from comity.node.runtime.messages import ListedKey, PageReply
 from comity.store.commands.keys import scan_options
 from comity.store.glob import matcher
-from comity.store.scan import ANSWER_BYTES, COUNTED_EXACTLY, SPREAD
+from comity.store.scan import MAX_EXACT_COUNT, MAX_REPLY_BYTES, SPREAD
 
 HASHES = 1 << 64
 RANDOM_CELLS = 16
@@ -56,7 +56,7 @@ class KeyWalk:
         self.position = following
         if self.name == "dbsize":
             self._total += len(keys)
-            done = following == END or self._total > COUNTED_EXACTLY
+            done = following == END or self._total > MAX_EXACT_COUNT
             return resp.integer(self._total * HASHES // (following or HASHES)) if done else None
         if self.name == "randomkey":
             return self._random(keys, following)
@@ -65,11 +65,11 @@ class KeyWalk:
         self._bytes += sum(map(len, found))
         if self.name == "scan":
             self._scan_count -= self.count
-            if following != END and self._scan_count > 0 and self._bytes < ANSWER_BYTES // 2:
+            if following != END and self._scan_count > 0 and self._bytes < MAX_REPLY_BYTES // 2:
                 return None
             return resp.array([resp.bulk(b"%d" % following), resp.array(self._found)])
-        if self._bytes > ANSWER_BYTES:
-            return resp.error(f"ERR the reply would exceed {ANSWER_BYTES} bytes; use SCAN")
+        if self._bytes > MAX_REPLY_BYTES:
+            return resp.error(f"ERR the reply would exceed {MAX_REPLY_BYTES} bytes; use SCAN")
         return resp.array(self._found) if following == END else None
 
     def _random(self, keys: list[ListedKey], following: int) -> bytes | None:

@@ -24,7 +24,7 @@ def read_page(cells: KeyedStore, request: PageRequest, describe: Describe) -> Pa
     keys: list[ListedKey] = []
     key_bytes = cell_bytes = 0
     last = -1
-    for visited, (place, name, cell) in enumerate(cells.look(request.position)):
+    for visited, (place, name, cell) in enumerate(cells.peek_walk(request.position)):
         full = visited >= most or key_bytes >= PAGE_KEY_BYTES or cell_bytes >= PAGE_CELL_BYTES
         if full and place != last:
             return PageReply(request.incarnation, request.number, keys, place)

@@ -50,7 +50,7 @@ from comity.store.command_table import keys_of, wrong_arity
 from comity.store.commands.migration import GIVE
 from comity.store.keyed_store import CLIENT, KeyedStore
 from comity.store.limits import FORMAT_1_REQUEST_BYTES
-from comity.store.registers import reaches
+from comity.store.registers import padded_length
 from comity.store.semantics import KEY_TOO_LONG, Semantics
 
 RUNS = 32
@@ -137,9 +137,11 @@ class KeyedReplica(KeyedReplicaBase):
     def suits(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
         """Note a command that is to join a run; why it cannot."""
         keys = keys_of(route.command, args)
-        if run.looked and (len(run.looked) >= RUN_COMMANDS or scan.LOOKING & {route.name, run.route.name}):
+        if run.looked and (
+            len(run.looked) >= RUN_COMMANDS or scan.LISTING_OR_COUNTING & {route.name, run.route.name}
+        ):
             return OVERLOADED
-        if route.name not in scan.LOOKING:
+        if route.name not in scan.LISTING_OR_COUNTING:
             error = self._unsuited(route, args, keys, run)
             if error is not None:
                 return error
@@ -161,7 +163,7 @@ class KeyedReplica(KeyedReplicaBase):
             return error
         if "basic" in route.command.flags and len(args) <= 3:
             return None
-        reason = self.semantics.refusal(self.protocol.atomic, args)
+        reason = self.semantics.rejection(self.protocol.atomic, args)
         if reason is None and len(keys) != 1:
             if "per_key" not in route.command.flags:
                 reason = "it accesses several keys, and this mode replicates each key separately"
@@ -196,7 +198,7 @@ class KeyedReplica(KeyedReplicaBase):
     def _makes(self, route: CommandInfo, args: list[bytes], keys: Sequence[bytes]) -> int:
         """About how many bytes of values and answers a command makes at a time, as far as this replica knows:
         a short one may make the value longer, or be answered with all of it."""
-        size = reaches(args)
+        size = padded_length(args)
         for key in keys:
             size += self.weight(key)
         # Of several keys, one comes after the other where they are large, and only answers are kept.
@@ -210,12 +212,12 @@ class KeyedReplica(KeyedReplicaBase):
         """Carry out commands of a connection, in their turn where they make much."""
         self.commands += run.count
         connection = run.connection
-        if run.route.name in scan.LOOKING:
+        if run.route.name in scan.LISTING_OR_COUNTING:
             self.key_listings.begin(run)
             return
         connection.begin(LOG, self.number, run.count)
         if self.uses is not None and run.finish is None:
-            self.uses.note(run.commands, self.machine.applied)
+            self.uses.record_reads(run.commands, self.machine.applied)
         run.size = sum([sum(map(len, args)) for args in run.commands])
         self.waiting_bytes += run.size
         quorums = (connection.read_quorum, connection.write_quorum)
@@ -253,9 +255,9 @@ class KeyedReplica(KeyedReplicaBase):
                 words = [name, key, args[2 + 2 * position]] if route.name == "mset" else [name, key]
                 self._begin(KeyedSubRequest(owner, slot, key, words, writes, gather, position))
 
-    def count_keys(self, most: int = scan.COUNTED_EXACTLY) -> tuple[int | None, bool]:
+    def count_keys(self, most: int = scan.MAX_EXACT_COUNT) -> tuple[int | None, bool]:
         """(how many keys this replica has, whether that is exact)."""
-        return scan.count_cells(self.machine.look, self._exists, most)
+        return scan.count_cells(self.machine.peek_walk, self._exists, most)
 
     def _exists(self, cell: bytes) -> bool:
         value = self.core.client_value(cell)

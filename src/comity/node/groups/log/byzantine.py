@@ -23,7 +23,7 @@ from comity.protocols.byzantine import ByzantineCore
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, ORDER, Block, Request, read_block
 from comity.protocols.byzantine.state_transfer import SELF
 from comity.replica import NEVER, Committed, Protocol, SnapshotChunk, SnapshotRead, SnapshotWrite
-from comity.store.batch_dedup import SESSIONS
+from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Batch, decode_batch, decode_proposal
 from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.snapshots import SnapshotChunkData
@@ -131,7 +131,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         """Apply a block."""
         stamp_ms, batches, orders = contents_of(entry.payload)
         for answer in self.machine.apply_block(entry.index, entry.term, stamp_ms, batches):
-            if answer.origin >= SESSIONS:
+            if answer.origin >= FIRST_SESSION_ORIGIN:
                 self.orders.done(orders.pop(0), entry.index, answer.replies)
             else:
                 self.writes.answer(answer.sequence, answer.replies)

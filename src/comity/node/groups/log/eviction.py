@@ -12,7 +12,7 @@ from xxhash import xxh3_64_intdigest
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.memory_budget import EMPTY_BYTES, MemoryBudget
-from comity.store.access_tracker import FEWEST, AccessTracker
+from comity.store.access_tracker import MIN_GENERATION_KEYS, AccessTracker
 from comity.store.commands.eviction import NAME
 from comity.store.layout import HASH_BYTES, Cell
 from comity.store.write_back_cache import weight_of
@@ -42,8 +42,8 @@ class Eviction:
         """Apply this budget from now on, or none."""
         self.budget = budget
         self.policy = "noeviction" if budget is None else budget.policy
-        self.machine.uses = (
-            (self.machine.uses or AccessTracker()) if self.policy.endswith(("lru", "lfu")) else None
+        self.machine.access_tracker = (
+            (self.machine.access_tracker or AccessTracker()) if self.policy.endswith(("lru", "lfu")) else None
         )
         if budget is not None:
             self.context.stirred[self.log.key] = None
@@ -78,8 +78,10 @@ class Eviction:
         """Let go of keys, where there are too many and this node leads."""
         if self._under_way or self.log.sealed or (excess := self.excess()) <= 0:
             return
-        if self.machine.uses is not None:
-            self.machine.uses.most = max(FEWEST, self.machine.context.keys // 4)
+        if self.machine.access_tracker is not None:
+            self.machine.access_tracker.generation_keys = max(
+                MIN_GENERATION_KEYS, self.machine.context.keys // 4
+            )
         words = [NAME]
         for _ in range(AT_ONCE):
             for key, cell in self._chosen():
@@ -103,11 +105,11 @@ class Eviction:
             found = [(key, cell) for key, cell in found if cell[2]]
             if not found and (first := context.expiry.first()) is not None:
                 return [(first[1], context.dirty.get(first[1]) or context.load(first[1]))]
-        uses = self.machine.uses
+        uses = self.machine.access_tracker
         if self.policy == "volatile-ttl":
             found.sort(key=lambda each: each[1][2])
         elif uses is not None:
-            rank = uses.age if self.policy.endswith("lru") else uses.count
+            rank = uses.lru_rank if self.policy.endswith("lru") else uses.lfu_rank
             found.sort(key=lambda each: rank(each[0], each[1][1]))
         return found[: -(-len(found) // CHOSEN)]
 

@@ -44,7 +44,7 @@ from comity.replica import (
 )
 from comity.store.change_feed import UNWATCHED
 from comity.store.lock_checks import is_blocked
-from comity.store.scan import COUNTED_EXACTLY
+from comity.store.scan import MAX_EXACT_COUNT
 from comity.store.state_machine import StateMachine
 
 COMMAND_BYTES = 128
@@ -98,11 +98,11 @@ class LogReplica(LogReplicaBase):
     @property
     def locking(self) -> bool:  # type: ignore[override]
         """Whether keys are locked."""
-        return bool(self.machine.context.ledger)
+        return bool(self.machine.context.txns)
 
     def blocks(self, args: list[bytes]) -> bool:
         """Whether a command has to wait for a key that is locked."""
-        return is_blocked(self.machine.context.ledger, args)
+        return is_blocked(self.machine.context.txns, args)
 
     def take(self, run: CommandGroup) -> None:
         """Carry out commands: writes in the next batch, reads in the next round, or at once."""
@@ -138,7 +138,7 @@ class LogReplica(LogReplicaBase):
     @property
     def sealed(self) -> bool:
         """It was sealed, and this node does not know yet who has its keys now."""
-        return self.machine.sealed > self.context.version
+        return self.machine.frozen_version > self.context.version
 
     def watch(self, serves: bool) -> None:
         """Have what happens to its keys be told to clients, or not while it is only being given them."""
@@ -187,7 +187,7 @@ class LogReplica(LogReplicaBase):
             self.context.metrics.leaders_lost += 1
             planned = {"planned": True} if getattr(self.core, "transferring", False) else {}
             self.context.note("keyspace has no leader", keyspace=self.name, lost=self.leader, **planned)
-            self.context.changes.lose()  # Nobody knows how long it hears of none.
+            self.context.changes.invalidate_all()  # Nobody knows how long it hears of none.
         self.leader = leader
         self.writes.leader_changed()
         self.reads.blocked_ns = 0
@@ -238,10 +238,10 @@ class LogReplica(LogReplicaBase):
                 tails.keep(self.number, machine.applied_term, entry)
             if entry.kind == EntryKind.COMMAND:
                 self.carry_out(entry)
-                if changes.wanted:
-                    changes.tell()
-                size += machine.made + machine.visited_bytes + COMMAND_BYTES * machine.carried
-                jobs.applied(len(entry.payload) + machine.made)
+                if changes.enabled:
+                    changes.publish()
+                size += machine.generated_bytes + machine.visited_bytes + COMMAND_BYTES * machine.executed
+                jobs.applied(len(entry.payload) + machine.generated_bytes)
             elif entry.kind == EntryKind.MEMBERS:
                 machine.advance(entry.index, entry.term, entry.payload)
                 jobs.applied(0)
@@ -256,7 +256,7 @@ class LogReplica(LogReplicaBase):
             self.context.note("command failed", group=self.name, fault=machine.fault)
         if self.reads.at:
             self.reads.release()
-        ledger = machine.context.ledger
+        ledger = machine.context.txns
         if ledger.released:
             ledger.released = False
             self.context.unlocked = True
@@ -289,9 +289,9 @@ class LogReplica(LogReplicaBase):
         if replaces:
             self.reads.history_replaced()
             self.clients.uncover()
-        self.machine.lose_departures()
+        self.machine.invalidate_migrations()
         self.context.tails.drop(self.number)
-        self.context.changes.lose()
+        self.context.changes.invalidate_all()
         self.peers.members_changed()
         if self.reads.at:
             self.reads.release()
@@ -308,7 +308,7 @@ class LogReplica(LogReplicaBase):
             oldest_ns = self.oldest_ns() + self.bounds.request_deadline_ns
             deadline = min(deadline, oldest_ns, reads.deadline_ns(), writes.deadline_ns())
         if self.leader == self.context.node:
-            if self.machine.context.ledger.open:
+            if self.machine.context.txns.has_pending:
                 deadline = min(deadline, self._settled_ns + SETTLE_NS)
             due = self.machine.next_expiry_ms()
             if due is not None and writes.tick_index <= self.machine.applied:
@@ -326,7 +326,7 @@ class LogReplica(LogReplicaBase):
             self.core.wake(now_ns)
         if now_ns >= self._settled_ns + SETTLE_NS:
             self._settled_ns = now_ns
-            if self.leader == self.context.node and self.machine.context.ledger.open:
+            if self.leader == self.context.node and self.machine.context.txns.has_pending:
                 self.context.undecided[self.number] = None
                 self.context.timers.invalidate(TimerId.TRANSACTIONS)
         self.reads.ask_again(now_ns)
@@ -440,7 +440,7 @@ class LogReplica(LogReplicaBase):
         """The view in force, of a protocol that has one."""
         return getattr(self.core, "current", None) if self.viewed else None
 
-    def count_keys(self, most: int = COUNTED_EXACTLY) -> tuple[int | None, bool]:
+    def count_keys(self, most: int = MAX_EXACT_COUNT) -> tuple[int | None, bool]:
         """(how many keys the replica here has, whether that is exact)."""
         return self.machine.stats()["keys"], True
 

@@ -15,7 +15,7 @@ from comity.node.runtime.errors import INDETERMINATE, OVERLOADED
 from comity.protocols.byzantine import ByzantineCore, signatures
 from comity.protocols.byzantine.client import ORDERED, SignedReply, SignedRequest
 from comity.protocols.byzantine.messages import BLOCK_REQUESTS, Request, read
-from comity.store.batch_dedup import SESSIONS
+from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Batch
 
 KEPT_BYTES, ANSWER_BYTES = 64 << 20, 1024
@@ -29,8 +29,10 @@ def batch_of(request: Request) -> Batch | None:
     order: SignedRequest | None = read(ORDERED, request.payload)
     if order is None:
         return None
-    session = int.from_bytes(signatures.digest_of(request.key, request.nonce), "big") % SESSIONS
-    return Batch(SESSIONS + session, 0, order.sequence, order.seen, 0, order.protocol, order.commands)
+    session = int.from_bytes(signatures.digest_of(request.key, request.nonce), "big") % FIRST_SESSION_ORIGIN
+    return Batch(
+        FIRST_SESSION_ORIGIN + session, 0, order.sequence, order.seen, 0, order.protocol, order.commands
+    )
 
 
 class SignedRequests:
@@ -87,7 +89,7 @@ class SignedRequests:
             return b"-ERR malformed order\r\n"
         if not batch.sequence:  # Who has greeted is no stranger, whoever the users are.
             bounds, connection = self.context.bounds, run.connection
-            connection.parser.limit(bounds.request_bytes, bounds.request_arguments, stranger=False)
+            connection.parser.limit(bounds.request_bytes, bounds.request_arguments, unauthenticated=False)
             self.clients.silence.end(connection.number)
             return resp.OK
         if digest in self.kept:

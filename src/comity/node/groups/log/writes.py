@@ -23,7 +23,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, NOT_KEPT
 from comity.node.runtime.spans import ActiveSpan, read_mark
 from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
-from comity.store.batches import LOCKED, SEALED, encode_batch, encode_proposal, is_from
+from comity.store.batches import FROZEN, LOCKED, encode_batch, encode_proposal, is_from
 from comity.store.commands.two_phase import DECIDE
 
 
@@ -410,7 +410,7 @@ class WritePipeline:
         if replies is LOCKED:
             self.refusals = self.log.machine.refusals(self.context.node)
             self.recall()  # What came later stays behind it.
-        if replies is SEALED or replies is LOCKED:
+        if replies is FROZEN or replies is LOCKED:
             self.clients.put_back(runs, first=True)
         elif replies is None or len(replies) != len(pending.builder.commands):
             self.clients.deliver_error(runs, NOT_KEPT)

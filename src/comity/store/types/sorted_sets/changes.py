@@ -9,7 +9,7 @@ from comity.store.commands.arguments import arity_error, integer, positive, synt
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ONE, ZERO, bulk
-from comity.store.types.elements import counted, decimal, few, hand_out, place_of
+from comity.store.types.elements import charge_removed, check_count, decimal, member_key, split_numkeys
 from comity.store.types.lists import NOT_POSITIVE, popped_count, window
 from comity.store.types.sorted_sets.order import (
     Scored,
@@ -17,7 +17,7 @@ from comity.store.types.sorted_sets.order import (
     by_string,
     check_scores,
     check_strings,
-    listed,
+    members_reply,
     put,
     remove,
     remove_between,
@@ -55,15 +55,15 @@ def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZADD: add members to a sorted set, or change their scores."""
     if len(args) == 4 and args[2].upper() not in _OPTIONS:  # Fast path for a single member.
         score = decimal(args[2])
-        value = ctx.change(args[1], SORTED_SET)
+        value = ctx.for_update(args[1], SORTED_SET)
         old = put(value, args[3], score)
         if old != score:
-            ctx.keep(args[1], value)
-            ctx.arrive(args[1])
+            ctx.save(args[1], value)
+            ctx.signal_ready(args[1])
         return ONE if old is None else ZERO
     options, pairs = options_of(args)
     scores = [decimal(text) for text in pairs[::2]]
-    value = ctx.change(args[1], SORTED_SET)
+    value = ctx.for_update(args[1], SORTED_SET)
     added = changed = 0
     if not options:
         for member, score in zip(pairs[1::2], scores, strict=True):
@@ -71,13 +71,13 @@ def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
             added += old is None
             changed += old != score
         if changed:
-            ctx.keep(args[1], value)
-            ctx.arrive(args[1])
+            ctx.save(args[1], value)
+            ctx.signal_ready(args[1])
         return number(added)
     reply = ctx.null
     for member, given in zip(pairs[1::2], scores, strict=True):
         score = given
-        old = value.trees[0].get(place_of(member))
+        old = value.trees[0].get(member_key(member))
         if (old is None and b"XX" in options) or (old is not None and b"NX" in options):
             continue
         if old is not None and b"INCR" in options:
@@ -92,8 +92,8 @@ def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
             added += old is None
             changed += 1
     if changed:
-        ctx.keep(args[1], value)
-        ctx.arrive(args[1])
+        ctx.save(args[1], value)
+        ctx.signal_ready(args[1])
     if b"INCR" in options:
         return reply
     return number(changed if b"CH" in options else added)
@@ -108,18 +108,18 @@ def zrem(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREM: remove members from a sorted set."""
     if ctx.value(args[1], SORTED_SET) is None:
         return ZERO
-    value = ctx.change(args[1], SORTED_SET)
+    value = ctx.for_update(args[1], SORTED_SET)
     removed = sum([remove(value, member) for member in args[2:]])
     if removed:
-        ctx.keep(args[1], value)
+        ctx.save(args[1], value)
     return number(removed)
 
 
 def _remove_range(ctx: CommandContext, key: bytes, start: int, stop: int) -> bytes:
     if start >= stop:
         return ZERO
-    ctx.visit(few(stop - start))
-    return number(len(remove_between(ctx, key, ctx.change(key, SORTED_SET), start, stop)))
+    ctx.charge_visits(check_count(stop - start))
+    return number(len(remove_between(ctx, key, ctx.for_update(key, SORTED_SET), start, stop)))
 
 
 def zremrangebyrank(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -143,18 +143,18 @@ def zremrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     return ZERO if found is None else _remove_range(ctx, args[1], *by_string(found[1], args[2], args[3]))
 
 
-def pop(ctx: CommandContext, key: bytes, count: int, least: bool) -> list[Scored]:
+def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Scored]:
     """Remove and return up to `count` members with the lowest or the highest scores."""
-    value = ctx.change(key, SORTED_SET)
+    value = ctx.for_update(key, SORTED_SET)
     size = len(value.trees[1])
     count = min(count, size)
-    start, stop = (0, count) if least else (size - count, size)
-    hand_out(ctx, [member for member, _ in scored(value.trees[1], start, stop)])
+    start, stop = (0, count) if lowest else (size - count, size)
+    charge_removed(ctx, [member for member, _ in scored(value.trees[1], start, stop)])
     found = remove_between(ctx, key, value, start, stop)
-    return found if least else found[::-1]
+    return found if lowest else found[::-1]
 
 
-def _popped(ctx: CommandContext, args: list[bytes], least: bool) -> bytes:
+def _popped(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
     if len(args) > 3:
         raise arity_error(args[0])
     count = 1
@@ -162,32 +162,32 @@ def _popped(ctx: CommandContext, args: list[bytes], least: bool) -> bytes:
         count = positive(args[2], NOT_POSITIVE)
     if sorted_set(ctx, args[1]) is None or not count:
         return b"*0\r\n"
-    found = pop(ctx, args[1], count, least)
+    found = pop(ctx, args[1], count, lowest)
     if len(args) == 2:  # Without a count, the reply is a flat pair.
         return array([bulk(found[0][0]), score_reply(ctx, found[0][1])])
-    return listed(ctx, found, with_scores=True)
+    return members_reply(ctx, found, with_scores=True)
 
 
 def zpopmin(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZPOPMIN: remove and return the members with the lowest scores."""
-    return _popped(ctx, args, least=True)
+    return _popped(ctx, args, lowest=True)
 
 
 def zpopmax(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZPOPMAX: remove and return the members with the highest scores."""
-    return _popped(ctx, args, least=False)
+    return _popped(ctx, args, lowest=False)
 
 
 def zmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZMPOP: pop members from the first non-empty sorted set."""
-    keys, rest = counted(args, 1)
+    keys, rest = split_numkeys(args, 1)
     if not rest or rest[0].upper() not in (b"MIN", b"MAX"):
         raise syntax_error()
     count = popped_count(rest[1:])
     for key in keys:
         if sorted_set(ctx, key) is not None:
-            found = pop(ctx, key, count, least=rest[0].upper() == b"MIN")
-            return array([bulk(key), listed(ctx, found, with_scores=True, in_pairs=True)])
+            found = pop(ctx, key, count, lowest=rest[0].upper() == b"MIN")
+            return array([bulk(key), members_reply(ctx, found, with_scores=True, in_pairs=True)])
     return ctx.null_array
 
 
@@ -234,7 +234,7 @@ COMMANDS = (
     command(
         "ZMPOP numkeys key... {MIN|MAX} [COUNT count]", -4, "write movablekeys removes",
         zmpop, "sorted-set", "7.0.0",
-        "Pop members from the first non-empty sorted set", counted=1, access=("RW access delete",),
+        "Pop members from the first non-empty sorted set", numkeys_at=1, access=("RW access delete",),
         complexity=_RANGE,
     ),
 )

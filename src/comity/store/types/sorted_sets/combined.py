@@ -12,10 +12,10 @@ from comity.store.command import READ, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import WRONG_TYPE, CommandContext
 from comity.store.errors import CommandError
-from comity.store.types.elements import HASH_BYTES, decimal, light
+from comity.store.types.elements import HASH_BYTES, check_bytes, decimal
 from comity.store.types.set_algebra import Inputs, charge_all, difference, intersection, intersection_size
 from comity.store.types.sets import limit_of
-from comity.store.types.sorted_sets.order import Scored, listed, sortable
+from comity.store.types.sorted_sets.order import Scored, members_reply, sortable
 from comity.store.types.sorted_sets.reads import store
 from comity.store.values.tree import Tree
 from comity.store.values.value import SET, SORTED_SET, Value
@@ -45,7 +45,7 @@ def _score(tree: Tree, place: bytes, weight: float) -> float:
 
 def _check_bytes(trees: Inputs) -> None:
     for tree in trees:
-        light([] if tree is None else tree.span_keys())
+        check_bytes([] if tree is None else tree.span_keys())
 
 
 def _check_old_limit(ctx: CommandContext, trees: Inputs) -> None:
@@ -72,14 +72,18 @@ def _intersection(ctx: CommandContext, trees: Inputs, weights: list[float], aggr
     inputs = [(tree, weight) for tree, weight in zip(trees, weights, strict=True) if tree is not None]
     return {
         place[HASH_BYTES:]: reduce(aggregate, [_score(tree, place, weight) for tree, weight in inputs])
-        for place in light(places)
+        for place in check_bytes(places)
     }
 
 
 def _difference(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
     first, places = trees[0], difference(ctx, trees)
     _check_old_limit(ctx, trees)
-    return {} if first is None else {place[HASH_BYTES:]: _score(first, place, 1.0) for place in light(places)}
+    return (
+        {}
+        if first is None
+        else {place[HASH_BYTES:]: _score(first, place, 1.0) for place in check_bytes(places)}
+    )
 
 
 def _source(ctx: CommandContext, key: bytes) -> Tree | None:
@@ -134,17 +138,17 @@ def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine)
 
 def zunion(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZUNION: return the union of sorted sets."""
-    return listed(ctx, *_combined(ctx, args, 1, _union))
+    return members_reply(ctx, *_combined(ctx, args, 1, _union))
 
 
 def zinter(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZINTER: return the intersection of sorted sets."""
-    return listed(ctx, *_combined(ctx, args, 1, _intersection))
+    return members_reply(ctx, *_combined(ctx, args, 1, _intersection))
 
 
 def zdiff(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZDIFF: return the difference of sorted sets."""
-    return listed(ctx, *_combined(ctx, args, 1, _difference))
+    return members_reply(ctx, *_combined(ctx, args, 1, _difference))
 
 
 def zunionstore(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -181,37 +185,37 @@ _OPTIONS = "[WEIGHTS weight...] [AGGREGATE SUM|MIN|MAX]"
 COMMANDS = (
     command(
         f"ZUNION numkeys key... {_OPTIONS} [WITHSCORES]", -3, "readonly movablekeys", zunion, "sorted-set",
-        "6.2.0", "Return the union of sorted sets", counted=1, access=READ, complexity=_ALL,
+        "6.2.0", "Return the union of sorted sets", numkeys_at=1, access=READ, complexity=_ALL,
         slow_on=_SLOW,
     ),
     command(
         f"ZINTER numkeys key... {_OPTIONS} [WITHSCORES]", -3, "readonly movablekeys", zinter, "sorted-set",
-        "6.2.0", "Return the intersection of sorted sets", counted=1, access=READ,
+        "6.2.0", "Return the intersection of sorted sets", numkeys_at=1, access=READ,
         complexity=_SMALLEST, slow_on=_SLOW,
     ),
     command(
         "ZDIFF numkeys key... [WITHSCORES]", -3, "readonly movablekeys", zdiff, "sorted-set", "6.2.0",
-        "Return the difference of sorted sets", counted=1, access=READ,
+        "Return the difference of sorted sets", numkeys_at=1, access=READ,
         complexity=_FIRST, slow_on=_SLOW,
     ),
     command(
         f"ZUNIONSTORE destination numkeys key... {_OPTIONS}", -4, "write denyoom movablekeys", zunionstore,
-        "sorted-set", "2.0.0", "Store the union of sorted sets", key=(1, -1, 1), counted=2,
+        "sorted-set", "2.0.0", "Store the union of sorted sets", key=(1, -1, 1), numkeys_at=2,
         access=_STORE, complexity=_ALL, slow_on=_SLOW,
     ),
     command(
         f"ZINTERSTORE destination numkeys key... {_OPTIONS}", -4, "write denyoom movablekeys", zinterstore,
-        "sorted-set", "2.0.0", "Store the intersection of sorted sets", key=(1, -1, 1), counted=2,
+        "sorted-set", "2.0.0", "Store the intersection of sorted sets", key=(1, -1, 1), numkeys_at=2,
         access=_STORE, complexity=_SMALLEST, slow_on=_SLOW,
     ),
     command(
         "ZDIFFSTORE destination numkeys key...", -4, "write denyoom movablekeys", zdiffstore, "sorted-set",
         "6.2.0", "Store the difference of sorted sets", key=(1, -1, 1),
-        counted=2, access=_STORE, complexity=_FIRST, slow_on=_SLOW,
+        numkeys_at=2, access=_STORE, complexity=_FIRST, slow_on=_SLOW,
     ),
     command(
         "ZINTERCARD numkeys key... [LIMIT limit]", -3, "readonly movablekeys", zintercard, "sorted-set",
-        "7.0.0", "Count the members of the intersection of sorted sets", counted=1, access=READ,
+        "7.0.0", "Count the members of the intersection of sorted sets", numkeys_at=1, access=READ,
         complexity=_SMALLEST, slow_on=_SLOW,
     ),
 )

@@ -9,7 +9,15 @@ from comity.formats.resp import array
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
-from comity.store.types.elements import decimal, few, gathered, light, place_of, strings, text_of
+from comity.store.types.elements import (
+    array_reply,
+    check_bytes,
+    check_count,
+    decimal,
+    format_double,
+    member_key,
+    strings_reply,
+)
 from comity.store.values.tree import Tree
 from comity.store.values.value import SORTED_SET, Value
 
@@ -55,7 +63,7 @@ def sorted_set(ctx: CommandContext, key: bytes) -> tuple[Tree, Tree] | None:
 def put(value: Value, member: bytes, score: float) -> float | None:
     """Set a member's score, and return its previous score, or None if it is new."""
     members, order = value.trees
-    old: float | None = members.put(place_of(member), score)
+    old: float | None = members.put(member_key(member), score)
     if old is None:
         order.put(sortable(score) + member)
     elif old != score:
@@ -66,7 +74,7 @@ def put(value: Value, member: bytes, score: float) -> float | None:
 
 def contents(found: list[Scored]) -> tuple[tuple[list[bytes], list[float]], tuple[list[bytes], list[float]]]:
     """Return the arguments of `Value.fill` for distinct scored members in any order."""
-    members = sorted([(place_of(member), score) for member, score in found])
+    members = sorted([(member_key(member), score) for member, score in found])
     order = sorted([sortable(score) + member for member, score in found])
     return ([place for place, _ in members], [score for _, score in members]), (order, [])
 
@@ -74,7 +82,7 @@ def contents(found: list[Scored]) -> tuple[tuple[list[bytes], list[float]], tupl
 def remove(value: Value, member: bytes) -> bool:
     """Remove a member, and return True if it existed."""
     members, order = value.trees
-    place = place_of(member)
+    place = member_key(member)
     score = members.get(place)
     if score is None:
         return False
@@ -92,26 +100,26 @@ def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, st
         return found
     order.cut(start, stop)
     for member, _ in found:
-        members.remove(place_of(member))
-    ctx.keep(key, value)
+        members.remove(member_key(member))
+    ctx.save(key, value)
     return found
 
 
 def scored(order: Tree, start: int, stop: int) -> list[Scored]:
     """Return the members with ranks [start, stop) and their scores."""
-    few(stop - start)
+    check_count(stop - start)
     return members_at(order.span_keys(start, stop))
 
 
 def members_at(places: list[bytes]) -> list[Scored]:
     """Decode keys of the score-ordered tree into (member, score) pairs."""
-    return [(place[SCORE_BYTES:], score_of(place)) for place in light(places)]
+    return [(place[SCORE_BYTES:], score_of(place)) for place in check_bytes(places)]
 
 
-def by_score(order: Tree, least: bytes, most: bytes) -> tuple[int, int]:
+def by_score(order: Tree, low: bytes, high: bytes) -> tuple[int, int]:
     """Return the ranks [start, stop) of a score range such as `(1` to `+inf`."""
     ends = []
-    for text, outside in ((least, 1), (most, 0)):
+    for text, outside in ((low, 1), (high, 0)):
         excluded = text[:1] == b"("
         score = decimal(text[1:] if excluded else text, NOT_A_RANGE)
         ends.append(sortable(score, after=outside if excluded else 1 - outside))
@@ -119,29 +127,29 @@ def by_score(order: Tree, least: bytes, most: bytes) -> tuple[int, int]:
     return start, max(start, stop)
 
 
-def check_scores(least: bytes, most: bytes) -> None:
+def check_scores(low: bytes, high: bytes) -> None:
     """Raise `CommandError` unless both arguments are valid score bounds."""
-    for text in (least, most):
+    for text in (low, high):
         decimal(text.removeprefix(b"("), NOT_A_RANGE)
 
 
-def check_strings(least: bytes, most: bytes) -> None:
+def check_strings(low: bytes, high: bytes) -> None:
     """Raise `CommandError` unless both arguments are valid lexicographical bounds."""
-    for text in (least, most):
+    for text in (low, high):
         if text not in (b"-", b"+") and text[:1] not in (b"[", b"("):
             raise CommandError(NOT_A_STRING_RANGE)
 
 
-def by_string(order: Tree, least: bytes, most: bytes) -> tuple[int, int]:
+def by_string(order: Tree, low: bytes, high: bytes) -> tuple[int, int]:
     """Return the ranks [start, stop) of a lexicographical range such as `[a` to `+`.
 
     As in Redis, the result is meaningful only if all scores are equal.
     """
-    check_strings(least, most)
+    check_strings(low, high)
     score = order.at(0)[0][:SCORE_BYTES]
     mixed = order.at(len(order) - 1)[0][:SCORE_BYTES] != score
     ends = []
-    for text, outside in ((least, 1), (most, 0)):
+    for text, outside in ((low, 1), (high, 0)):
         if text in (b"-", b"+"):
             ends.append(0 if text == b"-" else len(order))
         else:
@@ -158,16 +166,18 @@ def _place_of(order: Tree, member: bytes) -> int:
 
 def score_reply(ctx: CommandContext, score: float) -> bytes:
     """Encode a score as a RESP3 double or a RESP2 bulk string."""
-    return b",%b\r\n" % text_of(score) if ctx.protocol == 3 else bulk(text_of(score))
+    return b",%b\r\n" % format_double(score) if ctx.protocol == 3 else bulk(format_double(score))
 
 
-def listed(ctx: CommandContext, found: list[Scored], with_scores: bool, in_pairs: bool = False) -> bytes:
+def members_reply(
+    ctx: CommandContext, found: list[Scored], with_scores: bool, in_pairs: bool = False
+) -> bytes:
     """Encode members as a reply. Scores, if requested, are nested in pairs in RESP3 or if
     `in_pairs` is set.
     """
     if not with_scores:
-        return strings(ctx, len(found), [[member for member, _ in found]])
+        return strings_reply(ctx, len(found), [[member for member, _ in found]])
     if in_pairs or ctx.protocol == 3:
         pairs = (array([bulk(member), score_reply(ctx, score)]) for member, score in found)
-        return gathered(ctx, len(found), pairs)
-    return strings(ctx, 2 * len(found), ((member, text_of(score)) for member, score in found))
+        return array_reply(ctx, len(found), pairs)
+    return strings_reply(ctx, 2 * len(found), ((member, format_double(score)) for member, score in found))

@@ -6,12 +6,12 @@ from collections.abc import Callable
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.store.command import LOOK, ONE_KEY, READ, TWO_KEYS, command
+from comity.store.command import ONE_KEY, PEEK, READ, TWO_KEYS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ZERO, bulk
-from comity.store.types.elements import drawn, place_of, scanned, text_of
+from comity.store.types.elements import format_double, member_key, random_positions, scan_elements
 from comity.store.types.lists import window
 from comity.store.types.sorted_sets.order import (
     Scored,
@@ -20,8 +20,8 @@ from comity.store.types.sorted_sets.order import (
     check_scores,
     check_strings,
     contents,
-    listed,
     members_at,
+    members_reply,
     score_reply,
     scored,
     sortable,
@@ -41,14 +41,14 @@ def zcard(ctx: CommandContext, args: list[bytes]) -> bytes:
 def zscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZSCORE: return the score of a member."""
     found = sorted_set(ctx, args[1])
-    score = None if found is None else found[0].get(place_of(args[2]))
+    score = None if found is None else found[0].get(member_key(args[2]))
     return ctx.null if score is None else score_reply(ctx, score)
 
 
 def zmscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZMSCORE: return the scores of several members."""
     found = sorted_set(ctx, args[1])
-    scores = [None if found is None else found[0].get(place_of(member)) for member in args[2:]]
+    scores = [None if found is None else found[0].get(member_key(member)) for member in args[2:]]
     return array([ctx.null if score is None else score_reply(ctx, score) for score in scores])
 
 
@@ -57,7 +57,7 @@ def _rank(ctx: CommandContext, args: list[bytes], reverse: bool) -> bytes:
     if len(args) > 4 or (len(args) == 4 and not with_score):
         raise syntax_error()
     found = sorted_set(ctx, args[1])
-    score = None if found is None else found[0].get(place_of(args[2]))
+    score = None if found is None else found[0].get(member_key(args[2]))
     if found is None or score is None:
         return ctx.null_array if with_score else ctx.null
     rank = found[1].rank(sortable(score) + args[2])
@@ -104,7 +104,7 @@ def by_rank(order: Tree, first: bytes, last: bytes) -> tuple[int, int]:
 _CHECKS: dict[Ends, Callable[[bytes, bytes], None]] = {by_score: check_scores, by_string: check_strings}
 
 
-def between(
+def query_range(
     ctx: CommandContext, args: list[bytes], at: int, ends: Ends, options: frozenset[bytes]
 ) -> tuple[list[Scored], bool]:
     """Run a range query on the key at index `at`, and return (members, whether WITHSCORES was given).
@@ -172,44 +172,44 @@ _STORED = frozenset({b"BYSCORE", b"BYLEX", b"REV", b"LIMIT"})
 
 def zrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGE: return a range of members by rank, score or lexicographical order."""
-    return listed(ctx, *between(ctx, args, 1, by_rank, _STORED | _BY_RANK))
+    return members_reply(ctx, *query_range(ctx, args, 1, by_rank, _STORED | _BY_RANK))
 
 
 def zrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGE: deprecated form of ZRANGE with REV."""
-    return listed(ctx, *between(ctx, args, 1, by_rank, _BY_RANK | _REVERSED))
+    return members_reply(ctx, *query_range(ctx, args, 1, by_rank, _BY_RANK | _REVERSED))
 
 
 def zrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE."""
-    return listed(ctx, *between(ctx, args, 1, by_score, _BY_SCORE))
+    return members_reply(ctx, *query_range(ctx, args, 1, by_score, _BY_SCORE))
 
 
 def zrevrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE and REV."""
-    return listed(ctx, *between(ctx, args, 1, by_score, _BY_SCORE | _REVERSED))
+    return members_reply(ctx, *query_range(ctx, args, 1, by_score, _BY_SCORE | _REVERSED))
 
 
 def zrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGEBYLEX: deprecated form of ZRANGE with BYLEX."""
-    return listed(ctx, *between(ctx, args, 1, by_string, _BY_STRING))
+    return members_reply(ctx, *query_range(ctx, args, 1, by_string, _BY_STRING))
 
 
 def zrevrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGEBYLEX: deprecated form of ZRANGE with BYLEX and REV."""
-    return listed(ctx, *between(ctx, args, 1, by_string, _BY_STRING | _REVERSED))
+    return members_reply(ctx, *query_range(ctx, args, 1, by_string, _BY_STRING | _REVERSED))
 
 
 def zrangestore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGESTORE: store a range of members."""
-    found, _ = between(ctx, args, 2, by_rank, _STORED)
+    found, _ = query_range(ctx, args, 2, by_rank, _STORED)
     return store(ctx, args[1], found)
 
 
 def store(ctx: CommandContext, key: bytes, found: list[Scored]) -> bytes:
     """Replace `key` with a sorted set of these members, and return their number as the reply."""
-    ctx.visit(len(found))
-    ctx.make(2 * sum(len(member) + ENTRY_BYTES for member, _ in found))
+    ctx.charge_visits(len(found))
+    ctx.charge_bytes(2 * sum(len(member) + ENTRY_BYTES for member, _ in found))
     ctx.delete(key)
     if found:
         ctx.put(key, new_value(SORTED_SET, ctx.rows).fill(*contents(found)))
@@ -226,17 +226,17 @@ def zrandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
     if trees is None or not count:
         return ctx.null if len(args) == 2 else b"*0\r\n"
     order = trees[1]
-    found = members_at([order.at(place)[0] for place in drawn(ctx, order, count)])
-    return bulk(found[0][0]) if len(args) == 2 else listed(ctx, found, with_scores)
+    found = members_at([order.at(place)[0] for place in random_positions(ctx, order, count)])
+    return bulk(found[0][0]) if len(args) == 2 else members_reply(ctx, found, with_scores)
 
 
 def zscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZSCAN: iterate over the members of a sorted set."""
     trees = sorted_set(ctx, args[1])
-    following, found, valued = scanned(ctx, args, None if trees is None else trees[0])
+    following, found, valued = scan_elements(ctx, args, None if trees is None else trees[0])
     parts = []
     for member, score in found:
-        parts += [bulk(member), bulk(text_of(score))] if valued else [bulk(member)]  # type: ignore[arg-type]
+        parts += [bulk(member), bulk(format_double(score))] if valued else [bulk(member)]  # type: ignore[arg-type]
     return array([bulk(b"%d" % following), array(parts)])
 
 
@@ -247,7 +247,7 @@ _FROM = ("OW update", "RO access")
 COMMANDS = (
     command(
         "ZCARD key", 2, "readonly fast", zcard, "sorted-set", "1.2.0", "Count the members of a sorted set",
-        key=ONE_KEY, access=LOOK,
+        key=ONE_KEY, access=PEEK,
     ),
     command(
         "ZSCORE key member", 3, "readonly fast", zscore, "sorted-set", "1.2.0",

@@ -14,10 +14,10 @@ from comity.store.types.streams.state import (
     UNKNOWN,
     ZERO_ID,
     Consumer,
-    Facts,
     Group,
-    facts_of,
-    made,
+    StreamMetadata,
+    make_id,
+    metadata_of,
     pack,
     unpack,
 )
@@ -33,7 +33,7 @@ ENTRIES = 100
 """The number of entries written to each listpack."""
 DELETED, SAME_FIELDS = 1, 2
 """The flags of a stream entry in a listpack."""
-MOST_READ = 1 << 63
+INT64_LIMIT = 1 << 63
 
 
 def _id(place: bytes) -> bytes:
@@ -59,12 +59,12 @@ def _pack(found: list[tuple[bytes, bytes]]) -> bytes:
 
 def _signed(number: int) -> int:
     """Wrap a number to a signed 64-bit integer."""
-    return (number + MOST_READ) % (2 * MOST_READ) - MOST_READ
+    return (number + INT64_LIMIT) % (2 * INT64_LIMIT) - INT64_LIMIT
 
 
-def written(value: Value) -> bytes:
+def encode_stream(value: Value) -> bytes:
     """Encode a stream as a DUMP payload without the footer."""
-    tree, facts = value.trees[0], facts_of(value)
+    tree, facts = value.trees[0], metadata_of(value)
     starts = range(0, len(tree), ENTRIES)
     parts = [bytes((NEWEST,)), length(len(starts))]
     for start in starts:
@@ -74,16 +74,22 @@ def written(value: Value) -> bytes:
     parts += [length(len(tree)), _id(facts.last), _id(first), _id(facts.deleted), length(facts.added)]
     parts.append(length(len(facts.groups)))
     for name, group in facts.groups.items():
-        waiting = PendingEntries(value, group)
-        places = waiting.all()
-        parts += [string(name), _id(group.last), length(group.read % (2 * MOST_READ)), length(len(places))]
+        pel = PendingEntries(value, group)
+        places = pel.all()
+        parts += [string(name), _id(group.last), length(group.read % (2 * INT64_LIMIT)), length(len(places))]
         for place in places:
-            _, at_ms, times = waiting.get(place)
+            _, at_ms, times = pel.get(place)
             parts += [place, _time(at_ms), length(times)]
         parts.append(length(len(group.consumers)))
-        for who, consumer in group.consumers.items():
-            own = waiting.of(consumer)
-            parts += [string(who), _time(consumer.seen_ms), _time(consumer.active_ms), length(len(own)), *own]
+        for consumer_name, consumer in group.consumers.items():
+            own = pel.of(consumer)
+            parts += [
+                string(consumer_name),
+                _time(consumer.seen_ms),
+                _time(consumer.active_ms),
+                length(len(own)),
+                *own,
+            ]
     return b"".join(parts)
 
 
@@ -107,22 +113,24 @@ def _entries(master: bytes, elements: list[bytes]) -> Iterator[tuple[bytes, list
         if not flags & DELETED:
             count -= 1
             yield (
-                made((first_ms + later_ms) % (2 * MOST_READ), (first_sequence + later) % (2 * MOST_READ)),
+                make_id(
+                    (first_ms + later_ms) % (2 * INT64_LIMIT), (first_sequence + later) % (2 * INT64_LIMIT)
+                ),
                 pairs,
             )
 
 
-class _Stream(Reader):
+class _StreamReader(Reader):
     """An RDB reader with the field types of streams."""
 
     def id(self) -> bytes:
         """Read a stream ID stored as two lengths."""
-        return made(self.length()[0], self.length()[0])
+        return make_id(self.length()[0], self.length()[0])
 
     def count(self) -> int:
         """Read a counter, which must fit in a signed 64-bit integer."""
         found = self.length()[0]
-        if found >= MOST_READ:
+        if found >= INT64_LIMIT:
             raise FormatError("a count that is none")
         return found
 
@@ -131,17 +139,17 @@ class _Stream(Reader):
         return int.from_bytes(self.take(8), "little", signed=True)
 
 
-def read(ctx: CommandContext, data: bytes) -> Value:
+def decode_stream(ctx: CommandContext, data: bytes) -> Value:
     """Decode a stream from a DUMP payload without its footer, or raise `FormatError`."""
     value = new_value(STREAM, ctx.rows)
     try:
-        return _read(value, _Stream(data[1:]), data[0])
+        return _read(value, _StreamReader(data[1:]), data[0])
     except (FormatError, ValueError, OverflowError, StopIteration, RuntimeError, KeyError) as error:
         ctx.discard(value)
         raise FormatError(f"a stream that is none: {error!r}") from None
 
 
-def _read(value: Value, reader: _Stream, form: int) -> Value:
+def _read(value: Value, reader: _StreamReader, form: int) -> Value:
     tree, last = value.trees[0], b""
     for _ in range(reader.length()[0]):
         master = reader.string()
@@ -152,7 +160,7 @@ def _read(value: Value, reader: _Stream, form: int) -> Value:
             tree.put(place, pack(fields))
     if reader.length()[0] != len(tree):
         raise FormatError("another number of entries than it says")
-    facts = Facts(last=reader.id(), added=len(tree))
+    facts = StreamMetadata(last=reader.id(), added=len(tree))
     if form > OLDEST:
         reader.id()
         facts = facts._replace(deleted=reader.id(), added=reader.count())
@@ -166,25 +174,25 @@ def _read(value: Value, reader: _Stream, form: int) -> Value:
     return value
 
 
-def _group(reader: _Stream, value: Value, facts: Facts, form: int) -> Facts:
+def _group(reader: _StreamReader, value: Value, facts: StreamMetadata, form: int) -> StreamMetadata:
     """Read one consumer group into the stream, and return the updated metadata."""
     name, last = reader.string(), reader.id()
     if name in facts.groups:
         raise FormatError("a group that is there twice")
-    read = reader.length()[0] if form > OLDEST else MOST_READ
+    read = reader.length()[0] if form > OLDEST else INT64_LIMIT
     number = facts.numbers + 1
-    group = Group(number, last, read if read < MOST_READ else UNKNOWN, {})
+    group = Group(number, last, read if read < INT64_LIMIT else UNKNOWN, {})
     pending = {reader.take(16): (reader.time(), reader.count()) for _ in range(reader.length()[0])}
-    waiting = PendingEntries(value, group)
+    pel = PendingEntries(value, group)
     for _ in range(reader.length()[0]):
         number += 1
-        who, seen_ms = reader.string(), reader.time()
+        consumer_name, seen_ms = reader.string(), reader.time()
         consumer = Consumer(number, seen_ms, reader.time() if form == NEWEST else seen_ms)
-        if group.consumers.setdefault(who, consumer) is not consumer:
+        if group.consumers.setdefault(consumer_name, consumer) is not consumer:
             raise FormatError("a consumer that is there twice")
         for _ in range(reader.length()[0]):
             place = reader.take(16)
-            waiting.deliver(place, consumer, *pending.pop(place))
+            pel.deliver(place, consumer, *pending.pop(place))
     if pending:
         raise FormatError("entries that are pending for nobody")
     return facts._replace(groups={**facts.groups, name: group}, numbers=number)

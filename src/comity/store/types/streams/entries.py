@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
-from comity.store.command import ALL_KEYS, LOOK, ONE_KEY, READ, UPDATE, command
+from comity.store.command import ALL_KEYS, ONE_KEY, PEEK, READ, UPDATE, command
 from comity.store.commands.arguments import NO_SUCH_KEY, arity_error, integer, positive, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
@@ -16,23 +16,23 @@ from comity.store.types.elements import TOO_LONG
 from comity.store.types.streams.state import (
     LAST_ID,
     ZERO_ID,
-    Facts,
-    between,
-    ends,
+    StreamMetadata,
     entries,
-    facts_of,
-    id_of,
-    made,
+    entries_between,
+    format_id,
+    make_id,
+    metadata_of,
     next_id,
     number,
     pack,
+    parse_id,
+    parse_id_range,
     stream,
-    text_of,
 )
 from comity.store.values.tree import Tree
 from comity.store.values.value import STREAM
 
-HUNDRED = 100
+NODE_ENTRIES = 100
 """The entries per node in Redis, which approximate (`~`) trimming emulates."""
 
 UNBALANCED = b"ERR Unbalanced '%b' list of streams: for each stream key an ID or %b must be specified."
@@ -44,11 +44,11 @@ class _Trim(NamedTuple):
 
     length: int = -1
     """The MAXLEN threshold, or -1 if there is none."""
-    least: bytes = ZERO_ID
+    min_id: bytes = ZERO_ID
     """The MINID threshold: entries with lower IDs are removed."""
-    about: bool = False
+    approximate: bool = False
     """Whether trimming is approximate (`~`), and so removes only whole nodes of `NODE_ENTRIES`."""
-    most: int = -1
+    limit: int = -1
     """The maximum number of entries to remove (LIMIT), or -1 for no limit."""
 
 
@@ -69,8 +69,8 @@ def _trim_of(words: list[bytes], at: int) -> tuple[_Trim, int]:
         if trim.length < 0:
             raise CommandError(b"ERR The MAXLEN argument must be >= 0.")
     else:
-        trim = _Trim(least=id_of(words[at]))
-    trim = trim._replace(about=about)
+        trim = _Trim(min_id=parse_id(words[at]))
+    trim = trim._replace(approximate=about)
     at += 1
     if at < len(words) and words[at].upper() == b"LIMIT":
         if not about:
@@ -78,19 +78,19 @@ def _trim_of(words: list[bytes], at: int) -> tuple[_Trim, int]:
         if at + 1 == len(words):
             raise syntax_error()
         limit = positive(words[at + 1], b"ERR The LIMIT argument must be >= 0.")
-        trim = trim._replace(most=limit or -1)
+        trim = trim._replace(limit=limit or -1)
         at += 2
     return trim, at
 
 
 def _trimmed(tree: Tree, trim: _Trim, added: int) -> int:
     """Trim a stream that has had `added` entries in total, and return the number removed."""
-    gone = max(0, len(tree) - trim.length if trim.length >= 0 else tree.rank(trim.least))
-    if trim.most >= 0:
-        gone = min(gone, trim.most)
-    if trim.about and gone < len(tree):
+    gone = max(0, len(tree) - trim.length if trim.length >= 0 else tree.rank(trim.min_id))
+    if trim.limit >= 0:
+        gone = min(gone, trim.limit)
+    if trim.approximate and gone < len(tree):
         # Redis removes only whole nodes.
-        gone = max(0, gone - (added - len(tree) + gone) % HUNDRED)
+        gone = max(0, gone - (added - len(tree) + gone) % NODE_ENTRIES)
     tree.cut(0, gone)
     return gone
 
@@ -98,13 +98,13 @@ def _trimmed(tree: Tree, trim: _Trim, added: int) -> int:
 def _new_id(ctx: CommandContext, text: bytes, last: bytes) -> bytes:
     """Return the ID for a new entry from XADD's ID argument. It must be greater than `last`."""
     if text == b"*":
-        place = max(made(ctx.now_ms, 0), next_id(last) if last != LAST_ID else LAST_ID)
+        place = max(make_id(ctx.now_ms, 0), next_id(last) if last != LAST_ID else LAST_ID)
     elif text.endswith(b"-*"):
-        place = made(number(text[:-2]), 0)
+        place = make_id(number(text[:-2]), 0)
         if place[:8] == last[:8]:
             place = next_id(last) if last[8:] != b"\xff" * 8 else last
     else:
-        place = id_of(text)
+        place = parse_id(text)
     if place <= last:
         if last == LAST_ID:
             raise CommandError(b"ERR The stream has exhausted the last possible ID, unable to add more items")
@@ -127,20 +127,20 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     fields = args[at + 1 :]
     if not fields or len(fields) % 2:
         raise arity_error(args[0])
-    if args[at] != b"*" and not args[at].endswith(b"-*") and id_of(args[at]) == ZERO_ID:
+    if args[at] != b"*" and not args[at].endswith(b"-*") and parse_id(args[at]) == ZERO_ID:
         raise CommandError(b"ERR The ID specified in XADD must be greater than 0-0")
     if not creates and ctx.value(args[1], STREAM) is None:
         return ctx.null
-    value = ctx.change(args[1], STREAM)
-    tree, (last, deleted, added, groups, numbers) = value.trees[0], facts_of(value)
+    value = ctx.for_update(args[1], STREAM)
+    tree, (last, deleted, added, groups, numbers) = value.trees[0], metadata_of(value)
     place = _new_id(ctx, args[at], last)
     tree.put(place, pack(fields))
-    value.facts = Facts(place, deleted, added + 1, groups, numbers)
+    value.facts = StreamMetadata(place, deleted, added + 1, groups, numbers)
     if trim is not _NO_TRIM:
         _trimmed(tree, trim, added + 1)
-    ctx.keep(args[1], value)
-    ctx.arrive(args[1])
-    return bulk(text_of(place))
+    ctx.save(args[1], value)
+    ctx.signal_ready(args[1])
+    return bulk(format_id(place))
 
 
 def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -152,10 +152,10 @@ def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise syntax_error()
     if ctx.value(args[1], STREAM) is None:
         return ZERO
-    value = ctx.change(args[1], STREAM)
-    gone = _trimmed(value.trees[0], trim, facts_of(value).added)
+    value = ctx.for_update(args[1], STREAM)
+    gone = _trimmed(value.trees[0], trim, metadata_of(value).added)
     if gone:
-        ctx.keep(args[1], value)
+        ctx.save(args[1], value)
     return count_of(gone)
 
 
@@ -163,19 +163,19 @@ def xdel(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XDEL: remove entries of a stream."""
     if ctx.value(args[1], STREAM) is None:
         return ZERO
-    places = [id_of(text) for text in args[2:]]
-    value = ctx.change(args[1], STREAM)
+    places = [parse_id(text) for text in args[2:]]
+    value = ctx.for_update(args[1], STREAM)
     gone = [place for place in places if value.trees[0].remove(place)]
     if gone:
-        facts = facts_of(value)
+        facts = metadata_of(value)
         value.facts = facts._replace(deleted=max(facts.deleted, *gone))
-        ctx.keep(args[1], value)
+        ctx.save(args[1], value)
     return count_of(len(gone))
 
 
 def xsetid(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XSETID: set the last ID of a stream."""
-    last = id_of(args[2])
+    last = parse_id(args[2])
     added, deleted = -1, b""
     for at in range(3, len(args), 2):
         option = args[at].upper()
@@ -186,7 +186,7 @@ def xsetid(ctx: CommandContext, args: list[bytes]) -> bytes:
             if added < 0:
                 raise CommandError(b"ERR entries_added must be positive")
         else:
-            deleted = id_of(args[at + 1])
+            deleted = parse_id(args[at + 1])
             if deleted > last:
                 raise CommandError(
                     b"ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id"
@@ -204,11 +204,11 @@ def xsetid(ctx: CommandContext, args: list[bytes]) -> bytes:
             raise CommandError(
                 b"ERR The entries_added specified in XSETID is smaller than the target stream length"
             )
-    value = ctx.change(args[1], STREAM)
-    value.facts = Facts(
+    value = ctx.for_update(args[1], STREAM)
+    value.facts = StreamMetadata(
         last, deleted or facts.deleted, added if added >= 0 else facts.added, facts.groups, facts.numbers
     )
-    ctx.keep(args[1], value)
+    ctx.save(args[1], value)
     return OK
 
 
@@ -219,7 +219,7 @@ def xlen(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _range(ctx: CommandContext, args: list[bytes], start: bytes, end: bytes, reverse: bool) -> bytes:
-    first, last = ends(start, end)
+    first, last = parse_id_range(start, end)
     count = -1
     for at in range(4, len(args), 2):
         if args[at].upper() != b"COUNT" or at + 1 == len(args):
@@ -228,7 +228,7 @@ def _range(ctx: CommandContext, args: list[bytes], start: bytes, end: bytes, rev
     found = stream(ctx, args[1])
     if found is None:
         return b"*0\r\n"
-    return entries(between(found[0], first, last, count, reverse), ctx) if count else ctx.null_array
+    return entries(entries_between(found[0], first, last, count, reverse), ctx) if count else ctx.null_array
 
 
 def xrange_(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -241,17 +241,17 @@ def xrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     return _range(ctx, args, args[3], args[2], reverse=True)
 
 
-class Asked(NamedTuple):
+class ReadArguments(NamedTuple):
     """The parsed arguments that XREAD and XREADGROUP share."""
 
-    most: int
+    limit: int
     """The maximum number of entries per stream (COUNT), or -1 for no limit."""
     keys: list[bytes]
     ids: list[bytes]
     no_ack: bool = False
 
 
-def asked(args: list[bytes], at: int) -> Asked:
+def parse_read_arguments(args: list[bytes], at: int) -> ReadArguments:
     """Parse the arguments of XREAD or XREADGROUP from index `at` on."""
     count, no_ack = -1, False
     name = args[0].lower()
@@ -264,7 +264,7 @@ def asked(args: list[bytes], at: int) -> Asked:
                 wanted = b"'>'" if name == b"xreadgroup" else b"'$'"
                 raise CommandError(UNBALANCED % (name, wanted))
             half = len(rest) // 2
-            return Asked(count, rest[:half], rest[half:], no_ack)
+            return ReadArguments(count, rest[:half], rest[half:], no_ack)
         if option == b"COUNT" and at < len(args):
             count = max(0, integer(args[at])) or -1
             at += 1
@@ -282,7 +282,7 @@ def asked(args: list[bytes], at: int) -> Asked:
     raise syntax_error()
 
 
-def streams(ctx: CommandContext, found: list[tuple[bytes, bytes]]) -> bytes:
+def streams_reply(ctx: CommandContext, found: list[tuple[bytes, bytes]]) -> bytes:
     """Encode (key, encoded entries) pairs as the reply of XREAD or XREADGROUP, which is null if there are
     none.
     """
@@ -295,32 +295,32 @@ def streams(ctx: CommandContext, found: list[tuple[bytes, bytes]]) -> bytes:
 
 def xread(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XREAD: read the entries after the given IDs from streams."""
-    wanted = asked(args, 1)
+    wanted = parse_read_arguments(args, 1)
     after = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
         stream(ctx, key)  # Raises WRONGTYPE for another type.
-        after.append(text if text in (b"$", b"+") else id_of(text))
+        after.append(text if text in (b"$", b"+") else parse_id(text))
     found, room = [], ctx.limits.answer_bytes
     for key, place in zip(wanted.keys, after, strict=True):
         held = stream(ctx, key)
         if held is None or place in (b"$", LAST_ID):
             continue
         if place == b"+":
-            news = between(held[0], ZERO_ID, LAST_ID, 1, reverse=True)
+            news = entries_between(held[0], ZERO_ID, LAST_ID, 1, reverse=True)
         else:
-            news = between(held[0], next_id(place), LAST_ID, wanted.most)
+            news = entries_between(held[0], next_id(place), LAST_ID, wanted.limit)
         if news:
             found.append((key, entries(news, ctx)))
             room -= len(found[-1][1])
             if room < 0:
                 raise CommandError(TOO_LONG % ctx.limits.answer_bytes)
-    return streams(ctx, found)
+    return streams_reply(ctx, found)
 
 
 def last_ids(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.LASTID: return each stream's last ID, with which the node resolves `$` before it blocks."""
     held = [stream(ctx, key) for key in args[1:]]
-    return array([bulk(text_of(ZERO_ID if each is None else each[1].last)) for each in held])
+    return array([bulk(format_id(ZERO_ID if each is None else each[1].last)) for each in held])
 
 
 # fmt: off
@@ -349,7 +349,7 @@ COMMANDS = (
     ),
     command(
         "XLEN key", 2, "readonly fast", xlen, "stream", "5.0.0", "Count the entries of a stream",
-        key=ONE_KEY, access=LOOK,
+        key=ONE_KEY, access=PEEK,
     ),
     command(
         "XRANGE key start end [COUNT count]", -4, "readonly", xrange_, "stream", "5.0.0",
@@ -361,7 +361,7 @@ COMMANDS = (
     ),
     command(
         "COMITY.LASTID key...", -2, "readonly fast", last_ids, "stream", "7.0.0",
-        "Return the last ID of each stream", key=ALL_KEYS, access=LOOK, complexity="O(N) in the streams",
+        "Return the last ID of each stream", key=ALL_KEYS, access=PEEK, complexity="O(N) in the streams",
     ),
     command(
         "XREAD [COUNT count] [BLOCK milliseconds] STREAMS key... id...", -4,

@@ -9,24 +9,24 @@ from comity.store.commands.arguments import arity_error, integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ONE, ZERO
-from comity.store.types.elements import hand_out
-from comity.store.types.streams.entries import asked, streams
+from comity.store.types.elements import charge_removed
+from comity.store.types.streams.entries import parse_read_arguments, streams_reply
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
     LAST_ID,
     UNKNOWN,
     ZERO_ID,
     Consumer,
-    Facts,
     Group,
-    between,
-    counted,
+    StreamMetadata,
     entries,
+    entries_between,
+    entries_up_to,
     entry,
-    facts_of,
     has_gap,
-    id_of,
+    metadata_of,
     next_id,
+    parse_id,
     stream,
 )
 from comity.store.values.value import STREAM, Value
@@ -42,7 +42,7 @@ def no_group(key: bytes, group: bytes) -> CommandError:
     return CommandError(b"NOGROUP No such consumer group '%b' for key name '%b'" % (group, key))
 
 
-def with_group(facts: Facts, name: bytes, group: Group | None) -> Facts:
+def with_group(facts: StreamMetadata, name: bytes, group: Group | None) -> StreamMetadata:
     """Return stream metadata with the group `name` replaced by `group`, or removed if that is None."""
     groups = {each: held for each, held in facts.groups.items() if each != name}
     if group is not None:
@@ -50,23 +50,25 @@ def with_group(facts: Facts, name: bytes, group: Group | None) -> Facts:
     return facts._replace(groups=groups)
 
 
-def with_consumer(facts: Facts, name: bytes, who: bytes, now_ms: int, active: bool) -> tuple[Facts, Consumer]:
+def with_consumer(
+    facts: StreamMetadata, name: bytes, consumer_name: bytes, now_ms: int, active: bool
+) -> tuple[StreamMetadata, Consumer]:
     """Create or update a consumer, and return the new stream metadata and the consumer.
 
     Its seen time becomes `now_ms`, and so does its active time if `active` is set.
     """
     group = facts.groups[name]
-    consumer = group.consumers.get(who)
+    consumer = group.consumers.get(consumer_name)
     if consumer is None:
         facts = facts._replace(numbers=facts.numbers + 1)
         consumer = Consumer(facts.numbers, now_ms, -1)
     consumer = Consumer(consumer.number, now_ms, now_ms if active else consumer.active_ms)
-    group = group._replace(consumers={**group.consumers, who: consumer})
+    group = group._replace(consumers={**group.consumers, consumer_name: consumer})
     return with_group(facts, name, group), consumer
 
 
-def _place(facts: Facts, text: bytes) -> bytes:
-    return {b"$": facts.last, b"-": ZERO_ID, b"+": LAST_ID}.get(text) or id_of(text)
+def _place(facts: StreamMetadata, text: bytes) -> bytes:
+    return {b"$": facts.last, b"-": ZERO_ID, b"+": LAST_ID}.get(text) or parse_id(text)
 
 
 def _read_count(words: list[bytes], at: int) -> int:
@@ -88,18 +90,18 @@ def _create(ctx: CommandContext, args: list[bytes]) -> bytes:
     found = stream(ctx, args[2])
     if found is None and not makes:
         raise CommandError(NO_KEY)
-    facts = Facts() if found is None else found[1]
+    facts = StreamMetadata() if found is None else found[1]
     place = _place(facts, args[4])
     if args[3] in facts.groups:
         raise CommandError(b"BUSYGROUP Consumer Group name already exists")
-    value = ctx.change(args[2], STREAM)
+    value = ctx.for_update(args[2], STREAM)
     facts = facts._replace(numbers=facts.numbers + 1)
     value.facts = with_group(facts, args[3], Group(facts.numbers, place, read, {}))
-    ctx.keep(args[2], value)
+    ctx.save(args[2], value)
     return OK
 
 
-def _held(ctx: CommandContext, args: list[bytes]) -> tuple[Value, Facts, Group]:
+def _writable_group(ctx: CommandContext, args: list[bytes]) -> tuple[Value, StreamMetadata, Group]:
     """Return the writable stream, its metadata and the group that an XGROUP command names."""
     found = stream(ctx, args[2])
     if found is None:
@@ -107,14 +109,14 @@ def _held(ctx: CommandContext, args: list[bytes]) -> tuple[Value, Facts, Group]:
     group = found[1].groups.get(args[3])
     if group is None:
         raise no_group(args[2], args[3])
-    return ctx.change(args[2], STREAM), found[1], group
+    return ctx.for_update(args[2], STREAM), found[1], group
 
 
 def _set_id(ctx: CommandContext, args: list[bytes]) -> bytes:
     read = _read_count(args, 5)
-    value, facts, group = _held(ctx, args)
+    value, facts, group = _writable_group(ctx, args)
     value.facts = with_group(facts, args[3], group._replace(last=_place(facts, args[4]), read=read))
-    ctx.keep(args[2], value)
+    ctx.save(args[2], value)
     return OK
 
 
@@ -124,32 +126,32 @@ def _destroy(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(NO_KEY)
     if args[3] not in found[1].groups:
         return ZERO
-    value, facts, group = _held(ctx, args)
-    PendingEntries(value, group).forget_all()
+    value, facts, group = _writable_group(ctx, args)
+    PendingEntries(value, group).clear()
     value.facts = with_group(facts, args[3], None)
-    ctx.keep(args[2], value)
-    ctx.arrive(args[2])  # Wake the group's blocked consumers, so that they get an error.
+    ctx.save(args[2], value)
+    ctx.signal_ready(args[2])  # Wake the group's blocked consumers, so that they get an error.
     return ONE
 
 
 def _create_consumer(ctx: CommandContext, args: list[bytes]) -> bytes:
-    value, facts, group = _held(ctx, args)
+    value, facts, group = _writable_group(ctx, args)
     if args[4] in group.consumers:
         return ZERO
     value.facts, _ = with_consumer(facts, args[3], args[4], ctx.now_ms, active=False)
-    ctx.keep(args[2], value)
+    ctx.save(args[2], value)
     return ONE
 
 
 def _delete_consumer(ctx: CommandContext, args: list[bytes]) -> bytes:
-    value, facts, group = _held(ctx, args)
+    value, facts, group = _writable_group(ctx, args)
     consumer = group.consumers.get(args[4])
     if consumer is None:
         return ZERO
-    gone = PendingEntries(value, group).forget(consumer)
+    gone = PendingEntries(value, group).remove_consumer(consumer)
     consumers = {name: held for name, held in group.consumers.items() if name != args[4]}
     value.facts = with_group(facts, args[3], group._replace(consumers=consumers))
-    ctx.keep(args[2], value)
+    ctx.save(args[2], value)
     return count_of(gone)
 
 
@@ -171,8 +173,8 @@ def xgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
         return array([simple(f"XGROUP {name.decode()} key group ...") for name in _SUBCOMMANDS])
     if sub not in _SUBCOMMANDS:
         raise CommandError(b"ERR unknown subcommand '%b'. Try XGROUP HELP." % args[1][:128])
-    apply, least, most = _SUBCOMMANDS[sub]
-    if not least <= len(args) <= most + (sub == b"CREATE"):
+    apply, min_args, max_args = _SUBCOMMANDS[sub]
+    if not min_args <= len(args) <= max_args + (sub == b"CREATE"):
         raise arity_error(b"xgroup|" + sub)
     return apply(ctx, args)
 
@@ -181,9 +183,9 @@ def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XREADGROUP: read entries as a consumer in a group."""
     if args[1].upper() != b"GROUP":
         raise syntax_error()
-    name, who = args[2], args[3]
-    wanted = asked(args, 4)
-    places = [None if text == b">" else id_of(text) for text in wanted.ids]
+    name, consumer_name = args[2], args[3]
+    wanted = parse_read_arguments(args, 4)
+    places = [None if text == b">" else parse_id(text) for text in wanted.ids]
     for key in wanted.keys:
         held = stream(ctx, key)
         if held is None or name not in held[1].groups:
@@ -194,36 +196,36 @@ def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
     fields = [
         each
         for key, place in zip(wanted.keys, places, strict=True)
-        for each in _due(ctx, key, name, who, place, wanted.most)
+        for each in _fields_to_deliver(ctx, key, name, consumer_name, place, wanted.limit)
     ]
-    hand_out(ctx, fields)
+    charge_removed(ctx, fields)
     found = []
     for key, place in zip(wanted.keys, places, strict=True):
-        value = ctx.change(key, STREAM)
+        value = ctx.for_update(key, STREAM)
         shown = (
-            _news(ctx, value, name, who, wanted.most, wanted.no_ack)
+            _deliver_new(ctx, value, name, consumer_name, wanted.limit, wanted.no_ack)
             if place is None
-            else _history(ctx, value, name, who, place, wanted.most)
+            else _deliver_pending(ctx, value, name, consumer_name, place, wanted.limit)
         )
-        ctx.keep(key, value)
+        ctx.save(key, value)
         if shown is not None:
             found.append((key, shown))
-    return streams(ctx, found)
+    return streams_reply(ctx, found)
 
 
-def _due(
-    ctx: CommandContext, key: bytes, name: bytes, who: bytes, after: bytes | None, count: int
+def _fields_to_deliver(
+    ctx: CommandContext, key: bytes, name: bytes, consumer_name: bytes, after: bytes | None, count: int
 ) -> list[bytes]:
     """Return the packed fields that XREADGROUP will deliver: new entries, or pending ones after the ID
     `after`.
     """
     value = ctx.value(key, STREAM)
     assert value is not None
-    tree, group = value.trees[0], facts_of(value).groups[name]
+    tree, group = value.trees[0], metadata_of(value).groups[name]
     if after is None:
-        news = between(tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
+        news = entries_between(tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
         return [fields for _, fields in news]
-    consumer = group.consumers.get(who)
+    consumer = group.consumers.get(consumer_name)
     if consumer is None or after == LAST_ID:
         return []
     return [
@@ -232,39 +234,41 @@ def _due(
     ]
 
 
-def _news(
-    ctx: CommandContext, value: Value, name: bytes, who: bytes, count: int, no_ack: bool
+def _deliver_new(
+    ctx: CommandContext, value: Value, name: bytes, consumer_name: bytes, count: int, no_ack: bool
 ) -> bytes | None:
     """Deliver entries that are new to the group, and return their reply, or None if there are none."""
-    tree, facts = value.trees[0], facts_of(value)
+    tree, facts = value.trees[0], metadata_of(value)
     group = facts.groups[name]
-    news = between(tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
-    value.facts, consumer = with_consumer(facts, name, who, ctx.now_ms, active=bool(news))
+    news = entries_between(tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
+    value.facts, consumer = with_consumer(facts, name, consumer_name, ctx.now_ms, active=bool(news))
     if not news:
         return None
-    waiting, read = PendingEntries(value, group), group.read
+    pel, read = PendingEntries(value, group), group.read
     before, first = group.last, tree.at(0)[0]
     for place, _ in news:
         if read != UNKNOWN and before >= first and not has_gap(tree, facts, before):
             read += 1
         elif facts.added:
-            read = counted(tree, facts, place)
+            read = entries_up_to(tree, facts, place)
         before = place
         if not no_ack:
-            waiting.deliver(place, consumer, ctx.now_ms, 1)
-    facts = facts_of(value)
+            pel.deliver(place, consumer, ctx.now_ms, 1)
+    facts = metadata_of(value)
     value.facts = with_group(facts, name, facts.groups[name]._replace(last=news[-1][0], read=read))
     return entries(news, ctx)
 
 
-def _history(ctx: CommandContext, value: Value, name: bytes, who: bytes, after: bytes, count: int) -> bytes:
+def _deliver_pending(
+    ctx: CommandContext, value: Value, name: bytes, consumer_name: bytes, after: bytes, count: int
+) -> bytes:
     """Redeliver a consumer's pending entries after the ID `after`, and return their reply."""
-    facts = facts_of(value)
-    value.facts, consumer = with_consumer(facts, name, who, ctx.now_ms, active=False)
-    waiting, tree = PendingEntries(value, facts.groups[name]), value.trees[0]
-    places = waiting.of(consumer, next_id(after) if after != LAST_ID else LAST_ID, LAST_ID, count)
+    facts = metadata_of(value)
+    value.facts, consumer = with_consumer(facts, name, consumer_name, ctx.now_ms, active=False)
+    pel, tree = PendingEntries(value, facts.groups[name]), value.trees[0]
+    places = pel.of(consumer, next_id(after) if after != LAST_ID else LAST_ID, LAST_ID, count)
     for place in places:
-        waiting.deliver(place, consumer, ctx.now_ms, waiting.get(place)[2] + 1)
+        pel.deliver(place, consumer, ctx.now_ms, pel.get(place)[2] + 1)
     return array([entry(place, tree.get(place), ctx) for place in places])
 
 

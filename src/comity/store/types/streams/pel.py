@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from comity.store.types.elements import few
+from comity.store.types.elements import check_count
 from comity.store.types.streams.state import LAST_ID, ZERO_ID, Consumer, Group
 from comity.store.values.value import Value
 
@@ -33,7 +33,7 @@ class PendingEntries:
         start, stop = self.tree.rank(prefix + first), self.tree.rank(prefix + last + b"\0")
         if count >= 0:
             stop = min(stop, start + count)
-        few(stop - start)
+        check_count(stop - start)
         return [key[len(prefix) :] for key in self.tree.span_keys(start, stop)] if start < stop else []
 
     def __len__(self) -> int:
@@ -89,14 +89,14 @@ class PendingEntries:
         self.tree.remove(self._prefix_of(_unpack(held)[0]) + place)
         return True
 
-    def forget(self, consumer: Consumer) -> int:
+    def remove_consumer(self, consumer: Consumer) -> int:
         """Remove all of a consumer's pending entries, and return their number."""
         places = self.of(consumer)
         for place in places:
             self.acknowledge(place)
         return len(places)
 
-    def forget_all(self) -> None:
+    def clear(self) -> None:
         """Remove all pending entries of the group."""
         for prefix in (self.prefix, *map(self._prefix_of, self.consumers)):
             self.tree.cut(self.tree.rank(prefix), self.tree.rank(prefix + LAST_ID + b"\0"))

@@ -14,13 +14,13 @@ from comity.formats.resp import array
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
-from comity.store.types.elements import few, gathered
+from comity.store.types.elements import array_reply, check_count
 from comity.store.values.tree import Tree
 from comity.store.values.value import STREAM, Value
 
 ZERO_ID = bytes(16)
 LAST_ID = b"\xff" * 16
-MOST = (1 << 64) - 1
+MAX_ID_PART = (1 << 64) - 1
 INVALID = b"ERR Invalid stream ID specified as stream command argument"
 UNKNOWN = -1
 """The value of `Group.read` when the number of entries read is not known."""
@@ -47,7 +47,7 @@ class Group(NamedTuple):
     consumers: dict[bytes, Consumer]
 
 
-class Facts(NamedTuple):
+class StreamMetadata(NamedTuple):
     """The metadata of a stream. It is replaced, never mutated, because a flush may be encoding it."""
 
     last: bytes = ZERO_ID
@@ -60,15 +60,17 @@ class Facts(NamedTuple):
     """The number of groups and consumers ever created, from which their numbers are allocated."""
 
 
-def facts_of(value: Value) -> Facts:
+def metadata_of(value: Value) -> StreamMetadata:
     """Return a stream's metadata, converting it from its decoded msgpack form if needed."""
     held = value.facts
-    if held.__class__ is Facts:
+    if held.__class__ is StreamMetadata:
         return held
     if held is None:
-        return Facts()
+        return StreamMetadata()
     last, deleted, added, groups, numbers = held
-    return Facts(last, deleted, added, {name: _group(group) for name, group in groups.items()}, numbers)
+    return StreamMetadata(
+        last, deleted, added, {name: _group(group) for name, group in groups.items()}, numbers
+    )
 
 
 def _group(held: list[Any]) -> Group:
@@ -76,36 +78,36 @@ def _group(held: list[Any]) -> Group:
     return Group(number, last, read, {name: Consumer(*consumer) for name, consumer in consumers.items()})
 
 
-def stream(ctx: CommandContext, key: bytes) -> tuple[Tree, Facts] | None:
+def stream(ctx: CommandContext, key: bytes) -> tuple[Tree, StreamMetadata] | None:
     """Return the (entry tree, metadata) of a stream for reading, or None if the key does not exist."""
     value = ctx.value(key, STREAM)
-    return None if value is None else (value.trees[0], facts_of(value))
+    return None if value is None else (value.trees[0], metadata_of(value))
 
 
 # -- ids
 
 
-def made(milliseconds: int, sequence: int) -> bytes:
+def make_id(milliseconds: int, sequence: int) -> bytes:
     """Encode a stream ID as 16 bytes."""
     return (milliseconds << 64 | sequence).to_bytes(16, "big")
 
 
-def text_of(place: bytes) -> bytes:
+def format_id(place: bytes) -> bytes:
     """Format a stream ID as `milliseconds-sequence`."""
     return b"%d-%d" % (int.from_bytes(place[:8], "big"), int.from_bytes(place[8:16], "big"))
 
 
 def number(text: bytes) -> int:
     """Parse one half of a stream ID as an unsigned 64-bit integer."""
-    if not text.isdigit() or len(text) > 20 or int(text) > MOST:
+    if not text.isdigit() or len(text) > 20 or int(text) > MAX_ID_PART:
         raise CommandError(INVALID)
     return int(text)
 
 
-def id_of(text: bytes, sequence: int = 0) -> bytes:
+def parse_id(text: bytes, sequence: int = 0) -> bytes:
     """Parse a stream ID, using `sequence` if the text has only the milliseconds."""
     milliseconds, dash, rest = text.partition(b"-")
-    return made(number(milliseconds), number(rest) if dash else sequence)
+    return make_id(number(milliseconds), number(rest) if dash else sequence)
 
 
 def next_id(place: bytes) -> bytes:
@@ -118,26 +120,26 @@ def previous_id(place: bytes) -> bytes:
     return (int.from_bytes(place, "big") - 1).to_bytes(16, "big")
 
 
-def ends(start: bytes, end: bytes) -> tuple[bytes, bytes]:
+def parse_id_range(start: bytes, end: bytes) -> tuple[bytes, bytes]:
     """Parse range bounds such as `-` and `(5` into an inclusive pair of stream IDs."""
     if start in (b"-", b"+"):
         first = ZERO_ID if start == b"-" else LAST_ID
     elif start[:1] == b"(":
-        first = id_of(start[1:])
+        first = parse_id(start[1:])
         if first == LAST_ID:
             raise CommandError(b"ERR invalid start ID for the interval")
         first = next_id(first)
     else:
-        first = id_of(start)
+        first = parse_id(start)
     if end in (b"-", b"+"):
         last = ZERO_ID if end == b"-" else LAST_ID
     elif end[:1] == b"(":
-        last = id_of(end[1:], MOST if b"-" not in end else 0)
+        last = parse_id(end[1:], MAX_ID_PART if b"-" not in end else 0)
         if last == ZERO_ID:
             raise CommandError(b"ERR invalid end ID for the interval")
         last = previous_id(last)
     else:
-        last = id_of(end, MOST)
+        last = parse_id(end, MAX_ID_PART)
     return first, last
 
 
@@ -150,12 +152,12 @@ pack = msgspec.msgpack.Encoder().encode
 unpack = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
-def between(tree: Tree, first: bytes, last: bytes, count: int, reverse: bool = False) -> list[Entry]:
+def entries_between(tree: Tree, first: bytes, last: bytes, count: int, reverse: bool = False) -> list[Entry]:
     """Return up to `count` (-1 for all) entries from `first` to `last`, starting at the end if `reverse`."""
     start, stop = tree.rank(first), tree.rank(last + b"\0")
     if count >= 0:
         start, stop = (max(start, stop - count), stop) if reverse else (start, min(stop, start + count))
-    few(stop - start)
+    check_count(stop - start)
     found = (
         [pair for span in tree.spans(start, stop) for pair in zip(*span, strict=True)] if start < stop else []
     )
@@ -165,18 +167,18 @@ def between(tree: Tree, first: bytes, last: bytes, count: int, reverse: bool = F
 def entry(place: bytes, fields: bytes | None, ctx: CommandContext) -> bytes:
     """Encode a stream entry as a reply. `fields` is None for a deleted entry."""
     shown = ctx.null_array if fields is None else array([bulk(each) for each in unpack(fields)])
-    return array([bulk(text_of(place)), shown])
+    return array([bulk(format_id(place)), shown])
 
 
 def entries(found: list[Entry], ctx: CommandContext) -> bytes:
     """Encode stream entries as an array reply."""
-    return gathered(ctx, len(found), (entry(place, fields, ctx) for place, fields in found))
+    return array_reply(ctx, len(found), (entry(place, fields, ctx) for place, fields in found))
 
 
 # -- entry counts, for consumer group lag
 
 
-def has_gap(tree: Tree, facts: Facts, after: bytes) -> bool:
+def has_gap(tree: Tree, facts: StreamMetadata, after: bytes) -> bool:
     """Return True if an entry at or after the ID `after` may have been deleted, which invalidates read
     counts.
     """
@@ -184,7 +186,7 @@ def has_gap(tree: Tree, facts: Facts, after: bytes) -> bool:
     return deleted != ZERO_ID and after <= deleted and len(tree) > 0 and tree.at(0)[0] <= deleted
 
 
-def counted(tree: Tree, facts: Facts, place: bytes) -> int:
+def entries_up_to(tree: Tree, facts: StreamMetadata, place: bytes) -> int:
     """Return the number of entries ever added up to the ID `place`, or `UNKNOWN` if it cannot be derived."""
     if not facts.added:
         return 0

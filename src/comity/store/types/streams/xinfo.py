@@ -15,14 +15,14 @@ from comity.store.types.streams.state import (
     LAST_ID,
     UNKNOWN,
     ZERO_ID,
-    Facts,
     Group,
-    between,
-    counted,
+    StreamMetadata,
+    entries_between,
+    entries_up_to,
     entry,
-    facts_of,
+    format_id,
     has_gap,
-    text_of,
+    metadata_of,
 )
 from comity.store.values.tree import Tree
 from comity.store.values.value import STREAM, Value
@@ -34,13 +34,13 @@ def _fields(fields: Fields, ctx: CommandContext) -> bytes:
     return mapping([(bulk(name.encode()), value) for name, value in fields.items()], ctx.protocol)
 
 
-def _lag(tree: Tree, facts: Facts, group: Group, ctx: CommandContext) -> bytes:
+def _lag(tree: Tree, facts: StreamMetadata, group: Group, ctx: CommandContext) -> bytes:
     """Return the number of entries that a group has yet to read as a reply, or null if that is unknown."""
     read = group.read
     if not facts.added:
         return number(0)
     if read == UNKNOWN or read > facts.added or has_gap(tree, facts, group.last):
-        read = counted(tree, facts, group.last)
+        read = entries_up_to(tree, facts, group.last)
     return ctx.null if read == UNKNOWN else number(facts.added - read)
 
 
@@ -49,20 +49,20 @@ def _read(group: Group, ctx: CommandContext) -> bytes:
 
 
 def _stream(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
-    tree, facts = value.trees[0], facts_of(value)
+    tree, facts = value.trees[0], metadata_of(value)
     common = {
         "length": number(len(tree)),
         # Emulate Redis, which stores 100 entries per node.
         "radix-tree-keys": number(-(-len(tree) // 100)),
         "radix-tree-nodes": number(1 - -len(tree) // 100),
-        "last-generated-id": bulk(text_of(facts.last)),
-        "max-deleted-entry-id": bulk(text_of(facts.deleted)),
+        "last-generated-id": bulk(format_id(facts.last)),
+        "max-deleted-entry-id": bulk(format_id(facts.deleted)),
         "entries-added": number(facts.added),
-        "recorded-first-entry-id": bulk(text_of(tree.at(0)[0] if len(tree) else ZERO_ID)),
+        "recorded-first-entry-id": bulk(format_id(tree.at(0)[0] if len(tree) else ZERO_ID)),
     }
     if len(args) == 3:
-        first = between(tree, ZERO_ID, LAST_ID, 1)
-        last = between(tree, ZERO_ID, LAST_ID, 1, reverse=True)
+        first = entries_between(tree, ZERO_ID, LAST_ID, 1)
+        last = entries_between(tree, ZERO_ID, LAST_ID, 1, reverse=True)
         ends = [entry(*found[0], ctx) if found else ctx.null for found in (first, last)]
         fields = {
             **common,
@@ -79,37 +79,37 @@ def _stream(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
         raise syntax_error()
     count = max(0, integer(args[5])) if len(args) == 6 else 10
     count = count or -1
-    shown = array([entry(*each, ctx) for each in between(tree, ZERO_ID, LAST_ID, count)])
+    shown = array([entry(*each, ctx) for each in entries_between(tree, ZERO_ID, LAST_ID, count)])
     groups = array([_full(ctx, value, name, group, count) for name, group in sorted(facts.groups.items())])
     return _fields({**common, "entries": shown, "groups": groups}, ctx)
 
 
 def _full(ctx: CommandContext, value: Value, name: bytes, group: Group, count: int) -> bytes:
-    waiting = PendingEntries(value, group)
-    names = {consumer.number: who for who, consumer in group.consumers.items()}
+    pel = PendingEntries(value, group)
+    names = {consumer.number: consumer_name for consumer_name, consumer in group.consumers.items()}
     pending = []
-    for place in waiting.all(count=count):
-        holder, at_ms, times = waiting.get(place)
-        pending.append(array([bulk(text_of(place)), bulk(names[holder]), number(at_ms), number(times)]))
+    for place in pel.all(count=count):
+        holder, at_ms, times = pel.get(place)
+        pending.append(array([bulk(format_id(place)), bulk(names[holder]), number(at_ms), number(times)]))
     consumers = []
-    for who, consumer in sorted(group.consumers.items()):
-        held = [(place, waiting.get(place)) for place in waiting.of(consumer, count=count)]
+    for consumer_name, consumer in sorted(group.consumers.items()):
+        held = [(place, pel.get(place)) for place in pel.of(consumer, count=count)]
         fields = {
-            "name": bulk(who),
+            "name": bulk(consumer_name),
             "seen-time": number(consumer.seen_ms),
             "active-time": number(consumer.active_ms),
-            "pel-count": number(waiting.count_of(consumer)),
+            "pel-count": number(pel.count_of(consumer)),
             "pending": array(
-                [array([bulk(text_of(place)), number(at), number(n)]) for place, (_, at, n) in held]
+                [array([bulk(format_id(place)), number(at), number(n)]) for place, (_, at, n) in held]
             ),
         }
         consumers.append(_fields(fields, ctx))
     fields = {
         "name": bulk(name),
-        "last-delivered-id": bulk(text_of(group.last)),
+        "last-delivered-id": bulk(format_id(group.last)),
         "entries-read": _read(group, ctx),
-        "lag": _lag(value.trees[0], facts_of(value), group, ctx),
-        "pel-count": number(len(waiting)),
+        "lag": _lag(value.trees[0], metadata_of(value), group, ctx),
+        "pel-count": number(len(pel)),
         "pending": array(pending),
         "consumers": array(consumers),
     }
@@ -117,14 +117,14 @@ def _full(ctx: CommandContext, value: Value, name: bytes, group: Group, count: i
 
 
 def _groups(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
-    facts = facts_of(value)
+    facts = metadata_of(value)
     found = []
     for name, group in sorted(facts.groups.items()):
         fields = {
             "name": bulk(name),
             "consumers": number(len(group.consumers)),
             "pending": number(len(PendingEntries(value, group))),
-            "last-delivered-id": bulk(text_of(group.last)),
+            "last-delivered-id": bulk(format_id(group.last)),
             "entries-read": _read(group, ctx),
             "lag": _lag(value.trees[0], facts, group, ctx),
         }
@@ -133,16 +133,16 @@ def _groups(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
 
 
 def _consumers(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
-    group = facts_of(value).groups.get(args[3])
+    group = metadata_of(value).groups.get(args[3])
     if group is None:
         raise no_group(args[2], args[3])
-    waiting = PendingEntries(value, group)
+    pel = PendingEntries(value, group)
     found = []
-    for who, consumer in sorted(group.consumers.items()):
+    for consumer_name, consumer in sorted(group.consumers.items()):
         inactive = -1 if consumer.active_ms < 0 else max(0, ctx.now_ms - consumer.active_ms)
         fields = {
-            "name": bulk(who),
-            "pending": number(waiting.count_of(consumer)),
+            "name": bulk(consumer_name),
+            "pending": number(pel.count_of(consumer)),
             "idle": number(max(0, ctx.now_ms - consumer.seen_ms)),
             "inactive": number(inactive),
         }
@@ -162,8 +162,8 @@ def xinfo(ctx: CommandContext, args: list[bytes]) -> bytes:
         return array([simple(f"XINFO {name.decode()} key ...") for name in _SUBCOMMANDS])
     if sub not in _SUBCOMMANDS:
         raise CommandError(b"ERR unknown subcommand '%b'. Try XINFO HELP." % args[1][:128])
-    apply, least, most = _SUBCOMMANDS[sub]
-    if not least <= len(args) <= most:
+    apply, min_args, max_args = _SUBCOMMANDS[sub]
+    if not min_args <= len(args) <= max_args:
         raise arity_error(b"xinfo|" + sub)
     value = ctx.value(args[2], STREAM)
     if value is None:
