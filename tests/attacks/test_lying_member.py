@@ -26,7 +26,7 @@ from comity.formats.versions import SUPPORTED
 from comity.keyspaces.catalogue import FIRST_NUMBER
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD, Forward, encode
 from comity.protocols.primary_backup import messages as primary_backup
-from comity.protocols.primary_backup.terms import MAX_EPOCH, reign_of
+from comity.protocols.primary_backup.terms import MAX_EPOCH, make_term
 from comity.protocols.raft import messages as raft
 from comity.store.batches import encode_batch
 
@@ -83,7 +83,7 @@ def test_no_number_of_a_member_stops_a_keyspace_or_silences_another_node(tmp_pat
                 raft.RequestVote(FAR, FAR, FAR, transfer=True),
             ):
                 liar.says(0, KIND_CORE, raft.CODEC.encode(message))
-            fenced = primary_backup.Fenced(reign_of(MAX_EPOCH, 1))
+            fenced = primary_backup.Fenced(make_term(MAX_EPOCH, 1))
             liar.says(FIRST_NUMBER, KIND_CORE, primary_backup.CODEC.encode(fenced))
             for other in honest:
                 batch = encode_batch(other.number, FAR, 1, 0, 2, [[b"SET", b"k", b"a lie"]])

@@ -542,7 +542,7 @@ def test_5_4_2_figure_8_an_entry_of_an_earlier_term_is_not_committed_by_counting
     cluster.network.clear()
     cluster.receive(1, 2, AppendReply(4, 2))
     cluster.receive(1, 3, AppendReply(4, 2))
-    assert core.agreed_match() == 2, "entry 2 is on a majority"
+    assert core.quorum_match() == 2, "entry 2 is on a majority"
     assert core.log.commit == 0, "and could still be overwritten by server 5, as in (d)"
     cluster.sync(1)
     cluster.receive(1, 2, AppendReply(4, 3))

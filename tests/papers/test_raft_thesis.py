@@ -8,7 +8,7 @@ import pytest
 from tests.support.protocols.raft_cluster import MS, Cluster, members_of, sent, with_logs
 
 from comity.protocols.raft import RaftOptions
-from comity.protocols.raft.configurations import after, joint, left
+from comity.protocols.raft.configurations import apply_change, enter_joint, leave_joint
 from comity.protocols.raft.elections import FOLLOWER, LEADER, PRE_CANDIDATE
 from comity.protocols.raft.messages import (
     Append,
@@ -313,12 +313,12 @@ def test_4_2_3_a_server_that_hears_a_leader_ignores_candidates() -> None:
 
 def test_4_3_the_steps_of_a_joint_change() -> None:
     start = members_of([1, 2, 3], [4, 5])
-    target = after(start, ReplaceMembers((3, 4)))
+    target = apply_change(start, ReplaceMembers((3, 4)))
     assert (target.voters, target.learners) == ((3, 4), (5,))
-    step = joint(start, target)
+    step = enter_joint(start, target)
     assert (step.voters, step.outgoing, step.learners) == ((3, 4), (1, 2, 3), (5,))
     assert [member.node for member in step.known] == [1, 2, 3, 4, 5]
-    assert left(step) == target
+    assert leave_joint(step) == target
     assert [member.node for member in target.known] == [3, 4, 5]
 
 
@@ -471,10 +471,10 @@ def test_6_4_a_late_answer_to_another_batch_is_not_believed() -> None:
 
 def test_6_4_the_numbers_of_two_lives_differ() -> None:
     cluster = led()
-    before = cluster[2].asked.number
+    before = cluster[2].read_index.number
     cluster.crash(2)
     cluster.restart(2)
-    assert abs(cluster[2].asked.number - before) > 1 << 32
+    assert abs(cluster[2].read_index.number - before) > 1 << 32
     cluster.check()
 
 
@@ -551,7 +551,7 @@ def test_6_4_1_votes_are_refused_within_the_election_timeout_of_hearing_a_leader
     cluster = led(3, LEASED)
     cluster.run(100 * MS)
     cluster.network.clear()
-    heard_ns = cluster[2].elections.contact_ns
+    heard_ns = cluster[2].elections.leader_contact_ns
     for after_ns, granted in ((499 * MS, False), (500 * MS, True)):
         cluster.now_ns = heard_ns + after_ns
         cluster.network.clear()

@@ -69,7 +69,7 @@ class Chartered(Cluster):
             for node, line in lines.items():
                 reader = hiredis.Reader()
                 reader.feed(self.received(node, line))
-                if isinstance(said := reader.gets(), bytes) and (believed := asking.hear(said)):
+                if isinstance(said := reader.gets(), bytes) and (believed := asking.on_reply(said)):
                     return None if believed.replies is None else b"".join(believed.replies)
             self.run(10)
         return None

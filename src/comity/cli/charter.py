@@ -154,7 +154,10 @@ def show(file: File, as_json: AsJson = False) -> None:
 def _lines(
     last: Charter, statuses: dict[int, ReplicaStatus | str], proofs: dict[int, DoubleVote]
 ) -> Iterator[str]:
-    yield f"{last.name}, version {last.version}: {len(last.replicas)} replicas, tolerates {last.liars} faulty"
+    yield (
+        f"{last.name}, version {last.version}: {len(last.replicas)} replicas, "
+        f"tolerates {last.max_faulty} faulty"
+    )
     yield f"clients: {', '.join(last.clients) or 'none'}"
     for node, each in statuses.items():
         stands = each if isinstance(each, str) else f"version {each.term}, height {each.commit:,}"

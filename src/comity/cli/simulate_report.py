@@ -157,13 +157,13 @@ class Simulations:
         """The plan in which so many nodes lie; it is said where that is more than the protocol bears."""
         import msgspec
 
-        from comity.protocols.byzantine.charter import liars_among
+        from comity.protocols.byzantine.charter import max_faulty_of
         from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS
         from comity.simulator.byzantine.faulty_node import LIES
         from comity.simulator.sim_profiles import trial_of
 
         chartered = trial_of(plan.protocol).chartered
-        known, borne = (PROTOCOL_ATTACKS, liars_among(plan.nodes)) if chartered else (LIES, 0)
+        known, borne = (PROTOCOL_ATTACKS, max_faulty_of(plan.nodes)) if chartered else (LIES, 0)
         if chartered and not borne:
             self.refuse(f"{plan.protocol} requires at least 4 nodes; pass --nodes 4")
         if liars >= plan.nodes or (lies and not liars):

@@ -122,7 +122,7 @@ class Quorum:
     def _error(self, code: str, outcome: str) -> bytes:
         said = "".join(f"; node {node}: {text}" for node, text in sorted(self.troubles.items()))
         return resp.error(
-            f"{code} did not receive {self.charter.liars + 1} matching replies in time: {outcome}{said}"
+            f"{code} did not receive {self.charter.max_faulty + 1} matching replies in time: {outcome}{said}"
         )
 
     async def _keep_line(self, node: int) -> None:
@@ -161,7 +161,11 @@ class Quorum:
             self.troubles.pop(node, None)
             while await self._due[node].wait():
                 self._due[node].clear()
-                if self._order and (believed := self.asking.hear(await call(self._order))) and self._believed:
+                if (
+                    self._order
+                    and (believed := self.asking.on_reply(await call(self._order)))
+                    and self._believed
+                ):
                     self._believed.set_result(believed)
         finally:
             writer.transport.abort()

@@ -97,7 +97,7 @@ def amend_charter(
     if amended == last:
         raise CharterError("the amendment changes nothing; see comity charter amend --help")
     staying = {each.key for each in last.replicas.values()} & {each.key for each in amended.replicas.values()}
-    if len(staying) <= 2 * amended.liars:
+    if len(staying) <= 2 * amended.max_faulty:
         raise CharterError("too few replicas would remain to verify the state; replace fewer at a time")
     _sign(file, versions, replace(amended, version=last.version + 1))
     return last.version + 1
@@ -187,6 +187,6 @@ def _public_key(directory: Path, owner: str) -> bytes:
 
 def _sign(path: Path, before: list[Charter], charter: Charter) -> None:
     signed = charter.signed(secret_at(path.parent / "operator.key"))
-    if error := signed.flaw(before[-1] if before else None):
+    if error := signed.invalid_reason(before[-1] if before else None):
         raise CharterError(f"invalid charter: {error}")
     write(path, write_charters([*before, signed]))

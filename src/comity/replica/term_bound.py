@@ -11,7 +11,7 @@ a value.
 
 from __future__ import annotations
 
-NEAR = 1000
+ALWAYS_PLAUSIBLE_STEP = 1000
 """The increase that is always accepted. After a bogus value at the bound, this lets a replica whose clock was
 set back still follow its peers.
 """
@@ -26,4 +26,4 @@ def within_reach(told: int, own: int, wall_ms: int, per_ms: int = 1) -> bool:
     `own` is this replica's value, `wall_ms` its Unix time in milliseconds, and `per_ms` the maximum rate at
     which such a value can grow per millisecond.
     """
-    return told <= own + NEAR or told <= max(wall_ms, EARLIEST_MS) * per_ms
+    return told <= own + ALWAYS_PLAUSIBLE_STEP or told <= max(wall_ms, EARLIEST_MS) * per_ms

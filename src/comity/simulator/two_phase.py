@@ -181,7 +181,7 @@ class _ClassicScenario(_Scenario):
     def on_restart(self) -> None:
         before = self.coordinator
         self.coordinator = classic.Coordinator(before.participants, before.committed)
-        self._send_all(1, self.coordinator.started_again())
+        self._send_all(1, self.coordinator.on_restart())
 
     def outcomes(self) -> Iterable[bool | None]:
         return [participant.committed for participant in self.participants.values()]
@@ -198,7 +198,7 @@ class _ClassicScenario(_Scenario):
                     words = "committed" if committed else "aborted"
 
                     def told(node: int = target, committed: bool = committed) -> None:
-                        self.participants[node].told(committed)
+                        self.participants[node].on_outcome(committed)
                         self.unlock(node)
 
                     self.send(source, target, "outcome", words, told)
@@ -206,7 +206,7 @@ class _ClassicScenario(_Scenario):
 
                     def asked(node: int = target) -> None:
                         heard: Any = self.coordinator if node == 1 else self.participants[node]
-                        self._send_all(node, [(source, answer) for answer in heard.asked()])
+                        self._send_all(node, [(source, answer) for answer in heard.on_inquiry()])
 
                     self.send(source, target, "question", "query outcome", asked)
 
@@ -222,7 +222,7 @@ class _ClassicScenario(_Scenario):
         self.send(1, node, "prepare", "prepare", asked)
 
     def _on_vote(self, node: int, yes: bool) -> None:
-        committed = self.coordinator.voted(node, yes)
+        committed = self.coordinator.on_vote(node, yes)
         if committed is None:
             return
 
@@ -283,7 +283,7 @@ class _ComityScenario(_Scenario):
                 words = "yes" if yes else "no"
                 self.send(node, source, "vote", words, lambda: self._on_vote(source, node, name, yes))
             else:
-                self.cores[source].did(self.world.now_ns, name, node, step)
+                self.cores[source].on_ack(self.world.now_ns, name, node, step)
                 self._drain(source)
 
         if node == source:
@@ -308,7 +308,7 @@ class _ComityScenario(_Scenario):
         return name in ledger.votes
 
     def _on_vote(self, source: int, node: int, name: Name, yes: bool) -> None:
-        self.cores[source].voted(name, node, yes=yes)
+        self.cores[source].on_vote(name, node, yes=yes)
         self._drain(source)
 
     def _on_timeout(self, node: int, name: Name) -> None:

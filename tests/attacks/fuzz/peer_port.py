@@ -34,7 +34,7 @@ from comity.keyspaces.catalogue import FIRST_NUMBER
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope
 from comity.protocols import load
-from comity.protocols.primary_backup.terms import reign_of
+from comity.protocols.primary_backup.terms import make_term
 from comity.replica import SeededRng
 from comity.simulator.generate import case_of
 from comity.simulator.simulation import Simulation
@@ -180,6 +180,6 @@ def numbers_of(status: Mapping[str, Any]) -> Numbers:
         numbers = {field: value for field, value in group.items() if type(value) is int}
         numbers.setdefault("epoch", numbers.get("term", 0))
         if "start" in numbers:
-            numbers["reign"] = reign_of(numbers["epoch"], numbers["start"])
+            numbers["reign"] = make_term(numbers["epoch"], numbers["start"])
         found[name] = numbers
     return found

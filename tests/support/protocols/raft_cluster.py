@@ -354,7 +354,7 @@ class Cluster:
     def campaign(self, number: int) -> None:
         """Have this node try to become leader now."""
         self[number].elections.campaign(self.now_ns)
-        self[number].follow_role(self.now_ns)
+        self[number].sync_role(self.now_ns)
         self.turn(number)
 
     def elect(self, number: int) -> RaftCore:
@@ -363,9 +363,9 @@ class Cluster:
         core = self[number]
         for other, node in self.nodes.items():
             if other != number and node.up:
-                node.core.elections.contact_ns = -(1 << 62)  # as if no leader had been heard of
+                node.core.elections.leader_contact_ns = -(1 << 62)  # as if no leader had been heard of
         if core.elections.role is not LEADER:
-            core.elections.contact_ns = -(1 << 62)
+            core.elections.leader_contact_ns = -(1 << 62)
             self.campaign(number)
             self.settle()
         assert core.elections.role is LEADER, f"node {number} was not elected: {core.status()}"

@@ -93,7 +93,7 @@ def test_an_order_is_not_done_again_when_its_session_is_long_forgotten() -> None
 def test_an_open_replica_can_neither_seal_it_nor_speak_for_another() -> None:
     cluster = Chartered(open_=True)
     seal, later = encode_batch(4, 9, 1, 0, 2, [[b"comity.seal", b"99"]]), encode_batch(1, 99, 1, 0, 2, [])
-    cluster.log(4).core.ask(BATCHES, encode_proposal(0, [seal, later]))
+    cluster.log(4).core.submit_signed(BATCHES, encode_proposal(0, [seal, later]))
     cluster.run(1500)
     assert cluster.log(1).machine.applied == 1
     assert cluster.call(1, ("SET", "vault:a", 1)) == b"+OK\r\n"

@@ -28,7 +28,7 @@ from comity.protocols.raft import messages as raft
 from comity.protocols.raft.core import RaftCore
 from comity.protocols.raft.messages import Append, Entry, InstallSnapshot, SnapshotReply
 from comity.replica import EntryKind, Member, Members
-from comity.replica.logged.snapshots import REFUSED_NS, STAGING_CHUNKS
+from comity.replica.logged.snapshots import MAX_STAGING_CHUNKS, REJECTED_PAUSE_NS
 from comity.replica.members import encode_members
 from comity.store.batches import encode_batch
 
@@ -75,15 +75,15 @@ def test_a_snapshot_that_comes_faster_than_the_disk_takes_it_is_held_up_and_goes
         bodies = [body for _, envelopes in turn.frames for _, _, body in envelopes]
         return [each.cursor for body in bodies if isinstance(each := codec.decode(body), SnapshotReply)]
 
-    assert offer(0, 1000) == [b"%d" % number for number in range(1, STAGING_CHUNKS)]
+    assert offer(0, 1000) == [b"%d" % number for number in range(1, MAX_STAGING_CHUNKS)]
     host.job_done(jobs[-1].number)
-    assert answers(host.turn()) == [b"%d" % STAGING_CHUNKS]
-    assert offer(STAGING_CHUNKS, 10) == []
+    assert answers(host.turn()) == [b"%d" % MAX_STAGING_CHUNKS]
+    assert offer(MAX_STAGING_CHUNKS, 10) == []
     asked = []
     while core.incoming.staging:
         host.job_done(jobs[-1].number)
         asked += answers(host.turn())
-    following = STAGING_CHUNKS + 1
+    following = MAX_STAGING_CHUNKS + 1
     assert asked == [b"%d" % following]
     assert offer(following, 2) == [b"%d" % (following + 1), b"%d" % (following + 2)]
 
@@ -104,7 +104,7 @@ def test_a_snapshot_that_cannot_be_read_is_refused_and_a_good_one_taken_later() 
         assert "has version 9" in str(note["reason"])
         assert host.fatal is None
         assert not core.incoming.installing
-        cluster.run(REFUSED_NS // 1_000_000 + 1)
+        cluster.run(REJECTED_PAUSE_NS // 1_000_000 + 1)
     assert cluster.call(late, ("SET", "k", "v")) == b"+OK\r\n"
 
 

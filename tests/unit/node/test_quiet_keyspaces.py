@@ -41,7 +41,7 @@ class Watched(Cluster):
 
     @property
     def quiet(self) -> bool:
-        return all(self.core(node).quiet.on for node in self.hosts)
+        return all(self.core(node).quiescence.quiesced for node in self.hosts)
 
     def isolate(self, node: int) -> None:
         self.cut |= {pair for other in (1, 2, 3) for pair in ((node, other), (other, node))}
@@ -86,7 +86,7 @@ def is_cut_off(cluster: Watched, node: int) -> None:
     assert cluster.core(other).leader not in {0, node}
     assert cluster.call(other, ("SET", f"{IDLE}:key", "x")) == b"+OK\r\n"
     cluster.run(QUIET_MS)
-    assert cluster.core(other).quiet.on
+    assert cluster.core(other).quiescence.quiesced
     cluster.cut.clear()
     cluster.run(QUIET_MS)
 

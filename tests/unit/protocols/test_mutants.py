@@ -201,7 +201,7 @@ def test_who_takes_over_a_chain_without_having_heard_of_promises_waits() -> None
     """Not among the simulator's mutants: a governor makes nobody the whole chain who was not in it with the
     old tail first, and one heartbeat of that tail makes the real promises known. Here views come as they
     please."""
-    with replaced(((Leases, "knows_promises", always(True)),)):
+    with replaced(((Leases, "knows_all_grants", always(True)),)):
         assert any(notices(plays.takeover, seed) for seed in range(SEEDS))
 
 

@@ -415,12 +415,12 @@ def test_a_follower_waits_longer_where_its_leader_is_far_away() -> None:
     second = cluster.read(2)
     (asked,) = sent(cluster, ReadIndex, 2, 1)[-1:]
     cluster.now_ns += 700 * MS
-    cluster[2].elections.contact_ns = cluster.now_ns
+    cluster[2].elections.leader_contact_ns = cluster.now_ns
     cluster.wake(2)
     assert cluster.outcome(2, second) is None, "twice the time"
     cluster.receive(2, 1, ReadIndexReply(1, asked.number, 1))
     assert cluster.outcome(2, second) == ReadAt(1)
-    assert cluster[2].asked.patience_ns == 1_400 * MS
+    assert cluster[2].read_index.timeout_ns == 1_400 * MS
     cluster.check()
 
 
@@ -450,7 +450,7 @@ def test_a_new_leader_counts_what_its_predecessors_left_uncommitted() -> None:
     cluster.crash(1)
     cluster.cut = set()
     for number in (2, 3):
-        cluster[number].elections.contact_ns = -(1 << 62)
+        cluster[number].elections.leader_contact_ns = -(1 << 62)
     cluster.campaign(2)
     for _ in range(4):
         for packet in list(cluster.network):
@@ -525,7 +525,7 @@ def test_a_follower_far_behind_is_sent_one_append_after_another() -> None:
 def test_a_leader_deposed_by_a_term_that_nobody_leads_leads_again_at_once() -> None:
     cluster = led(3)
     cluster[3].elections.campaign(cluster.now_ns, transfer=True)
-    cluster[3].follow_role(cluster.now_ns)
+    cluster[3].sync_role(cluster.now_ns)
     cluster.turn(3)
     cluster.sync(3)
     term = cluster[3].elections.term
@@ -650,7 +650,7 @@ def test_answers_of_the_host_to_an_earlier_question_are_ignored() -> None:
     assert len(core.effects.send) == 1
     core.snapshot_chunk(cluster.now_ns, request, chunk)
     core.elections.become_follower(cluster.now_ns, core.elections.term + 1, 0)
-    core.follow_role(cluster.now_ns)
+    core.sync_role(cluster.now_ns)
     core.snapshot_chunk(cluster.now_ns, request, chunk)
     assert sum(isinstance(send.message, InstallSnapshot) for send in core.effects.send) == 1
     core.check()
@@ -713,11 +713,11 @@ def test_a_leader_whose_successor_dies_takes_writes_again_at_once() -> None:
     cluster.network.clear()
     assert cluster[1].deadline_ns > cluster.now_ns
     cluster[1].peer_lost(cluster.now_ns, 3)
-    assert cluster[1].handover.successor == 2, "another peer is no matter"
+    assert cluster[1].transfer.target == 2, "another peer is no matter"
     cluster[1].peer_lost(cluster.now_ns, 2)
     assert cluster[1].deadline_ns == cluster.now_ns
     cluster[1].wake(cluster.now_ns)
-    assert (cluster[1].elections.role, cluster[1].handover.successor) == (LEADER, 0)
+    assert (cluster[1].elections.role, cluster[1].transfer.target) == (LEADER, 0)
     cluster.check()
 
 
@@ -759,7 +759,7 @@ def _peer(name: str, value: Any) -> Callable[[RaftCore], None]:
 
 def _configurations(*held: tuple[int, Members]) -> Callable[[RaftCore], None]:
     def tamper(core: RaftCore) -> None:
-        core.configurations.held = list(held)
+        core.configurations.entries = list(held)
         core.configurations.members = held[-1][1]
 
     return tamper
@@ -778,10 +778,10 @@ def _configurations(*held: tuple[int, Members]) -> Callable[[RaftCore], None]:
         (2, _set("log.durable", 99)),
         (2, _set("log.compacted", 99)),
         (2, _set("elections.leader", 2)),
-        (2, _set("elections.due_ns", NEVER)),
+        (2, _set("elections.deadline_ns", NEVER)),
         (2, _set("elections.changed", True)),
-        (2, _set("rounds.due_ns", 5)),
-        (2, _set("handover.successor", 5)),
+        (2, _set("rounds.deadline_ns", 5)),
+        (2, _set("transfer.target", 5)),
         (2, _set("elections.role", PRE_CANDIDATE)),
         (1, _set("elections.leader", 2)),
         (1, _set("elections.vote", 2)),
@@ -791,8 +791,8 @@ def _configurations(*held: tuple[int, Members]) -> Callable[[RaftCore], None]:
         (1, _set("log.uncommitted_bytes", 7)),
         (1, _set("rounds.confirmed", 99)),
         (1, _set("rounds.read_round", 99)),
-        (1, _set("rounds.due_ns", NEVER)),
-        (1, _set("asked.asked", [1])),
+        (1, _set("rounds.deadline_ns", NEVER)),
+        (1, _set("read_index.inflight", [1])),
         (1, lambda core: core.followers.progress.pop(1)),
         (1, lambda core: setattr(core.followers.progress[1], "match", 99)),
         (1, lambda core: core.log.entries.pop()),
@@ -824,7 +824,7 @@ def test_the_audit_notices_configurations_whose_majorities_need_not_meet() -> No
     core = cluster[1]
     cluster.propose(1, b"a")
     target = members_of([3, 4, 5])
-    core.configurations.held = [(0, core.members), (2, target)]
+    core.configurations.entries = [(0, core.members), (2, target)]
     core.configurations.members = target
     with pytest.raises(InvariantBroken, match="need not intersect"):
         core.check()

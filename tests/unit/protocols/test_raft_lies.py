@@ -10,7 +10,7 @@ from tests.support.protocols.raft_cluster import MS, Cluster, members_of, record
 
 from comity.protocols.raft.elections import LEADER
 from comity.protocols.raft.messages import (
-    ANSWERS,
+    RESPONSES,
     Append,
     AppendReply,
     Heartbeat,
@@ -94,7 +94,7 @@ def test_no_number_keeps_a_group_from_electing_and_committing(message: Any, send
         cluster.check()
 
 
-@pytest.mark.parametrize("message", [message for message in MESSAGES if isinstance(message, ANSWERS)])
+@pytest.mark.parametrize("message", [message for message in MESSAGES if isinstance(message, RESPONSES)])
 def test_an_answer_of_a_stranger_moves_no_term(message: Any) -> None:
     cluster = Cluster(3)
     leader = cluster.elect(1)

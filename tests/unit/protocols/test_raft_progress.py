@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.replica import SnapshotChunk
 from comity.replica.logged import PROBE, SNAPSHOT, Progress
-from comity.replica.logged.flow_control import LEAST_BYTES, MOST_BYTES, CatchUpWindow
+from comity.replica.logged.flow_control import MAX_WINDOW_BYTES, MIN_WINDOW_BYTES, CatchUpWindow
 
 MS = 1_000_000
 
@@ -44,12 +44,12 @@ def test_what_is_large_is_waited_for_longer_before_it_is_sent_again() -> None:
 def test_what_a_follower_has_missed_comes_in_portions_that_it_answers_soon() -> None:
     pace = CatchUpWindow()
     for _ in range(20):
-        pace.answered(50 * MS)  # It is far away, which is no reason to send it less.
-    assert pace.bytes == MOST_BYTES
+        pace.on_ack(50 * MS)  # It is far away, which is no reason to send it less.
+    assert pace.bytes == MAX_WINDOW_BYTES
     for _ in range(20):
-        pace.answered(70 * MS)
-    assert pace.portion(LEAST_BYTES) == LEAST_BYTES
-    assert pace.portion(100 * MOST_BYTES) > MOST_BYTES, "it must not fall behind for ever"
+        pace.on_ack(70 * MS)
+    assert pace.next_size(MIN_WINDOW_BYTES) == MIN_WINDOW_BYTES
+    assert pace.next_size(100 * MAX_WINDOW_BYTES) > MAX_WINDOW_BYTES, "it must not fall behind for ever"
 
 
 def test_going_back_never_goes_below_what_matches() -> None:
@@ -63,13 +63,13 @@ def test_going_back_never_goes_below_what_matches() -> None:
 
 def test_what_a_snapshot_covers_need_not_be_kept() -> None:
     peer = Progress(2, 5, 0)
-    assert peer.needs == 0
+    assert peer.retain_after == 0
     peer.become_snapshot(10)
-    assert (peer.state, peer.needs) == (SNAPSHOT, 0)
+    assert (peer.state, peer.retain_after) == (SNAPSHOT, 0)
     assert peer.transfer is not None
     peer.transfer.index = 40
     peer.transfer.chunk = SnapshotChunk(40, 1, b"", b"", b"", b"")
-    assert peer.needs == 40
+    assert peer.retain_after == 40
     peer.acknowledged(40)
     peer.become_replicate()
-    assert (peer.next, peer.needs) == (41, 40)
+    assert (peer.next, peer.retain_after) == (41, 40)

@@ -18,6 +18,6 @@ def test_an_entry_that_comes_before_all_have_agreed_keeps_the_leader_awake() -> 
     cluster.propose(1)
     cluster.network = [packet for packet in cluster.network if not isinstance(packet.message, Append)]
     cluster.settle()
-    assert not leader.quiet.on
+    assert not leader.quiescence.quiesced
     cluster.run(2000 * MS)
-    assert all(cluster[node].quiet.on and cluster[node].log.commit == 2 for node in (1, 2, 3))
+    assert all(cluster[node].quiescence.quiesced and cluster[node].log.commit == 2 for node in (1, 2, 3))

@@ -30,8 +30,8 @@ def test_agreed_is_the_largest_value_a_quorum_has_reached(
 ) -> None:
     members = Members(voters=voters, outgoing=outgoing)
     by_node = {node: values[node] for node in {*voters, *outgoing}}
-    assert of(members).agreed(by_node) == slowly_agreed(members, by_node)
+    assert of(members).quorum_value(by_node) == slowly_agreed(members, by_node)
 
 
 def test_without_voters_nothing_is_agreed() -> None:
-    assert of(Members(voters=())).agreed({1: 9}) == 0
+    assert of(Members(voters=())).quorum_value({1: 9}) == 0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.replica.term_bound import EARLIEST_MS, NEAR, within_reach
+from comity.replica.term_bound import ALWAYS_PLAUSIBLE_STEP, EARLIEST_MS, within_reach
 
 NOW_MS = 1_767_225_600_000
 """The first second of 2026."""
@@ -34,7 +34,9 @@ def test_a_clock_that_was_set_back_or_has_lost_its_time_keeps_nobody_from_follow
 
 
 def test_step_by_step_the_end_is_never_reached() -> None:
-    at_a_million_messages_a_second_years = (LAST - NOW_MS) // NEAR // 1_000_000 // 86_400 // 365
+    at_a_million_messages_a_second_years = (
+        (LAST - NOW_MS) // ALWAYS_PLAUSIBLE_STEP // 1_000_000 // 86_400 // 365
+    )
     assert at_a_million_messages_a_second_years > 250
 
 

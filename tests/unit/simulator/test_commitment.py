@@ -39,17 +39,17 @@ def test_one_refusal_aborts_and_nobody_is_told_before_that_is_written_down() -> 
     able, unable = Participant(2), Participant(3, able=False)
     assert able.prepare((2, 3)) == Vote(yes=True)
     assert able.locked
-    assert coordinator.voted(2, yes=True) is None
+    assert coordinator.on_vote(2, yes=True) is None
     assert unable.prepare((2, 3)) == Vote(yes=False)
-    assert coordinator.voted(3, yes=False) is False
-    assert coordinator.asked() == []
+    assert coordinator.on_vote(3, yes=False) is False
+    assert coordinator.on_inquiry() == []
     assert coordinator.decided(committed=False) == [(2, Outcome(False)), (3, Outcome(False))]
-    assert coordinator.asked() == [Outcome(False)]
+    assert coordinator.on_inquiry() == [Outcome(False)]
 
 
 def test_who_was_asked_before_he_had_voted_refuses_for_ever() -> None:
     participant = Participant(2)
-    assert participant.asked() == [Outcome(False)]
+    assert participant.on_inquiry() == [Outcome(False)]
     assert participant.prepare((2, 3)) == Vote(yes=False)
 
 

@@ -61,6 +61,6 @@ class SignedCommands(Commands):
                     f"ERR the amendment must be charter version {core.charter.version + 1}, signed "
                     "by the operator"
                 )
-            core.ask(AMENDMENT, args[2])
+            core.submit_signed(AMENDMENT, args[2])
             self.context.stirred[log.key] = None
         return resp.bulk(msgspec.json.encode(core.status()))

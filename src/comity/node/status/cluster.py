@@ -247,7 +247,7 @@ class ClusterStatus:
                 "state": "active",
                 "stage": "",
                 "trouble": ", ".join(
-                    f"node {node} sent conflicting votes" for node in served.core.ledger.double_votes
+                    f"node {node} sent conflicting votes" for node in served.core.block_store.double_votes
                 ),
                 "partition": WHOLE,
                 "shards": [{"number": served.number, "start": ""}],

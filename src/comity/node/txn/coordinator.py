@@ -326,17 +326,17 @@ class TxnCoordinator(Commands):
         has not done."""
         for name, participant, step in [(each.name, each.participant, each.step) for each in requests]:
             if step in (Step.PREPARE, Step.ASK):
-                self.core.voted(name, participant, yes=False)
+                self.core.on_vote(name, participant, yes=False)
             else:
-                self.core.did(self.context.now_ns, name, participant, step)
+                self.core.on_ack(self.context.now_ns, name, participant, step)
                 self._told(name, participant)
         self._stir()
 
     def _command(self, request: Request) -> list[bytes]:
         name, step = request.name, request.step
         if step is Step.FORGET:
-            return two_phase.encode_forget(name, exactly=name in self.core.affairs)
-        participants = self.core.affairs[name].participants if name in self.core.affairs else ()
+            return two_phase.encode_forget(name, exactly=name in self.core.transactions)
+        participants = self.core.transactions[name].participants if name in self.core.transactions else ()
         if step is Step.DECIDE:
             return two_phase.encode_decide(name, participants, request.committed, request.floor)
         joint = self._works.get(name)
@@ -354,7 +354,7 @@ class TxnCoordinator(Commands):
             served, commands, partial(self._answered, asked, served, connection), connection
         ):
             for request in asked:
-                self.core.failed(self.context.now_ns, request.name, request.participant)
+                self.core.on_failure(self.context.now_ns, request.name, request.participant)
             if trace is not None:
                 self.context.spans.end(trace, "unavailable")
 
@@ -384,29 +384,29 @@ class TxnCoordinator(Commands):
         name, step, participant = request.name, request.step, request.participant
         if step in (Step.DECIDE, Step.FORGET):
             if reply == resp.OK:
-                core.did(now_ns, name, participant, step)
+                core.on_ack(now_ns, name, participant, step)
                 self._told(name, participant)
             else:
-                core.failed(now_ns, name, participant)
+                core.on_failure(now_ns, name, participant)
         elif reply == two_phase.COMMITTED:
-            core.knows(name, committed=True)
+            core.on_outcome(name, committed=True)
         elif reply == resp.OK or reply[:1] == b"$":
             joint = self._works.get(name)
             if joint is not None and reply != resp.OK:
                 joint.hear(participant, reply, tokens)
-            core.voted(name, participant, yes=True)
+            core.on_vote(name, participant, yes=True)
         elif reply in OBJECTIONS:
             joint = self._works.get(name)
             if joint is not None:
                 joint.objection = reply if reply == two_phase.FORGOTTEN else joint.objection or reply
-            core.voted(name, participant, yes=False)
+            core.on_vote(name, participant, yes=False)
         elif reply.startswith(two_phase.CLIENT_ERROR):
             joint = self._works.get(name)
             if joint is not None:
                 joint.objection = b"-" + reply[len(two_phase.CLIENT_ERROR) :]
-            core.voted(name, participant, yes=False)
+            core.on_vote(name, participant, yes=False)
         else:
-            core.failed(now_ns, name, participant)
+            core.on_failure(now_ns, name, participant)
 
     def _told(self, name: Name, participant: int) -> None:
         """A group knows the outcome, and has unlocked what was locked for it."""
@@ -478,7 +478,7 @@ class TxnCoordinator(Commands):
             return
         ledger, now_ms = served.machine.context.txns, self.context.wall_ms
         for name, vote in list(ledger.votes.items()):
-            if now_ms - vote.tried_ms >= LEFT_MS and name not in self.core.affairs:
+            if now_ms - vote.tried_ms >= LEFT_MS and name not in self.core.transactions:
                 self.context.note("transaction left undecided", transaction=list(name), group=served.name)
                 self.core.resolve(name, vote.participants)
         for name, outcome in list(ledger.outcomes.items()):
@@ -493,7 +493,7 @@ class TxnCoordinator(Commands):
         if context.undecided or (context.hindered and self._outcomes) or (context.unlocked and turns.waiting):
             self.context.timers.invalidate(TimerId.TRANSACTIONS)  # The result changes with the time.
             return context.now_ns
-        return min(turns.due_ns, self._tell_ns, self._look_ns, self.core.due_ns)
+        return min(turns.due_ns, self._tell_ns, self._look_ns, self.core.deadline_ns)
 
     def wake(self) -> None:
         """That time has come."""
@@ -507,7 +507,7 @@ class TxnCoordinator(Commands):
         if (now_ns >= self._tell_ns or self.context.hindered) and self._outcomes:
             self._send(self._take_outcomes())
         self.context.hindered = False
-        self.core.wake(now_ns)
+        self.core.on_timer(now_ns)
         if self._works or self._turns.waiting or self.core.requests:
             self._stir()
 
@@ -519,7 +519,7 @@ class TxnCoordinator(Commands):
             late = [work.run for work in joint.works if work.run.arrived_ns <= late_ns]
             if late:
                 self.clients.deliver_error(late, INDETERMINATE)
-                self.core.give_up(name)
+                self.core.time_out(name)
             if len(late) == len(joint.works):
                 self._works.pop(name, None)
                 if joint.trace is not None:

@@ -69,7 +69,7 @@ class BlockStore:
         """The records not yet handed to the WAL. A decision can wait for the next vote's write, because a
         quorum's precommits already preserve it.
         """
-        self.pressing = False
+        self.flush_needed = False
         """Whether `unwritten` must be written in this turn."""
         self.count = 0
         """The number of records created since the replica started."""
@@ -120,14 +120,14 @@ class BlockStore:
         for vote in votes[-2:]:
             height.round, height.step = vote.round, vote.step
             height.count(vote)
-            height.said.append(vote)
+            height.own_messages.append(vote)
 
     # -- writing
 
-    def promise(self, said: Vote | Certificate) -> None:
+    def record_vote(self, vote_or_lock: Vote | Certificate) -> None:
         """Queue a vote or a lock to be written in this turn."""
-        self._undecided.append(self._write(said.height, said))
-        self.pressing = True
+        self._undecided.append(self._write(vote_or_lock.height, vote_or_lock))
+        self.flush_needed = True
 
     def decide(self, certificate: Certificate, locked: Certificate | None) -> list[Request]:
         """Store a decided block and return its requests. The record omits a block already in `locked`."""
@@ -136,21 +136,21 @@ class BlockStore:
             certificate.height, msgspec.structs.replace(certificate, block=b"") if has else certificate
         )
         self._undecided = []
-        self.pressing |= len(self.unwritten) > 1
+        self.flush_needed |= len(self.unwritten) > 1
         return self._append(certificate)
 
-    def accuse(self, proof: DoubleVote) -> None:
+    def record_equivocation(self, proof: DoubleVote) -> None:
         """Store a proof of equivocation permanently."""
         self.double_votes[proof.first.node] = proof
         self._write(0, proof)
-        self.pressing = True
+        self.flush_needed = True
 
     def skip(self, base: Base) -> None:
         """Discard all decisions and restart at `base`, after a state transfer."""
         self.base, self.last, self.charter = base, base.height, base.charter
         self.decisions, self.size, self._undecided = deque(), 0, []
         self._write(0, base)
-        self.pressing = True
+        self.flush_needed = True
 
     def _append(self, certificate: Certificate) -> list[Request]:
         block = read_block(certificate.block)
@@ -168,11 +168,11 @@ class BlockStore:
         self.count += 1
         return self.unwritten[-1]
 
-    def take(self) -> list[Record]:
+    def drain_records(self) -> list[Record]:
         """Return the records to write in this turn, if a write is needed."""
-        if not self.pressing:
+        if not self.flush_needed:
             return []
-        taken, self.unwritten, self.pressing = self.unwritten, [], False
+        taken, self.unwritten, self.flush_needed = self.unwritten, [], False
         return taken
 
     # -- reading and compaction
@@ -190,7 +190,7 @@ class BlockStore:
             decision = self.decisions.popleft()
             self.size -= decision.size
             self.base = Base(decision.certificate.height, decision.charter)
-        self.pressing = True
+        self.flush_needed = True
 
     def checkpoint(self) -> list[Record]:
         """Return the records that start a new WAL segment: the base and the equivocation proofs."""

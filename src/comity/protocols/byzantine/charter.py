@@ -18,7 +18,7 @@ from comity.protocols.byzantine.options import ByzantineOptions
 from comity.replica import NodeId
 
 Key = Annotated[bytes, msgspec.Meta(min_length=signatures.KEY_BYTES, max_length=signatures.KEY_BYTES)]
-MOST_REPLICAS = 64
+MAX_REPLICAS = 64
 CHARTER_BYTES = 16_000
 """The maximum encoded size of a charter, which must fit in a request from an unauthenticated client."""
 
@@ -55,9 +55,9 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     signature: bytes = msgspec.field(name="signature", default=b"")
 
     @property
-    def liars(self) -> int:
+    def max_faulty(self) -> int:
         """The number of Byzantine replicas tolerated (f)."""
-        return liars_among(len(self.replicas))
+        return max_faulty_of(len(self.replicas))
 
     @property
     def quorum(self) -> int:
@@ -68,7 +68,7 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         """Return the round's proposer. It rotates, so that no replica can censor a request for long."""
         return sorted(self.replicas)[(height + round_) % len(self.replicas)]
 
-    def witnessed(self, node: NodeId, digest: bytes, signature: bytes) -> bool:
+    def verify_replica(self, node: NodeId, digest: bytes, signature: bytes) -> bool:
         """Return True if `node` is a replica and `signature` is its valid signature of `digest`."""
         replica = self.replicas.get(node)
         return replica is not None and signatures.is_signed(replica.key, digest, signature)
@@ -82,15 +82,15 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         """Return a copy signed with the operator's private key."""
         return msgspec.structs.replace(self, signature=signatures.sign(secret, self.digest()))
 
-    def flaw(self, before: Charter | None) -> str:
+    def invalid_reason(self, before: Charter | None) -> str:
         """Return why this version cannot follow `before` (None for the first), or "" if it is valid."""
         kept = before or self
         if self.version != (before.version + 1 if before else 1):
             return "its version number does not follow the previous version"
         if (self.name, self.identity, self.options) != (kept.name, kept.identity, kept.options):
             return "its name, identity or options differ from the previous version"
-        if not 4 <= len(self.replicas) <= MOST_REPLICAS:
-            return f"it has {len(self.replicas)} replicas; a Byzantine keyspace needs 4 to {MOST_REPLICAS}"
+        if not 4 <= len(self.replicas) <= MAX_REPLICAS:
+            return f"it has {len(self.replicas)} replicas; a Byzantine keyspace needs 4 to {MAX_REPLICAS}"
         if len(msgspec.json.encode(self)) > CHARTER_BYTES:
             return f"it is larger than {CHARTER_BYTES} bytes; reduce it by sharing keys between clients"
         keys = {replica.key for replica in self.replicas.values()}
@@ -101,14 +101,14 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return ""
 
 
-def liars_among(replicas: int) -> int:
+def max_faulty_of(replicas: int) -> int:
     """Return the number of Byzantine faults that `replicas` replicas tolerate: fewer than a third."""
     return (replicas - 1) // 3
 
 
 def quorum_of(replicas: int) -> int:
     """Return the quorum size for `replicas` replicas, which is 2f+1 for 3f+1."""
-    return (replicas + liars_among(replicas)) // 2 + 1
+    return (replicas + max_faulty_of(replicas)) // 2 + 1
 
 
 def write_charters(versions: Sequence[Charter]) -> bytes:
@@ -127,7 +127,7 @@ def read_charters(data: bytes) -> list[Charter]:
     if not versions:
         raise CharterError("the charter is empty; create one with `comity charter create`")
     for before, charter in [(None, versions[0]), *pairwise(versions)]:
-        if flaw := charter.flaw(before):
+        if flaw := charter.invalid_reason(before):
             raise CharterError(f"version {charter.version} of the charter of {charter.name!r}: {flaw}")
     return versions
 
@@ -138,7 +138,7 @@ def amended(charter: Charter, data: bytes) -> Charter:
         following = msgspec.json.decode(data, type=Charter)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return charter
-    return charter if following.flaw(charter) else following
+    return charter if following.invalid_reason(charter) else following
 
 
 def read_secret(data: bytes) -> bytes:

@@ -16,7 +16,7 @@ from comity.protocols.byzantine.messages import ORDER, Message, Natural, Request
 from comity.replica import NodeId
 
 COMMAND = b"COMITY.SIGNED"
-MOST_COMMANDS = 10_000
+MAX_COMMANDS = 10_000
 
 
 class SignedRequest(Message, frozen=True):
@@ -27,7 +27,7 @@ class SignedRequest(Message, frozen=True):
     seen: Natural
     """A height decided before this request was made, used to reject replays after the session is evicted."""
     protocol: Literal[2, 3]
-    commands: Annotated[list[list[bytes]], msgspec.Meta(max_length=MOST_COMMANDS)]
+    commands: Annotated[list[list[bytes]], msgspec.Meta(max_length=MAX_COMMANDS)]
 
 
 class SignedReply(Message, frozen=True):
@@ -35,7 +35,7 @@ class SignedReply(Message, frozen=True):
 
     request: Short
     height: Natural
-    replies: Annotated[list[bytes], msgspec.Meta(max_length=MOST_COMMANDS)] | None
+    replies: Annotated[list[bytes], msgspec.Meta(max_length=MAX_COMMANDS)] | None
     """The replies, or None if the request was skipped because it may have been executed earlier."""
     node: Natural
     signature: Short = b""
@@ -50,8 +50,8 @@ class SignedReply(Message, frozen=True):
 
 
 REQUEST = msgspec.msgpack.Decoder(Request)
-ORDERED = msgspec.msgpack.Decoder(SignedRequest)
-TESTIMONY = msgspec.msgpack.Decoder(SignedReply)
+SIGNED_REQUEST = msgspec.msgpack.Decoder(SignedRequest)
+SIGNED_REPLY = msgspec.msgpack.Decoder(SignedReply)
 
 
 class BftClient:
@@ -61,7 +61,7 @@ class BftClient:
         self.charter, self.secret, self.session = charter, secret, session
         self.key = signatures.key_of(secret)
         self.sequence = self.seen = 0
-        self.said: dict[NodeId, bytes] = {}
+        self.reply_digests: dict[NodeId, bytes] = {}
         """The digest of each replica's reply to the current request."""
         self._request = b""
         self.greeting = self._signed(SignedRequest(0, 0, 2, []))[1]
@@ -73,7 +73,7 @@ class BftClient:
         Any earlier request of this session is executed before this one, or never.
         """
         self.sequence += 1
-        self.said = {}
+        self.reply_digests = {}
         self._request, words = self._signed(SignedRequest(self.sequence, self.seen, protocol, commands))
         return words
 
@@ -83,24 +83,24 @@ class BftClient:
         request = msgspec.structs.replace(request, signature=signatures.sign(self.secret, digest))
         return digest, [COMMAND, self.charter.name.encode(), encode(request)]
 
-    def hear(self, data: bytes) -> SignedReply | None:
+    def on_reply(self, data: bytes) -> SignedReply | None:
         """Record a replica's reply, and return it once f+1 replicas have signed the same one."""
-        testimony: SignedReply | None = read(TESTIMONY, data)
-        if testimony is None or not self.is_about_this(testimony):
+        reply: SignedReply | None = read(SIGNED_REPLY, data)
+        if reply is None or not self.matches_request(reply):
             return None
-        digest = testimony.digest()
-        if not self.charter.witnessed(testimony.node, digest, testimony.signature):
+        digest = reply.digest()
+        if not self.charter.verify_replica(reply.node, digest, reply.signature):
             return None
-        self.said[testimony.node] = digest
-        if self.witnesses(digest) <= self.charter.liars:
+        self.reply_digests[reply.node] = digest
+        if self.count_matching(digest) <= self.charter.max_faulty:
             return None
-        self.seen, self._request = max(self.seen, testimony.height), b""
-        return testimony
+        self.seen, self._request = max(self.seen, reply.height), b""
+        return reply
 
-    def is_about_this(self, testimony: SignedReply) -> bool:
+    def matches_request(self, reply: SignedReply) -> bool:
         """Return True if the reply is for the request in flight."""
-        return bool(self._request) and testimony.request == self._request
+        return bool(self._request) and reply.request == self._request
 
-    def witnesses(self, digest: bytes) -> int:
+    def count_matching(self, digest: bytes) -> int:
         """Return the number of replicas whose reply has `digest`."""
-        return list(self.said.values()).count(digest)
+        return list(self.reply_digests.values()).count(digest)

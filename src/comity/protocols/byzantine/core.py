@@ -10,7 +10,7 @@ import msgspec
 
 from comity.protocols.byzantine import messages, signatures
 from comity.protocols.byzantine.block_store import Base, BlockStore
-from comity.protocols.byzantine.catch_up import CatchUp, Said
+from comity.protocols.byzantine.catch_up import CatchUp, ConsensusMessage
 from comity.protocols.byzantine.charter import Charter, read_charters
 from comity.protocols.byzantine.height import Height
 from comity.protocols.byzantine.mempool import Mempool, is_allowed
@@ -25,7 +25,7 @@ from comity.protocols.byzantine.messages import (
     Proposal,
     Request,
     Vote,
-    is_genuine,
+    has_valid_signature,
 )
 from comity.protocols.byzantine.options import ByzantineOptions
 from comity.protocols.byzantine.signatures import digest_of
@@ -54,7 +54,7 @@ from comity.replica import (
     SnapshotRead,
 )
 
-SELDOM = 8
+RESEND_PERIOD = 8
 """A stalled replica resends its votes after 1, 2 and 4 retry intervals, and then at multiples of this. It
 also limits the requests resent per interval.
 """
@@ -71,23 +71,23 @@ class ByzantineCore(Core):
         self.identity = self.versions[0].identity
         self.key = signatures.key_of(context.secret) if context.secret else b""
         self.stream = context.stream("byzantine")
-        self.ledger = BlockStore(self.versions[0])
-        self.height = self.ledger.recover(recovered.records)
+        self.block_store = BlockStore(self.versions[0])
+        self.height = self.block_store.recover(recovered.records)
         self.delivered = recovered.applied
         """The highest applied height. It may be ahead of the block store, whose missing heights are then
         decided again but not reapplied.
         """
         self.pool = Mempool(options.block_bytes)
-        self.laggards = CatchUp(self.ledger, lambda: self.effects)
-        self.lender = StateTransferServer(self.node, context.secret, options, lambda: self.effects)
-        self.borrower = StateTransferClient(options, self.stream, lambda: self.effects)
+        self.catch_up = CatchUp(self.block_store, lambda: self.effects)
+        self.transfer_server = StateTransferServer(self.node, context.secret, options, lambda: self.effects)
+        self.transfer_client = StateTransferClient(options, self.stream, lambda: self.effects)
         self.undurable: deque[tuple[int, Vote]] = deque()
         """Our own votes, each with the record count that must be durable before it is counted."""
         self.barriers: dict[bytes, RequestId] = {}
-        self.away: set[NodeId] = set()
+        self.suspected: set[NodeId] = set()
         """The peers that missed a proposal or exited, and have not voted since. We skip waiting for them."""
         self.dropped = 0
-        self._stirred = True
+        self._dirty = True
         self._retried_ns = self._stalls = self._rests = 0
         self._waited: set[bytes] = set()
         self._adopt()
@@ -96,27 +96,27 @@ class ByzantineCore(Core):
             Vote: self.on_vote,
             Proposal: self.on_proposal,
             Certificate: self.on_certificate,
-            DoubleVote: lambda _now_ns, _sender, proof: self.accuse(proof),
+            DoubleVote: lambda _now_ns, _sender, proof: self.on_equivocation(proof),
             messages.Status: self.on_status,
             messages.SnapshotWanted: self.on_wanted,
             messages.SnapshotOffer: self.on_offer,
-            messages.SnapshotFetch: self.lender.fetch,
-            messages.SnapshotPiece: lambda _now_ns, _sender, piece: self.borrower.arrived(piece),
+            messages.SnapshotFetch: self.transfer_server.fetch,
+            messages.SnapshotPiece: lambda _now_ns, _sender, piece: self.transfer_client.on_piece(piece),
         }
 
     def _adopt(self) -> None:
         """Switch to the block store's current charter, and recompute the peers."""
-        self.charter = charter = self.ledger.charter
+        self.charter = charter = self.block_store.charter
         self.newest: Charter = max(charter, self.versions[-1], key=lambda each: each.version)
         self.votes = self.node in charter.replicas and charter.replicas[self.node].key == self.key
         known = {node: each for version in self.versions for node, each in version.replicas.items()}
-        known |= {**self.ledger.base.charter.replicas, **charter.replicas, **self.newest.replicas}
-        self.heard = frozenset(known) - {self.node}
+        known |= {**self.block_store.base.charter.replicas, **charter.replicas, **self.newest.replicas}
+        self.known_peers = frozenset(known) - {self.node}
         """All current and former peers. A removed one may have, or need, the decision that removed it."""
         self.peers = sorted({*charter.replicas, *self.newest.replicas} - {self.node})
         addresses = [Member(node, known[node].peer, known[node].redis) for node in self.peers]
         self._members = Members(tuple(sorted(charter.replicas)), known=tuple(addresses))
-        self.pool.revise(charter)
+        self.pool.drop_unauthorized(charter)
 
     # -- the turn
 
@@ -126,12 +126,12 @@ class ByzantineCore(Core):
 
     def wake(self, now_ns: int) -> None:
         """Schedule a `take`, which handles all timers."""
-        self._stirred = True
+        self._dirty = True
 
     @property
     def busy(self) -> bool:
         """Whether an input may have enabled a rule, or there are effects to return."""
-        return self._stirred or bool(self.effects)
+        return self._dirty or bool(self.effects)
 
     def take(self, now_ns: int) -> Effects:
         """Apply the consensus rules until none is enabled, and return the turn's effects."""
@@ -140,20 +140,22 @@ class ByzantineCore(Core):
         self.deliver(now_ns)
         if now_ns >= self._retried_ns + self._pause_ns():
             self.retry(now_ns)
-        self.effects.write += self.ledger.take()
-        self.deadline_ns = min(self.height.until_ns, self._retried_ns + self._pause_ns())
-        self._stirred = False
+        self.effects.write += self.block_store.drain_records()
+        self.deadline_ns = min(self.height.deadline_ns, self._retried_ns + self._pause_ns())
+        self._dirty = False
         return super().take(now_ns)
 
     def _pause_ns(self) -> int:
-        waits = self.pool or self.height.reached or self.lender.loans or self.borrower.needed
-        return self.options.retry_ns if waits or self.ledger.unwritten else self.options.idle_ns
+        waits = (
+            self.pool or self.height.reached or self.transfer_server.transfers or self.transfer_client.needed
+        )
+        return self.options.retry_ns if waits or self.block_store.unwritten else self.options.idle_ns
 
     def broadcast(self, message: object) -> None:
         """Send a message to all peers at once, without waiting for the disk."""
         self.effects.send += [Send(peer, message) for peer in self.peers]
 
-    def announce(self, message: object) -> None:
+    def broadcast_durable(self, message: object) -> None:
         """Send a message to all peers once this turn's WAL records are durable."""
         self.effects.send_durable += [Send(peer, message) for peer in self.peers]
 
@@ -165,39 +167,39 @@ class ByzantineCore(Core):
         self._retried_ns, stalls = now_ns, self._stalls
         self._stalls += 1
         self._rests += 1
-        self.ledger.pressing = True
-        again = stalls in (1, 2, 4) or (stalls and not stalls % SELDOM)
+        self.block_store.flush_needed = True
+        again = stalls in (1, 2, 4) or (stalls and not stalls % RESEND_PERIOD)
         if stalls or not self.height.reached:
-            self.broadcast(self.laggards.status())
+            self.broadcast(self.catch_up.status())
         if again:
             self.forward()
-            for said in self.height.said:
-                self.announce(said)
+            for said in self.height.own_messages:
+                self.broadcast_durable(said)
         own = self.pool.queues.get(self.node, {})
         if again or not stalls:
-            for digest in [digest for digest in own if digest in self._waited][:SELDOM]:
+            for digest in [digest for digest in own if digest in self._waited][:RESEND_PERIOD]:
                 self.broadcast(own[digest])
         self._waited = set(own)
-        self.lender.expire(now_ns)
-        if self._rests > 2 and self.delivered == self.ledger.last and not self._is_paused():
-            self.lender.reached(now_ns, self.delivered, self.charter, idle=True)
-        self.borrower.retry(now_ns, self.height.number, self.peers)
+        self.transfer_server.expire(now_ns)
+        if self._rests > 2 and self.delivered == self.block_store.last and not self._is_paused():
+            self.transfer_server.on_applied(now_ns, self.delivered, self.charter, idle=True)
+        self.transfer_client.retry(now_ns, self.height.number, self.peers)
 
     # -- requests
 
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
         """Sign `payload` and submit it for ordering. Only replicas that the charter marks as open may."""
-        taken = self.ask(messages.BATCHES, payload)
+        taken = self.submit_signed(messages.BATCHES, payload)
         self.effects.reply.append(Reply(request, Accepted(0) if taken else Refused(REASON_OVERLOADED)))
 
     def read(self, now_ns: int, request: RequestId) -> None:
         """Order a barrier request, whose height is then the read index."""
-        if digest := self.ask(messages.BARRIER, b""):
+        if digest := self.submit_signed(messages.BARRIER, b""):
             self.barriers[digest] = request
         else:
             self.effects.reply.append(Reply(request, Refused(REASON_OVERLOADED)))
 
-    def ask(self, kind: Literal[0, 1, 2], payload: bytes) -> bytes:
+    def submit_signed(self, kind: Literal[0, 1, 2], payload: bytes) -> bytes:
         """Sign and submit a request as this replica. Return its digest, or b"" if it was rejected."""
         request = Request(kind, self.node, self.key, self.stream.word().to_bytes(8, "big"), payload)
         if not is_allowed(self.charter, request):
@@ -207,13 +209,16 @@ class ByzantineCore(Core):
         if not self.submit(digest, request):
             return b""
         # If we are about to propose, the request reaches the peers in our block.
-        if self.height.said or self.charter.proposer(self.height.number, self.height.round) != self.node:
+        if (
+            self.height.own_messages
+            or self.charter.proposer(self.height.number, self.height.round) != self.node
+        ):
             self.broadcast(request)
         return digest
 
     def submit(self, digest: bytes, request: Request) -> bool:
         """Add a verified request to the mempool. Return False if it is unauthorized or there is no room."""
-        self._stirred = True
+        self._dirty = True
         return is_allowed(self.charter, request) and self.pool.add(self.node, digest, request)
 
     # -- messages from peers
@@ -221,7 +226,7 @@ class ByzantineCore(Core):
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
         """Dispatch a peer's message. Invalid messages are counted and dropped."""
         handler = self.handlers.get(type(message))
-        heard = self.heard if type(message) in (Certificate, messages.Status) else self.peers
+        heard = self.known_peers if type(message) in (Certificate, messages.Status) else self.peers
         if handler is None or sender not in heard:
             self.dropped += 1
             return
@@ -229,32 +234,32 @@ class ByzantineCore(Core):
         if self.height.decision is not None:
             self.decide(self.height.decision)
 
-    def is_due(self, sender: NodeId, message: Said) -> bool:
+    def is_current_height(self, sender: NodeId, message: ConsensusMessage) -> bool:
         """Return True if `message` is for the current height. Messages for later heights are buffered."""
         if message.height > self.height.number:
-            self.laggards.keep(sender, message)
+            self.catch_up.buffer(sender, message)
         return message.height == self.height.number
 
-    def passes(self, sound: bool) -> bool:
+    def record_validation(self, valid: bool) -> bool:
         """Count a failed validation, or schedule a turn after a successful one. Return `valid`."""
-        self.dropped += not sound
-        self._stirred |= sound
-        return sound
+        self.dropped += not valid
+        self._dirty |= valid
+        return valid
 
     def on_request(self, now_ns: int, sender: NodeId, request: Request) -> None:
         """Verify a peer's request and add it to the mempool."""
         digest = request.digest(self.identity)
         wanted = self.votes and digest not in self.pool.decided
-        if wanted and self.passes(self.pool.is_sound(self.charter, digest, request)):
+        if wanted and self.record_validation(self.pool.is_valid(self.charter, digest, request)):
             self.pool.add(sender, digest, request)
 
     def on_vote(self, now_ns: int, sender: NodeId, vote: Vote) -> None:
         """Verify and count a prevote or precommit."""
-        self.away.discard(sender)
+        self.suspected.discard(sender)
         if (
-            self.is_due(sender, vote)
-            and self.height.is_news(vote)
-            and self.passes(is_genuine(self.charter, vote))
+            self.is_current_height(sender, vote)
+            and self.height.is_new(vote)
+            and self.record_validation(has_valid_signature(self.charter, vote))
         ):
             self.count(vote)
 
@@ -263,22 +268,22 @@ class ByzantineCore(Core):
         prevote.
         """
         vote = proposal.vote
-        if self.is_due(sender, proposal) and self.passes(
+        if self.is_current_height(sender, proposal) and self.record_validation(
             (vote.node, vote.step) == (self.charter.proposer(vote.height, vote.round), PREVOTE)
             and vote.block == digest_of(proposal.block)
-            and (self.height.earlier(vote) == vote or is_genuine(self.charter, vote))
+            and (self.height.earlier(vote) == vote or has_valid_signature(self.charter, vote))
         ):
-            self.height.proposed(proposal)
+            self.height.add_proposal(proposal)
             self.count(vote)
 
     def on_certificate(self, now_ns: int, sender: NodeId, certificate: Certificate) -> None:
         """Verify and accept a quorum certificate, even if its signers sent us conflicting votes."""
-        if self.is_due(sender, certificate) and self.passes(
+        if self.is_current_height(sender, certificate) and self.record_validation(
             self.height.is_quorum(votes := certificate.votes())
         ):
             for vote in votes:
                 self.count(vote)
-            self.height.certified(certificate, votes[0].block)
+            self.height.add_certificate(certificate, votes[0].block)
 
     def count(self, vote: Vote) -> None:
         """Count a verified vote, or report equivocation if it conflicts with an earlier one."""
@@ -286,13 +291,15 @@ class ByzantineCore(Core):
         if earlier is None:
             self.height.count(vote)
         elif earlier.block != vote.block:
-            self.accuse(DoubleVote(earlier, vote))
+            self.on_equivocation(DoubleVote(earlier, vote))
 
-    def accuse(self, proof: DoubleVote) -> None:
+    def on_equivocation(self, proof: DoubleVote) -> None:
         """Store and broadcast the first valid proof of equivocation against a replica."""
         vote = proof.first
-        if vote.node not in self.ledger.double_votes and self.passes(proof.holds(self.charter)):
-            self.ledger.accuse(proof)
+        if vote.node not in self.block_store.double_votes and self.record_validation(
+            proof.holds(self.charter)
+        ):
+            self.block_store.record_equivocation(proof)
             self.broadcast(proof)
             self.context.note(
                 "a replica has voted twice", liar=vote.node, height=vote.height, round=vote.round
@@ -301,27 +308,27 @@ class ByzantineCore(Core):
     def on_status(self, now_ns: int, sender: NodeId, status: messages.Status) -> None:
         """Compare heights with a peer: send it decisions, request decisions, or start a state transfer."""
         if status.height < self.height.number:
-            self.laggards.help(now_ns, sender, status.height, gone=sender not in self.peers)
+            self.catch_up.send_decisions(now_ns, sender, status.height, gone=sender not in self.peers)
         elif status.base >= self.height.number:
-            self.borrower.needed, self._stirred = self.height.number, True
+            self.transfer_client.needed, self._dirty = self.height.number, True
         elif status.height > self.height.number:
-            self.laggards.ask(sender)
+            self.catch_up.request_decisions(sender)
 
     def on_wanted(self, now_ns: int, sender: NodeId, wanted: messages.SnapshotWanted) -> None:
         """Serve a snapshot request, but only if the peer's next height has been compacted here."""
-        if self.key and 0 < wanted.height <= self.ledger.base.height:
-            self.lender.wanted(now_ns, sender, wanted)
-            self.ledger.pressing = self._stirred = True
+        if self.key and 0 < wanted.height <= self.block_store.base.height:
+            self.transfer_server.on_request(now_ns, sender, wanted)
+            self.block_store.flush_needed = self._dirty = True
 
     def on_offer(self, now_ns: int, sender: NodeId, offer: messages.SnapshotOffer) -> None:
         """Accept a snapshot offer only from its signer. A Byzantine peer could replay expired offers."""
         if offer.node == sender:
-            self.borrower.offered(now_ns, self.newest, offer)
+            self.transfer_client.on_offer(now_ns, self.newest, offer)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
         """Stop waiting for proposals from a peer that has exited."""
-        self.away |= {peer} & self.heard
-        self._stirred = True
+        self.suspected |= {peer} & self.known_peers
+        self._dirty = True
 
     # -- the rules
 
@@ -330,9 +337,9 @@ class ByzantineCore(Core):
         height = self.height
         if height.decision is not None:
             self.decide(height.decision)
-        elif self.laggards.early and (early := self.laggards.due()):
+        elif self.catch_up.early and (early := self.catch_up.pop_ready()):
             self.receive(now_ns, *early)
-        elif not self.votes or not (height.reached or height.said or self.pool):
+        elif not self.votes or not (height.reached or height.own_messages or self.pool):
             # A height starts only when there is something to decide.
             return False
         elif (later := height.honest_round()) > height.round:
@@ -341,10 +348,11 @@ class ByzantineCore(Core):
             return self.prevote(now_ns)
         elif height.step == PREVOTE and height.valid is not None and height.valid.round == height.round:
             height.lock(height.valid)  # Line 36.
-            self.ledger.promise(height.valid)
+            self.block_store.record_vote(height.valid)
             self.vote(PRECOMMIT, digest_of(height.valid.block))
         elif not (
-            height.is_given_up() or (height.is_attended() and self.waited(now_ns, self.options.vote_ns))
+            height.has_nil_quorum()
+            or (height.has_any_quorum() and self.step_timed_out(now_ns, self.options.vote_ns))
         ):
             return False
         elif height.step == PREVOTE:
@@ -353,12 +361,12 @@ class ByzantineCore(Core):
             self.begin_round(height.round + 1)  # Line 65.
         return True
 
-    def waited(self, now_ns: int, first_ns: int) -> bool:
+    def step_timed_out(self, now_ns: int, first_ns: int) -> bool:
         """Return True if the current step has timed out. The first call starts the timer."""
         height = self.height
-        if height.until_ns == NEVER:
-            height.until_ns = now_ns + first_ns + height.round * first_ns // 2
-        return now_ns >= height.until_ns
+        if height.deadline_ns == NEVER:
+            height.deadline_ns = now_ns + first_ns + height.round * first_ns // 2
+        return now_ns >= height.deadline_ns
 
     def begin_round(self, round_: int) -> None:
         """Enter a new round (line 11)."""
@@ -392,10 +400,10 @@ class ByzantineCore(Core):
         elif proposal is not None and height.allows(digest := proposal.vote.block):
             self.vote(PREVOTE, digest if digest in height.prevoted or self.is_valid(proposal.block) else NIL)
         # Skip the timeout in early rounds only, in case the proposer is merely slow.
-        elif proposal is None and proposer in self.away and height.round <= self.charter.liars:
+        elif proposal is None and proposer in self.suspected and height.round <= self.charter.max_faulty:
             self.vote(PREVOTE, NIL)
-        elif self.waited(now_ns, self.options.propose_ns):
-            self.away.add(proposer)
+        elif self.step_timed_out(now_ns, self.options.propose_ns):
+            self.suspected.add(proposer)
             self.vote(PREVOTE, NIL)
         else:
             return False
@@ -409,7 +417,7 @@ class ByzantineCore(Core):
             and block.stamp_ms <= self.context.wall_ms() + self.options.ahead_ms
             and sum([len(request.payload) for request in block.requests]) <= self.options.block_bytes
             and all(
-                self.pool.is_sound(self.charter, each.digest(self.identity), each) for each in block.requests
+                self.pool.is_valid(self.charter, each.digest(self.identity), each) for each in block.requests
             )
         )
 
@@ -424,16 +432,18 @@ class ByzantineCore(Core):
         said: Vote | Proposal = vote
         if block:
             said = Proposal(vote, block)
-            height.proposed(said)
-        height.step, height.until_ns, height.said = step, NEVER, [*height.said[-1:], said]
-        self.ledger.promise(vote)
-        self.undurable.append((self.ledger.count, vote))
-        self.announce(said)
+            height.add_proposal(said)
+        height.step, height.deadline_ns, height.own_messages = step, NEVER, [*height.own_messages[-1:], said]
+        self.block_store.record_vote(vote)
+        self.undurable.append((self.block_store.count, vote))
+        self.broadcast_durable(said)
         self._stalls = 0
 
     def decide(self, certificate: Certificate) -> None:
         """Commit the certified block, complete its read barriers, and move to the next height (line 49)."""
-        digests = [each.digest(self.identity) for each in self.ledger.decide(certificate, self.height.locked)]
+        digests = [
+            each.digest(self.identity) for each in self.block_store.decide(certificate, self.height.locked)
+        ]
         self.pool.remove(digests)
         for digest in digests:
             if (request := self.barriers.pop(digest, None)) is not None:
@@ -441,23 +451,23 @@ class ByzantineCore(Core):
         self._next_height()
 
     def _next_height(self) -> None:
-        if self.ledger.charter.version != self.charter.version:
+        if self.block_store.charter.version != self.charter.version:
             self._adopt()
             self.context.note("charter in force", version=self.charter.version)
-        self.height = Height(self.ledger.last + 1, self.charter)
+        self.height = Height(self.block_store.last + 1, self.charter)
         self._stalls = self._rests = 0
-        self._stirred = True
+        self._dirty = True
 
     def deliver(self, now_ns: int) -> None:
         """Emit the decided blocks that have not been applied yet."""
-        while self.delivered < self.ledger.last and not self._is_paused():
+        while self.delivered < self.block_store.last and not self._is_paused():
             self.delivered += 1
-            certificate, charter = self.ledger.at(self.delivered)
+            certificate, charter = self.block_store.at(self.delivered)
             self.effects.apply.append(Committed(self.delivered, TERM, EntryKind.COMMAND, certificate.block))
-            self.lender.reached(now_ns, self.delivered, charter, idle=False)
+            self.transfer_server.on_applied(now_ns, self.delivered, charter, idle=False)
 
     def _is_paused(self) -> bool:
-        return bool(self.lender.opening) or self.borrower.installing
+        return bool(self.transfer_server.opening) or self.transfer_client.installing
 
     # -- disk
 
@@ -466,56 +476,58 @@ class ByzantineCore(Core):
         while self.undurable and self.undurable[0][0] <= records:
             if (vote := self.undurable.popleft()[1]).height == self.height.number:
                 self.height.count(vote)
-                self._stirred = True
+                self._dirty = True
 
     def compact(self, now_ns: int, index: int) -> None:
         """Compact the block store, keeping the blocks after a served checkpoint up to `max_log_bytes`."""
-        self.ledger.compact(min([index, *self.lender.checkpoints]), self.options.keep_log_bytes)
-        self.ledger.compact(index, self.options.max_log_bytes)
+        self.block_store.compact(min([index, *self.transfer_server.checkpoints]), self.options.keep_log_bytes)
+        self.block_store.compact(index, self.options.max_log_bytes)
 
     def compaction_index(self) -> int:
         """Return the highest compacted height."""
-        return self.ledger.base.height
+        return self.block_store.base.height
 
     def checkpoint(self) -> Sequence[Record]:
         """Return the records that start a new WAL segment: the base and the equivocation proofs."""
-        return self.ledger.checkpoint()
+        return self.block_store.checkpoint()
 
     def entries(self, most_bytes: int) -> Sequence[Record]:
         """Return the records of decisions and current votes, or none if several decisions exceed
         the limit.
         """
         return (
-            self.ledger.entries() if self.ledger.size <= most_bytes or len(self.ledger.decisions) < 2 else ()
+            self.block_store.entries()
+            if self.block_store.size <= most_bytes or len(self.block_store.decisions) < 2
+            else ()
         )
 
     def snapshot_chunk(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
         """Pass a chunk that the host has read to the state transfer server."""
-        self.lender.read(now_ns, request, chunk)
+        self.transfer_server.on_chunk_read(now_ns, request, chunk)
 
     def snapshot_staged(self, now_ns: int) -> None:
         """Fetch the next chunk, now that the host has staged one."""
-        self.borrower.staged(now_ns)
+        self.transfer_client.staged(now_ns)
 
     def snapshot_refused(self, now_ns: int) -> None:
         """Abandon the state transfer. A later status message starts another."""
-        self.borrower.end()
+        self.transfer_client.end()
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
         """Resume consensus after the installed snapshot, under the charter that came with it."""
-        assert self.borrower.believed is not None
-        if index > self.ledger.last:
-            self.ledger.skip(Base(index, self.borrower.believed.charter))
+        assert self.transfer_client.trusted_offer is not None
+        if index > self.block_store.last:
+            self.block_store.skip(Base(index, self.transfer_client.trusted_offer.charter))
             self._next_height()
         self.delivered = max(self.delivered, index)
-        self.borrower.end()
-        self.broadcast(self.laggards.status())
+        self.transfer_client.end()
+        self.broadcast(self.catch_up.status())
 
     # -- introspection
 
     def check(self) -> None:
         """Raise `InvariantBroken` if the height, the block store and the applied index are inconsistent."""
-        height, ledger = self.height, self.ledger
+        height, ledger = self.height, self.block_store
         if not height.number - 1 == ledger.last == ledger.base.height + len(ledger.decisions):
             raise InvariantBroken(
                 f"height {height.number} is being decided, but the block store ends at {ledger.last}"
@@ -530,11 +542,11 @@ class ByzantineCore(Core):
             "leader": 0,
             "term": self.charter.version,
             "round": self.height.round,
-            "commit": self.ledger.last,
-            "last": self.ledger.last,
+            "commit": self.block_store.last,
+            "last": self.block_store.last,
             "members": {"voters": list(self._members.voters), "outgoing": [], "learners": []},
             "dropped": self.dropped,
-            "double_votes": msgspec.to_builtins(self.ledger.double_votes, str_keys=True),
+            "double_votes": msgspec.to_builtins(self.block_store.double_votes, str_keys=True),
         }
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.protocols.byzantine.charter import liars_among, quorum_of
+from comity.protocols.byzantine.charter import max_faulty_of, quorum_of
 from comity.protocols.byzantine.options import ByzantineOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
 from comity.replica.guarantees import QUORUM, counted, spelled, weaker_reads
@@ -15,7 +15,7 @@ TRIPS = (1.5, 2)
 
 def promise(options: ByzantineOptions, replicas: int) -> Guarantees:
     """Return the guarantees of a Byzantine keyspace with these options and this many replicas."""
-    liars, quorum = liars_among(replicas), quorum_of(replicas)
+    liars, quorum = max_faulty_of(replicas), quorum_of(replicas)
     weaker = weaker_reads(quorum, TRIPS)
     return Guarantees(
         levels=(LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL),

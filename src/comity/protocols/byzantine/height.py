@@ -11,12 +11,12 @@ from comity.protocols.byzantine.messages import (
     Certificate,
     Proposal,
     Vote,
-    is_genuine,
+    has_valid_signature,
 )
 from comity.protocols.byzantine.signatures import digest_of
 from comity.replica import NEVER, NodeId
 
-NEAR = 2
+ROUND_WINDOW = 2
 """Votes and proposals are kept only within this many rounds of ours, to bound a Byzantine flood."""
 
 
@@ -30,7 +30,7 @@ class Height:
         self.round = 0
         self.step = PROPOSE
         """The last step in which this replica voted in this round, or PROPOSE if it has not voted."""
-        self.until_ns = NEVER
+        self.deadline_ns = NEVER
         """The timeout of the current step, or NEVER if it is not running."""
         self.locked: Certificate | None = None
         """The prevote certificate behind our last precommit of a block: lockedValue and lockedRound."""
@@ -45,24 +45,24 @@ class Height:
         """The votes, by (round, step) and then by voter."""
         self.reached: dict[NodeId, tuple[int, int]] = {}
         """The latest (round, step) in which each replica has voted."""
-        self.said: list[Vote | Proposal] = []
+        self.own_messages: list[Vote | Proposal] = []
         """This replica's last two votes or proposals, kept for retransmission."""
 
     def enter(self, round_: int) -> None:
         """Move to a later round, and discard the votes and proposals of distant rounds."""
-        self.round, self.step, self.until_ns = round_, PROPOSE, NEVER
+        self.round, self.step, self.deadline_ns = round_, PROPOSE, NEVER
         self.votes = {key: votes for key, votes in self.votes.items() if self.is_near(key[0])}
         self.proposals = {at: each for at, each in self.proposals.items() if self.is_near(at)}
 
     def is_near(self, round_: int) -> bool:
         """Return True if `round_` is close enough to the current round for its messages to be kept."""
-        return abs(round_ - self.round) <= NEAR
+        return abs(round_ - self.round) <= ROUND_WINDOW
 
     def earlier(self, vote: Vote) -> Vote | None:
         """Return the vote already counted for the same replica, round and step, or None."""
         return self.votes.get((vote.round, vote.step), {}).get(vote.node)
 
-    def is_news(self, vote: Vote) -> bool:
+    def is_new(self, vote: Vote) -> bool:
         """Return True if `vote` could add information, so that its signature is worth verifying."""
         if earlier := self.earlier(vote):
             return earlier.block != vote.block
@@ -75,7 +75,7 @@ class Height:
             self.votes.setdefault((vote.round, vote.step), {}).setdefault(vote.node, vote)
             self.certify(vote.round, vote.step)
 
-    def proposed(self, proposal: Proposal) -> None:
+    def add_proposal(self, proposal: Proposal) -> None:
         """Record a round's first proposal, and check whether earlier votes already certify it."""
         round_ = proposal.vote.round
         if self.is_near(round_) and round_ not in self.proposals:
@@ -96,9 +96,9 @@ class Height:
         ):
             signed = [(vote.node, vote.signature) for vote in votes]
             certificate = Certificate(self.number, round_, votes[0].step, proposal.block, signed)
-            self.certified(certificate, proposal.vote.block)
+            self.add_certificate(certificate, proposal.vote.block)
 
-    def certified(self, certificate: Certificate, block: bytes) -> None:
+    def add_certificate(self, certificate: Certificate, block: bytes) -> None:
         """Record a certificate for digest `block`, as the decision or the valid value (lines 42 and 49)."""
         if certificate.step == PRECOMMIT:
             self.decision = certificate
@@ -110,13 +110,13 @@ class Height:
     def is_quorum(self, votes: list[Vote]) -> bool:
         """Return True if `votes` are validly signed by a quorum of distinct replicas."""
         return len({vote.node for vote in votes}) == len(votes) >= self.quorum and all(
-            self.earlier(vote) == vote or is_genuine(self.charter, vote) for vote in votes
+            self.earlier(vote) == vote or has_valid_signature(self.charter, vote) for vote in votes
         )
 
     def lock(self, certificate: Certificate) -> None:
         """Lock on the block of a prevote certificate, before precommitting it."""
         self.locked = certificate
-        self.certified(certificate, digest_of(certificate.block))
+        self.add_certificate(certificate, digest_of(certificate.block))
 
     def allows(self, block: bytes) -> bool:
         """Return True if we are unlocked, or a quorum prevoted `block` in or after the locked round.
@@ -125,11 +125,11 @@ class Height:
         """
         return self.locked is None or self.prevoted.get(block, -1) >= self.locked.round
 
-    def is_given_up(self) -> bool:
+    def has_nil_quorum(self) -> bool:
         """Return True if a quorum has voted nil in the current step."""
         return len(self.voters(self.round, self.step, NIL)) >= self.quorum
 
-    def is_attended(self) -> bool:
+    def has_any_quorum(self) -> bool:
         """Return True if a quorum has cast any vote in the current step or a later one."""
         here = self.round, self.step
         return sum([reached >= here for reached in self.reached.values()]) >= self.quorum
@@ -137,5 +137,5 @@ class Height:
     def honest_round(self) -> int:
         """Return the latest round that f+1 replicas, and so an honest one, have reached (line 55)."""
         rounds = sorted([round_ for round_, _ in self.reached.values()], reverse=True)
-        liars = self.charter.liars
+        liars = self.charter.max_faulty
         return rounds[liars] if len(rounds) > liars else 0

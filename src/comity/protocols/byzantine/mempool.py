@@ -11,16 +11,16 @@ from comity.protocols.byzantine.charter import CHARTER_BYTES, Charter
 from comity.protocols.byzantine.messages import AMENDMENT, BARRIER, BATCHES, BLOCK_REQUESTS, ORDER, Request
 from comity.replica import NodeId
 
-BLOCKS = 4
+MAX_QUEUED_BLOCKS = 4
 """The capacity of each source's queue, in blocks."""
-MOST_BYTES = {BARRIER: 0, AMENDMENT: CHARTER_BYTES}
-REMEMBERED = 4096
+MAX_PAYLOAD_BYTES = {BARRIER: 0, AMENDMENT: CHARTER_BYTES}
+MAX_DECIDED_DIGESTS = 4096
 """The number of decided digests kept to filter duplicates. The state machine deduplicates the rest."""
 
 
 def is_allowed(charter: Charter, request: Request) -> bool:
     """Return True if `charter` authorizes the request's signer, kind and size."""
-    if len(request.payload) > MOST_BYTES.get(request.kind, charter.options.block_bytes):
+    if len(request.payload) > MAX_PAYLOAD_BYTES.get(request.kind, charter.options.block_bytes):
         return False
     if request.kind == ORDER:
         return request.key in charter.clients.values()
@@ -39,7 +39,7 @@ class Mempool:
     def __bool__(self) -> bool:
         return any(self.queues.values())
 
-    def is_sound(self, charter: Charter, digest: bytes, request: Request) -> bool:
+    def is_valid(self, charter: Charter, digest: bytes, request: Request) -> bool:
         """Return True if `request` is authorized and validly signed, so that it may be in a block."""
         return is_allowed(charter, request) and (
             any(queue.get(digest) == request for queue in self.queues.values())
@@ -50,7 +50,7 @@ class Mempool:
         """Queue a request unless it is already decided. Return False if the source's queue is full."""
         queue = self.queues.setdefault(source, {})
         size = sum([len(each.payload) for each in queue.values()])
-        if len(queue) >= BLOCKS * BLOCK_REQUESTS or size >= BLOCKS * self.block_bytes:
+        if len(queue) >= MAX_QUEUED_BLOCKS * BLOCK_REQUESTS or size >= MAX_QUEUED_BLOCKS * self.block_bytes:
             return False
         if digest not in self.decided:
             queue[digest] = request
@@ -74,12 +74,12 @@ class Mempool:
         """Remove decided requests, and remember their digests."""
         for digest in digests:
             self.decided[digest] = None
-            if len(self.decided) > REMEMBERED:
+            if len(self.decided) > MAX_DECIDED_DIGESTS:
                 self.decided.popitem(last=False)
             for queue in self.queues.values():
                 queue.pop(digest, None)
 
-    def revise(self, charter: Charter) -> None:
+    def drop_unauthorized(self, charter: Charter) -> None:
         """Drop the requests that a new charter does not authorize."""
         self.queues = {
             source: {digest: request for digest, request in queue.items() if is_allowed(charter, request)}

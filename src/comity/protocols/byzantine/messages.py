@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from comity.protocols.byzantine.charter import MOST_REPLICAS, Charter
+from comity.protocols.byzantine.charter import MAX_REPLICAS, Charter
 from comity.protocols.byzantine.signatures import digest_of
 from comity.replica import Codec
 
@@ -29,7 +29,7 @@ AMENDMENT: Final = 2
 ORDER: Final = 3
 """The request kind for commands signed by a client in the charter; see `client`."""
 
-MOST_BYTES = 8 << 20
+MAX_MESSAGE_BYTES = 8 << 20
 """The maximum encoded size of a message."""
 BLOCK_REQUESTS = 256
 """The maximum number of requests in a block. Each has one signature and may hold many commands."""
@@ -97,7 +97,7 @@ class Certificate(Message, frozen=True, tag=4):
     round: Natural
     step: Literal[1, 2]
     block: bytes
-    signatures: Annotated[list[tuple[Natural, Short]], msgspec.Meta(max_length=MOST_REPLICAS)]
+    signatures: Annotated[list[tuple[Natural, Short]], msgspec.Meta(max_length=MAX_REPLICAS)]
 
     def votes(self) -> list[Vote]:
         """Expand the certificate into individual votes."""
@@ -117,7 +117,7 @@ class DoubleVote(Message, frozen=True, tag=5):
         return (
             len({(vote.node, vote.height, vote.round, vote.step) for vote in both}) == 1
             and self.first.block != self.second.block
-            and all(is_genuine(charter, vote) for vote in both)
+            and all(has_valid_signature(charter, vote) for vote in both)
         )
 
 
@@ -141,7 +141,7 @@ class SnapshotOffer(Message, frozen=True, tag=8):
 
     height: Natural
     charter: Charter
-    chunks: Annotated[list[Short], msgspec.Meta(max_length=MOST_BYTES // 34)]
+    chunks: Annotated[list[Short], msgspec.Meta(max_length=MAX_MESSAGE_BYTES // 34)]
     node: Natural
     signature: Short = b""
 
@@ -166,9 +166,9 @@ class SnapshotPiece(Message, frozen=True, tag=10):
     data: bytes
 
 
-def is_genuine(charter: Charter, said: Vote | SnapshotOffer) -> bool:
+def has_valid_signature(charter: Charter, message: Vote | SnapshotOffer) -> bool:
     """Return True if a vote or offer is validly signed by the replica that it names."""
-    return charter.witnessed(said.node, said.digest(charter.identity), said.signature)
+    return charter.verify_replica(message.node, message.digest(charter.identity), message.signature)
 
 
 encode = msgspec.msgpack.Encoder().encode
@@ -202,7 +202,7 @@ def read_block(data: bytes) -> Block | None:
 
 
 def _decode(data: bytes | memoryview) -> Any:
-    if len(data) > MOST_BYTES:
+    if len(data) > MAX_MESSAGE_BYTES:
         raise msgspec.DecodeError(f"no message has {len(data)} bytes")
     try:
         return _message.decode(data)

@@ -18,7 +18,7 @@ from comity.protocols.byzantine.messages import (
     SnapshotOffer,
     SnapshotPiece,
     SnapshotWanted,
-    is_genuine,
+    has_valid_signature,
 )
 from comity.protocols.byzantine.options import ByzantineOptions
 from comity.protocols.byzantine.signatures import digest_of
@@ -28,11 +28,11 @@ TERM = 1
 """The term of every entry. It cannot be the round, since replicas may decide a block in different rounds."""
 SELF = 0
 """The peer ID of a chunk read that only computes the chunk's digest."""
-ANEW, KEPT, PATIENCE = 5, 100, 10
+MIN_CHECKPOINT_INTERVAL, CHECKPOINT_LIFETIME, OFFER_TIMEOUT = 5, 100, 10
 """In units of `retry_ns`: the minimum interval between one peer's checkpoints, the lifetime of an unused
 checkpoint, and the first timeout for matching offers.
 """
-REST = 5
+CHECKPOINT_COOLDOWN_FACTOR = 5
 """A peer must also wait this many times the duration of its last checkpoint, which limits abuse."""
 
 
@@ -49,12 +49,12 @@ class Checkpoint(msgspec.Struct, eq=False):
     took_ns: int = 0
 
 
-class Loan(msgspec.Struct, eq=False):
+class PeerTransfer(msgspec.Struct, eq=False):
     """The server's state of one peer's state transfer."""
 
     wanted: SnapshotWanted
     began_ns: int
-    heard_ns: int
+    last_contact_ns: int
     checkpoint: Checkpoint | None = None
     reading: bool = False
 
@@ -66,33 +66,35 @@ class StateTransferServer:
         self, node: NodeId, secret: bytes, options: ByzantineOptions, effects: Callable[[], Effects]
     ) -> None:
         self.node, self.secret, self.options, self.effects = node, secret, options, effects
-        self.loans: dict[NodeId, Loan] = {}
+        self.transfers: dict[NodeId, PeerTransfer] = {}
         self.checkpoints: dict[int, Checkpoint] = {}
         self.opening = 0
         """The height of a checkpoint that the host has yet to open, or 0. Applying pauses until it has."""
 
-    def wanted(self, now_ns: int, peer: NodeId, message: SnapshotWanted) -> None:
+    def on_request(self, now_ns: int, peer: NodeId, message: SnapshotWanted) -> None:
         """Register a peer's snapshot request, or send it the offer if its checkpoint is ready."""
-        loan = self.loans.get(peer)
+        loan = self.transfers.get(peer)
         if loan is None or (loan.wanted.attempt != message.attempt and self._is_over(now_ns, loan)):
-            self.loans[peer] = Loan(message, now_ns, now_ns)
+            self.transfers[peer] = PeerTransfer(message, now_ns, now_ns)
             return
-        loan.heard_ns = now_ns
+        loan.last_contact_ns = now_ns
         if loan.checkpoint is not None and loan.checkpoint.offer is not None:
             self.effects().send_durable.append(Send(peer, loan.checkpoint.offer))
 
-    def _is_over(self, now_ns: int, loan: Loan) -> bool:
+    def _is_over(self, now_ns: int, loan: PeerTransfer) -> bool:
         taken = loan.checkpoint
         if taken is None:
             return True
-        least_ns = max(ANEW * self.options.retry_ns, REST * taken.took_ns)
+        least_ns = max(
+            MIN_CHECKPOINT_INTERVAL * self.options.retry_ns, CHECKPOINT_COOLDOWN_FACTOR * taken.took_ns
+        )
         return taken.offer is not None and not loan.reading and now_ns - loan.began_ns >= least_ns
 
-    def reached(self, now_ns: int, height: int, charter: Charter, *, idle: bool) -> None:
+    def on_applied(self, now_ns: int, height: int, charter: Charter, *, idle: bool) -> None:
         """Take a checkpoint at the just-applied `height` if a waiting request's stride matches, or
         if `idle`.
         """
-        for loan in self.loans.values():
+        for loan in self.transfers.values():
             if loan.checkpoint is None and (idle or not height % loan.wanted.stride):
                 if height not in self.checkpoints:
                     self.checkpoints[height] = Checkpoint(height, charter, now_ns)
@@ -102,23 +104,25 @@ class StateTransferServer:
 
     def fetch(self, now_ns: int, peer: NodeId, message: SnapshotFetch) -> None:
         """Read the requested chunk for `peer`, unless a read for it is already in progress."""
-        loan, taken = self.loans.get(peer), self.checkpoints.get(message.height)
+        loan, taken = self.transfers.get(peer), self.checkpoints.get(message.height)
         if loan and taken and not loan.reading and message.number < len(taken.cursors):
-            loan.heard_ns, loan.reading, loan.checkpoint = now_ns, True, taken
+            loan.last_contact_ns, loan.reading, loan.checkpoint = now_ns, True, taken
             self.effects().snapshot.append(SnapshotRead(peer, taken.height, taken.cursors[message.number]))
 
-    def read(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
+    def on_chunk_read(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
         """Send a chunk that the host has read, or hash it for the checkpoint's offer."""
         if (request.peer, request.snapshot) == (SELF, self.opening):
             self.opening = 0
-        if loan := self.loans.get(request.peer):
+        if loan := self.transfers.get(request.peer):
             loan.reading = False
         taken = self.checkpoints.get(request.snapshot)
         if taken is None:
             return
         if chunk is None:
             del self.checkpoints[taken.height]
-            self.loans = {peer: loan for peer, loan in self.loans.items() if loan.checkpoint is not taken}
+            self.transfers = {
+                peer: loan for peer, loan in self.transfers.items() if loan.checkpoint is not taken
+            }
             return
         piece = SnapshotPiece(chunk.cursor, chunk.next_cursor, chunk.data)
         if request.peer != SELF:
@@ -138,9 +142,11 @@ class StateTransferServer:
 
     def expire(self, now_ns: int) -> None:
         """Discard inactive transfers, and the finished checkpoints that no transfer uses."""
-        since_ns = now_ns - KEPT * self.options.retry_ns
-        self.loans = {peer: loan for peer, loan in self.loans.items() if loan.heard_ns > since_ns}
-        lent = [loan.checkpoint for loan in self.loans.values()]
+        since_ns = now_ns - CHECKPOINT_LIFETIME * self.options.retry_ns
+        self.transfers = {
+            peer: loan for peer, loan in self.transfers.items() if loan.last_contact_ns > since_ns
+        }
+        lent = [loan.checkpoint for loan in self.transfers.values()]
         self.checkpoints = {
             at: each for at, each in self.checkpoints.items() if each in lent or not each.offer
         }
@@ -153,11 +159,11 @@ class StateTransferClient:
         self.options, self.stream, self.effects = options, stream, effects
         self.needed = 0
         """Our next height, if a peer has reported it as compacted; otherwise 0."""
-        self.believed: SnapshotOffer | None = None
+        self.trusted_offer: SnapshotOffer | None = None
         self.staging = self.installing = False
         self._offers: dict[NodeId, bytes] = {}
         self._sources: list[NodeId] = []
-        self._number = self._silences = self._attempts = self._attempt = 0
+        self._number = self._timeouts = self._attempts = self._attempt = 0
         self._until_ns = 0
 
     def retry(self, now_ns: int, height: int, peers: Iterable[NodeId]) -> None:
@@ -166,51 +172,62 @@ class StateTransferClient:
         """
         if self.staging:
             return
-        if self.believed is not None and (self.believed.height < height or self._silences > PATIENCE):
+        if self.trusted_offer is not None and (
+            self.trusted_offer.height < height or self._timeouts > OFFER_TIMEOUT
+        ):
             self.end()
-        if self.believed is not None:
+        if self.trusted_offer is not None:
             if now_ns >= self._until_ns:
-                self._silences += 1
+                self._timeouts += 1
                 self._sources.append(self._sources.pop(0))
                 self._fetch(now_ns)
         elif self.needed == height:
             if now_ns >= self._until_ns:
-                self._until_ns = now_ns + (PATIENCE * self.options.retry_ns << self._attempts // 2)
+                self._until_ns = now_ns + (OFFER_TIMEOUT * self.options.retry_ns << self._attempts // 2)
                 self._attempt, self._attempts = self.stream.below(1 << 48), min(self._attempts + 1, 9)
             wanted = SnapshotWanted(height, self._attempt, 2 << self._attempts)
             self.effects().send.extend(Send(peer, wanted) for peer in peers)
         elif self.needed:
             self.end()
 
-    def offered(self, now_ns: int, charter: Charter, offer: SnapshotOffer) -> None:
+    def on_offer(self, now_ns: int, charter: Charter, offer: SnapshotOffer) -> None:
         """Record a signed offer, and start fetching once f+1 offers match."""
-        if self.believed is not None or not 0 < self.needed <= offer.height or not is_genuine(charter, offer):
+        if (
+            self.trusted_offer is not None
+            or not 0 < self.needed <= offer.height
+            or not has_valid_signature(charter, offer)
+        ):
             return
         said = self._offers[offer.node] = offer.digest(charter.identity)
         self._sources = [node for node, digest in self._offers.items() if digest == said]
-        if self.are_enough(charter, len(self._sources)):
-            self.believed, self._number, self._silences = offer, 0, 0
+        if self.includes_honest(charter, len(self._sources)):
+            self.trusted_offer, self._number, self._timeouts = offer, 0, 0
             self._fetch(now_ns)
 
-    def are_enough(self, charter: Charter, witnesses: int) -> bool:
+    def includes_honest(self, charter: Charter, witnesses: int) -> bool:
         """Return True if `witnesses` replicas must include an honest one."""
-        return witnesses > charter.liars
+        return witnesses > charter.max_faulty
 
     def _fetch(self, now_ns: int) -> None:
-        assert self.believed is not None
-        self._until_ns = now_ns + (1 + self._silences) * self.options.retry_ns
-        self.effects().send.append(Send(self._sources[0], SnapshotFetch(self.believed.height, self._number)))
+        assert self.trusted_offer is not None
+        self._until_ns = now_ns + (1 + self._timeouts) * self.options.retry_ns
+        self.effects().send.append(
+            Send(self._sources[0], SnapshotFetch(self.trusted_offer.height, self._number))
+        )
 
     def is_next(self, piece: SnapshotPiece) -> bool:
         """Return True if `piece` matches the next signed chunk digest."""
-        return self.believed is not None and digest_of(piece) in self.believed.chunks[self._number :][:1]
+        return (
+            self.trusted_offer is not None
+            and digest_of(piece) in self.trusted_offer.chunks[self._number :][:1]
+        )
 
-    def arrived(self, piece: SnapshotPiece) -> None:
+    def on_piece(self, piece: SnapshotPiece) -> None:
         """Have the host stage `piece` if it is the expected chunk."""
-        if self.believed is not None and not self.staging and self.is_next(piece):
-            self.staging, self.installing, self._silences = True, not piece.next_cursor, 0
+        if self.trusted_offer is not None and not self.staging and self.is_next(piece):
+            self.staging, self.installing, self._timeouts = True, not piece.next_cursor, 0
             chunk = SnapshotChunk(
-                self.believed.height, TERM, b"", piece.cursor, piece.next_cursor, piece.data
+                self.trusted_offer.height, TERM, b"", piece.cursor, piece.next_cursor, piece.data
             )
             self.effects().snapshot.append(SnapshotWrite(chunk))
 
@@ -222,6 +239,6 @@ class StateTransferClient:
 
     def end(self) -> None:
         """Reset after the transfer has finished or been abandoned."""
-        self.believed, self._offers = None, {}
+        self.trusted_offer, self._offers = None, {}
         self.staging = self.installing = False
         self.needed = self._attempts = self._until_ns = 0

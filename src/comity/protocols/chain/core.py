@@ -16,7 +16,7 @@ from comity.protocols.chain.messages import (
     SnapshotReply,
 )
 from comity.protocols.chain.options import ChainOptions
-from comity.protocols.chain.position import OUT, Chain, flaw_of_view, place_of
+from comity.protocols.chain.position import OUT, Chain, invalid_view_reason, position_of
 from comity.protocols.chain.reads import VersionQueries
 from comity.protocols.chain.records import counted_record, recover, view_record
 from comity.replica import (
@@ -66,16 +66,16 @@ class ChainCore(LoggedCore):
         super().__init__(context, recovered, durable.replay)
         self.options = options
         self.chain = Chain(context.node, context.members.known, self.disk)
-        self.chain.stand(durable.view)
+        self.chain.set_view(durable.view)
         self.chain.count(durable.counted)
         self.log.matched = self.recovered_match()
         self.leases = Leases(context, options, self.chain, self.log, self.fresh)
-        self.questions = VersionQueries(self.chain, options, context.stream("chain.reads").word() >> 3)
+        self.queries = VersionQueries(self.chain, options, context.stream("chain.reads").word() >> 3)
         self.followers = Replicator(
             context.node, self.log, options, Append, InstallSnapshot, options.silent_ns
         )
         self.incoming = IncomingSnapshot(self.disk, SnapshotReply)
-        self.commit_told = 0
+        self.reported_commit = 0
         """The highest commit index that peers have reported. Its entries may not be matched or
         durable here.
         """
@@ -83,7 +83,7 @@ class ChainCore(LoggedCore):
         """Whether to send the predecessor an AppendReply at the end of this turn."""
         self.peer_reads: dict[NodeId, int] = {}
         """Tail only: each peer's ReadIndex batch that waits until `knows_commit` holds."""
-        self.floor = 0
+        self.min_commit = 0
         """Tail only: the highest index that this replica may have reported as committed before a restart."""
         self.reported: tuple[NodeId, ...] = ()
         """The counted joining nodes that are reported as caught up. Their WAL record is durable."""
@@ -104,21 +104,21 @@ class ChainCore(LoggedCore):
     def start(self, now_ns: int) -> None:
         """Persist any state that recovery had to correct, and take up this replica's role in the view."""
         log, chain = self.log, self.chain
-        self.leases.fence_ns = self.leases.fence_of_start(now_ns)
+        self.leases.fence_ns = self.leases.fence_after_restart(now_ns)
         if self.recorded_base != (log.base, log.base_term):
             log.write_base()
         self.history.remember("start", now_ns, chain.epoch, log.base, log.commit, log.last)
         if chain.epoch:
-            self.floor = log.last if self.in_step() else 0
-            self.reported = chain.counted if chain.place.is_tail else ()
-            self.take_up(now_ns)
+            self.min_commit = log.last if self.has_epoch_entry() else 0
+            self.reported = chain.counted if chain.position.is_tail else ()
+            self.assume_role(now_ns)
         self.view(now_ns, self.context.view)
 
     def view(self, now_ns: int, view: View) -> None:
         """Adopt a newer view. It becomes durable before any message is sent in its epoch."""
         if view.epoch <= self.chain.epoch:
             return
-        flaw = flaw_of_view(view)
+        flaw = invalid_view_reason(view)
         if not flaw and view.epoch <= self.log.last_term:
             flaw = f"this replica holds entries of epoch {self.log.last_term}, so it needs a later one"
         if flaw:
@@ -127,36 +127,36 @@ class ChainCore(LoggedCore):
         self.history.remember("view", now_ns, view.epoch, view.nodes, view.joining)
         self.leases.fence_ns = max(self.leases.fence_ns, self.leases.fence_for(now_ns, view))
         self.chain.adopt(view)
-        self.reported, self.floor = (), 0
+        self.reported, self.min_commit = (), 0
         self.to_report.clear()
         self.peer_reads.clear()
         self.log.matched = self.recovered_match()
         self.leases.begin_epoch()
-        self.take_up(now_ns)
-        self.questions.move(now_ns)
+        self.assume_role(now_ns)
+        self.queries.on_view_change(now_ns)
 
-    def take_up(self, now_ns: int) -> None:
+    def assume_role(self, now_ns: int) -> None:
         """Start the role that the view assigns, and probe the successors from scratch."""
-        place = self.chain.place
+        place = self.chain.position
         if place.is_head:
             self.log.matched = self.log.last
-        self.followers.part()
+        self.followers.clear()
         self.followers.term = self.chain.epoch
-        self.followers.gather(now_ns, place.successors, self.own_match() + 1)
+        self.followers.set_followers(now_ns, place.successors, self.own_match() + 1)
         self.open_epoch()
         self.leases.renew()
-        self.leases.due_ns = now_ns if place.others else NEVER
+        self.leases.deadline_ns = now_ns if place.others else NEVER
         self.acknowledgement_due = True
 
     def wake(self, now_ns: int) -> None:
         """Handle the heartbeat, read-retry and lease-fence timers."""
         leases = self.leases
-        if now_ns >= leases.due_ns:
-            leases.beat(now_ns)
+        if now_ns >= leases.deadline_ns:
+            leases.send_heartbeat(now_ns)
             if not leases.fenced(now_ns):
                 self.followers.retransmit(now_ns, self.own_match())
-        if now_ns >= self.questions.retry_ns:
-            self.questions.wake(now_ns)
+        if now_ns >= self.queries.retry_ns:
+            self.queries.on_timer(now_ns)
             self.followers.pending = True
         if now_ns >= leases.fence_ns > leases.fence_seen_ns:
             leases.fence_seen_ns = leases.fence_ns
@@ -166,8 +166,8 @@ class ChainCore(LoggedCore):
     def deadline_ns(self) -> int:  # type: ignore[override]
         """The earliest deadline among the active timers."""
         leases = self.leases
-        fenced = leases.fence_ns > leases.fence_seen_ns and self.chain.place.in_chain
-        return min(leases.due_ns, self.questions.retry_ns, leases.fence_ns if fenced else NEVER)
+        fenced = leases.fence_ns > leases.fence_seen_ns and self.chain.position.in_chain
+        return min(leases.deadline_ns, self.queries.retry_ns, leases.fence_ns if fenced else NEVER)
 
     def take(self, now_ns: int) -> Effects:
         """Send the messages batched during this turn and return the turn's effects."""
@@ -193,7 +193,7 @@ class ChainCore(LoggedCore):
         elif not self.accepts_epoch(message.term):
             older = message.term < self.chain.epoch
             self.drop(sender, message, "of an older epoch" if older else "of a newer epoch")
-        elif sender not in self.chain.place.others:
+        elif sender not in self.chain.position.others:
             self.drop(sender, message, "not in the view")
         else:
             handler(now_ns, sender, message)
@@ -209,18 +209,18 @@ class ChainCore(LoggedCore):
         if self.own_match() > before:
             self.acknowledgement_due = True
         self.follow_commit()
-        self.report()
+        self.report_caught_up()
         self.followers.pending = True
 
     def end_turn(self, now_ns: int) -> None:
         """Commit, forward entries to the successors, acknowledge to the predecessor, and process reads."""
-        if self.chain.place.is_tail:
+        if self.chain.position.is_tail:
             self.advance_commit(now_ns)
         if not self.leases.fenced(now_ns):
-            self.followers.replicate(now_ns, self.passes_on())
+            self.followers.replicate(now_ns, self.forward_limit())
         if self.acknowledgement_due:
             self.acknowledge()
-        self.ask(now_ns)
+        self.send_query(now_ns)
         self.answer_peers()
         self.followers.pending = False
 
@@ -228,12 +228,12 @@ class ChainCore(LoggedCore):
 
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
         """Append `payload` to the log. Reject it on any replica but the head, or under overload."""
-        place = self.chain.place
+        place = self.chain.position
         if not place.is_head:
             self.reply(request, Refused(REASON_NOT_LEADER, "not the head of the chain", place.head))
         elif self.incoming.installing:
             self.reply(request, Refused(REASON_OVERLOADED, "a snapshot is being installed", self.node))
-        elif detail := self.overburdened(payload):
+        elif detail := self.overload_reason(payload):
             self.reply(request, Refused(REASON_OVERLOADED, detail, self.node))
         else:
             self.open_epoch()
@@ -245,7 +245,7 @@ class ChainCore(LoggedCore):
 
         Any replica that holds this entry also holds everything committed in earlier epochs.
         """
-        if self.chain.place.is_head and not self.in_step() and not self.incoming.installing:
+        if self.chain.position.is_head and not self.has_epoch_entry() and not self.incoming.installing:
             self.append(NOOP, b"")
 
     def append(self, kind: int, payload: bytes) -> None:
@@ -260,7 +260,7 @@ class ChainCore(LoggedCore):
 
     # -- log positions
 
-    def in_step(self) -> bool:
+    def has_epoch_entry(self) -> bool:
         """Return True if the log has an entry of the current epoch, and thus all earlier epochs' commits."""
         return self.chain.epoch > 0 and self.log.last_term == self.chain.epoch
 
@@ -269,7 +269,7 @@ class ChainCore(LoggedCore):
 
         Entries of the current epoch were accepted only after a match. Without any, only committed ones count.
         """
-        return self.log.last if self.in_step() else self.log.commit
+        return self.log.last if self.has_epoch_entry() else self.log.commit
 
     def own_match(self) -> int:
         """Return the highest index that is durable here and known to match the head's log.
@@ -278,7 +278,7 @@ class ChainCore(LoggedCore):
         """
         return min(self.log.matched, self.log.durable)
 
-    def passes_on(self) -> int:
+    def forward_limit(self) -> int:
         """Return the highest index that may be forwarded to a successor."""
         return self.own_match()
 
@@ -287,7 +287,7 @@ class ChainCore(LoggedCore):
     def on_append(self, now_ns: int, sender: NodeId, message: Append) -> None:
         """Accept entries from the predecessor. They are already durable on every upstream node."""
         log, previous = self.log, message.previous_index
-        if sender != self.chain.place.predecessor:
+        if sender != self.chain.position.predecessor:
             self.drop(sender, message, "not the predecessor")
         elif flaw := flaw_of(message):
             self.drop(sender, message, flaw)
@@ -304,12 +304,12 @@ class ChainCore(LoggedCore):
             self.followers.pending = True
             if log.matched <= log.durable:
                 self.acknowledgement_due = True  # Otherwise `persisted` acknowledges them.
-            self.tell_commit(message.commit)
+            self.learn_commit(message.commit)
 
     def acknowledge(self) -> None:
         """Send the predecessor this replica's match and commit indexes."""
         self.acknowledgement_due = False
-        if predecessor := self.chain.place.predecessor:
+        if predecessor := self.chain.position.predecessor:
             reply = AppendReply(self.chain.epoch, self.own_match(), self.log.commit)
             self.disk.send(predecessor, reply)
 
@@ -321,7 +321,7 @@ class ChainCore(LoggedCore):
         if peer is None:
             self.drop(sender, message, "not a successor")
         else:
-            peer.heard_ns = now_ns
+            peer.last_contact_ns = now_ns
         return peer
 
     def on_append_reply(self, now_ns: int, sender: NodeId, message: AppendReply) -> None:
@@ -333,12 +333,12 @@ class ChainCore(LoggedCore):
             self.drop(sender, message, "beyond the log")
             return
         if message.commit > self.log.commit:
-            self.tell_commit(message.commit)
+            self.learn_commit(message.commit)
         if message.rejected:
             self.followers.back_track(peer, message.rejected, message.hint_index, message.hint_term)
         if self.followers.acknowledged(now_ns, peer, message.match):
             self.followers.pending = True
-        if self.chain.place.is_tail and sender not in self.chain.counted and self.may_count(now_ns, peer):
+        if self.chain.position.is_tail and sender not in self.chain.counted and self.may_count(now_ns, peer):
             self.count(now_ns, sender)
 
     # -- commitment
@@ -362,16 +362,16 @@ class ChainCore(LoggedCore):
         self.log.commit_to(index)
         self.followers.pending = self.acknowledgement_due = True
 
-    def tell_commit(self, index: int) -> None:
+    def learn_commit(self, index: int) -> None:
         """Adopt a commit index reported by a peer. It is capped at the end of our log; peers will
         repeat it.
         """
-        self.commit_told = max(self.commit_told, min(index, self.log.last))
+        self.reported_commit = max(self.reported_commit, min(index, self.log.last))
         self.follow_commit()
 
     def follow_commit(self) -> None:
         """Commit up to the reported commit index, as far as the log is matched and durable here."""
-        index = min(self.commit_told, self.own_match())
+        index = min(self.reported_commit, self.own_match())
         if index > self.log.commit and not self.incoming.installing:
             self.commit_to(index)
 
@@ -389,7 +389,7 @@ class ChainCore(LoggedCore):
         self.leases.renew()
         self.history.remember("count", now_ns, node)
 
-    def report(self) -> None:
+    def report_caught_up(self) -> None:
         """Report as caught up the counted nodes whose WAL record has become durable."""
         for node, written in list(self.to_report.items()):
             if written <= self.disk.synced:
@@ -406,23 +406,23 @@ class ChainCore(LoggedCore):
 
     def read(self, now_ns: int, request: RequestId) -> None:
         """Request an index at which a local read is linearizable."""
-        waiting = len(self.questions.waiting)
-        if self.chain.place.role is OUT:
+        waiting = len(self.queries.waiting)
+        if self.chain.position.role is OUT:
             self.reply(request, Refused(REASON_NO_LEADER, "this node is not an active member of the chain"))
-        elif (clean := self.serves_alone()) and self.in_force(now_ns):
-            self.questions.clean += 1
+        elif (clean := self.can_read_locally()) and self.has_lease(now_ns):
+            self.queries.clean += 1
             self.reply(request, ReadAt(self.log.commit))
         elif waiting >= self.options.max_waiting_reads:
             self.reply(
                 request, Refused(REASON_OVERLOADED, f"{waiting} reads are waiting for the tail of the chain")
             )
         else:
-            self.questions.wait(now_ns, request, clean)
+            self.queries.wait(now_ns, request, clean)
             self.followers.pending = True
 
-    def in_force(self, now_ns: int) -> bool:
+    def has_lease(self, now_ns: int) -> bool:
         """Return True if this replica holds a lease, which proves that it is still in the chain."""
-        return self.leases.held(now_ns)
+        return self.leases.is_valid(now_ns)
 
     def is_clean(self) -> bool:
         """Return True if the log has no uncommitted (dirty) entries (CRAQ 2.3).
@@ -437,48 +437,52 @@ class ChainCore(LoggedCore):
         That requires a committed entry of this epoch, and all that it may have reported before a restart.
         """
         commit = self.log.commit
-        return self.chain.place.is_tail and commit >= self.floor and self.log.term(commit) == self.chain.epoch
+        return (
+            self.chain.position.is_tail
+            and commit >= self.min_commit
+            and self.log.term(commit) == self.chain.epoch
+        )
 
-    def serves_alone(self) -> bool:
+    def can_read_locally(self) -> bool:
         """Return True if this replica knows the commit index, provided that its view is still current."""
-        if not self.chain.place.in_chain or self.incoming.installing:
+        if not self.chain.position.in_chain or self.incoming.installing:
             return False
-        return (self.in_step() and self.is_clean()) or self.knows_commit()
+        return (self.has_epoch_entry() and self.is_clean()) or self.knows_commit()
 
-    def ask(self, now_ns: int) -> None:
+    def send_query(self, now_ns: int) -> None:
         """Send one version query for all waiting reads, unless one is already in flight."""
-        questions = self.questions
+        questions = self.queries
         if (
             questions.waiting
-            and not questions.asked
-            and (not self.chain.place.is_tail or self.knows_commit())
+            and not questions.inflight
+            and (not self.chain.position.is_tail or self.knows_commit())
         ):
-            questions.ask(now_ns, everyone=not self.in_force(now_ns))
+            questions.start_query(now_ns, everyone=not self.has_lease(now_ns))
             self.complete_reads(now_ns)
 
     def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
         """Record a peer's confirmation of the epoch. The tail's reply also carries the commit index."""
-        questions = self.questions
-        if not questions.asked or message.number != questions.number or sender not in questions.answers:
+        questions = self.queries
+        if not questions.inflight or message.number != questions.number or sender not in questions.answers:
             return
         if not set(message.counted) <= set(self.chain.view.joining):
             self.drop(sender, message, "counts who does not join")
             return
-        questions.hear(sender, message)
-        if sender == self.chain.place.tail:
-            self.tell_commit(message.index)
+        questions.on_reply(sender, message)
+        if sender == self.chain.position.tail:
+            self.learn_commit(message.index)
         self.complete_reads(now_ns)
 
     def complete_reads(self, now_ns: int) -> None:
         """Answer the in-flight reads once every queried node has replied."""
-        if self.questions.answered:
-            alone = self.chain.place.is_tail or self.serves_alone()
-            self.questions.answer(now_ns, self.log.commit if alone else self.questions.index)
-            self.followers.pending = self.followers.pending or bool(self.questions.waiting)
+        if self.queries.all_replied:
+            alone = self.chain.position.is_tail or self.can_read_locally()
+            self.queries.complete(now_ns, self.log.commit if alone else self.queries.index)
+            self.followers.pending = self.followers.pending or bool(self.queries.waiting)
 
     def on_read_index(self, now_ns: int, sender: NodeId, message: ReadIndex) -> None:
         """Confirm the epoch to a peer. The tail defers its reply until it knows the commit index."""
-        if self.chain.place.is_tail:
+        if self.chain.position.is_tail:
             self.peer_reads[sender] = message.number
             self.followers.pending = True
         else:
@@ -497,23 +501,23 @@ class ChainCore(LoggedCore):
         if not set(message.counted) <= set(self.chain.view.joining):
             self.drop(sender, message, "counts who does not join")
             return
-        if sender == self.chain.place.tail and message.counted != self.chain.counted:
+        if sender == self.chain.position.tail and message.counted != self.chain.counted:
             self.chain.count(message.counted)
-        self.leases.hear(now_ns, sender, message)
+        self.leases.on_heartbeat(now_ns, sender, message)
         if (peer := self.followers.progress.get(sender)) is not None:
-            peer.heard_ns = now_ns
+            peer.last_contact_ns = now_ns
             peer.received = min(message.received, self.log.last)
             if peer.received < peer.match and peer.state is REPLICATE and not peer.inflight:
                 peer.become_probe(peer.match + 1)  # The successor restarted or lost acknowledged entries.
                 self.followers.pending = True
         if message.commit > self.log.commit:
-            self.tell_commit(message.commit)
+            self.learn_commit(message.commit)
 
     # -- snapshots
 
     def on_install_snapshot(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
         """Stage a snapshot chunk from the predecessor."""
-        if sender != self.chain.place.predecessor:
+        if sender != self.chain.position.predecessor:
             self.drop(sender, message, "not the predecessor")
         elif flaw := flaw_of_snapshot(message):
             self.drop(sender, message, flaw)
@@ -524,7 +528,7 @@ class ChainCore(LoggedCore):
 
     def snapshot_staged(self, now_ns: int) -> None:
         """Resume a snapshot transfer that was waiting for the disk."""
-        self.incoming.staged(self.chain.epoch, self.chain.place.predecessor)
+        self.incoming.staged(self.chain.epoch, self.chain.position.predecessor)
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
         """Reset the log to the snapshot just installed. A head that was waiting for it opens its epoch."""
@@ -539,12 +543,12 @@ class ChainCore(LoggedCore):
     def on_snapshot_reply(self, now_ns: int, sender: NodeId, message: SnapshotReply) -> None:
         """Continue a snapshot transfer from the cursor that the successor requests."""
         if peer := self.successor(now_ns, sender, message):
-            self.followers.snapshot_answered(now_ns, peer, message)
+            self.followers.on_snapshot_reply(now_ns, peer, message)
 
     def checkpoint(self) -> Sequence[Record]:
         """Return the records that start a new WAL segment: view, counted nodes and compaction point."""
         records = [view_record(self.chain.view)]
-        if self.chain.counted and self.chain.place.is_tail:
+        if self.chain.counted and self.chain.position.is_tail:
             records.append(counted_record(self.chain.epoch, self.chain.counted))
         return [*records, *self.log.checkpoint()]
 
@@ -558,7 +562,7 @@ class ChainCore(LoggedCore):
     @property
     def leader(self) -> NodeId:
         """The head of the chain in this replica's view, or 0."""
-        return self.chain.place.head
+        return self.chain.position.head
 
     @property
     def current(self) -> View:
@@ -572,11 +576,11 @@ class ChainCore(LoggedCore):
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's role, view, log positions and read counters for status reports."""
-        chain, log, questions = self.chain, self.log, self.questions
+        chain, log, questions = self.chain, self.log, self.queries
         return {
-            "role": chain.place.role.name.lower(),
+            "role": chain.position.role.name.lower(),
             "term": chain.epoch,
-            "leader": chain.place.head,
+            "leader": chain.position.head,
             "chain": list(chain.view.nodes),
             "joining": list(chain.view.joining),
             "counted": list(chain.counted),
@@ -585,15 +589,15 @@ class ChainCore(LoggedCore):
             "dirty": log.last - log.commit,
             "reads_clean": questions.clean,
             "reads_dirty": questions.dirty,
-            "reads_waiting": len(questions.asked) + len(questions.waiting),
+            "reads_waiting": len(questions.inflight) + len(questions.waiting),
             "members": {"voters": list(self.members.voters), "learners": list(self.members.learners)},
             **super().status(),
         }
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of this replica, or return ""."""
-        chain, log, place = self.chain, self.log, self.chain.place
-        if flaw := self.leases.flaw() or self.questions.flaw():
+        chain, log, place = self.chain, self.log, self.chain.position
+        if flaw := self.leases.find_violation() or self.queries.find_violation():
             return flaw
         if chain.epoch and log.last_term > chain.epoch:
             return f"last epoch {log.last_term} <= epoch {chain.epoch}"
@@ -601,13 +605,13 @@ class ChainCore(LoggedCore):
             return f"{log.commit} is committed, but only {self.own_match()} is durable and matched here"
         if 0 < self.incoming.installing <= log.commit:
             return f"snapshot {self.incoming.installing} is installed, but {log.commit} is applied"
-        if place != place_of(self.node, chain.view) or tuple(self.followers.progress) != place.successors:
+        if place != position_of(self.node, chain.view) or tuple(self.followers.progress) != place.successors:
             return f"the position or successors disagree with the view: {tuple(self.followers.progress)}"
         if not set(self.reported) <= set(chain.counted) <= set(chain.view.joining):
             return f"{self.reported} were reported, {chain.counted} count, {chain.view.joining} join"
         if set(self.reported) & set(self.to_report) or (self.reported and not place.is_tail):
             return f"{self.reported} are reported as caught up while still pending, or by a non-tail"
-        if place.is_head and not self.in_step() and not self.incoming.installing:
+        if place.is_head and not self.has_epoch_entry() and not self.incoming.installing:
             return "a head without an entry of its epoch"
         if self.peer_reads and not place.is_tail:
             return "a non-tail has deferred version queries"

@@ -19,12 +19,12 @@ from comity.protocols.chain.position import Chain
 from comity.replica import NEVER, CoreContext, NodeId, View
 from comity.replica.logged import LONG_AGO_NS, DurableLog, next_on_grid
 
-LIFE_SHIFT = 32
+INCARNATION_SHIFT = 32
 """Heartbeat numbers have a random incarnation above this bit and a counter below, so that an echo from before
 a restart is not mistaken for a current one.
 """
-LIFE_BITS = (1 << 30) - 1
-REMEMBERED = 256
+INCARNATION_MASK = (1 << 30) - 1
+MAX_SENT_HEARTBEATS = 256
 """The number of sent heartbeats that can still be matched to an echo."""
 
 
@@ -39,13 +39,13 @@ class Leases:
         self.log = log
         self.fresh = fresh
         """Whether this replica started with an empty disk, and so cannot have granted a lease before."""
-        self.due_ns = NEVER
+        self.deadline_ns = NEVER
         """The time of the next heartbeat."""
-        self.number = (context.stream("chain.heartbeats").word() & LIFE_BITS) << LIFE_SHIFT
+        self.number = (context.stream("chain.heartbeats").word() & INCARNATION_MASK) << INCARNATION_SHIFT
         """The number of the last heartbeat sent."""
-        self.sent: deque[tuple[int, int]] = deque(maxlen=REMEMBERED)
+        self.sent: deque[tuple[int, int]] = deque(maxlen=MAX_SENT_HEARTBEATS)
         """The (number, send time) of recent heartbeats in this epoch."""
-        self.heard: dict[NodeId, int] = {}
+        self.last_received: dict[NodeId, int] = {}
         """The number of each peer's latest heartbeat in this epoch."""
         self.promised_ns: dict[NodeId, int] = {}
         """The arrival time of each peer's latest heartbeat, in any epoch. Our grant to it starts then."""
@@ -60,33 +60,33 @@ class Leases:
 
     def begin_epoch(self) -> None:
         """Discard the received grants, which are valid only in the epoch in which they were given."""
-        self.heard.clear()
+        self.last_received.clear()
         self.granted_ns.clear()
         self.sent.clear()
         self.renew()
 
-    def beat(self, now_ns: int) -> None:
+    def send_heartbeat(self, now_ns: int) -> None:
         """Send a heartbeat to every other node in the view."""
-        chain, heard = self.chain, self.heard
-        self.due_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
+        chain, heard = self.chain, self.last_received
+        self.deadline_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
         self.number += 1
         self.sent.append((self.number, now_ns))
         echoes = [Echo(node, heard[node]) for node in sorted(heard)]
         message = Heartbeat(
             chain.epoch, self.number, self.log.commit, self.log.matched, chain.counted, echoes
         )
-        for node in chain.place.others:
+        for node in chain.position.others:
             chain.disk.send(node, message)
 
-    def hear(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
+    def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
         """Record a peer's heartbeat for echoing, and accept the grant that it carries."""
-        known = self.heard.get(sender, -1)
-        if known >> LIFE_SHIFT != message.number >> LIFE_SHIFT or known < message.number:
-            self.heard[sender] = message.number
+        known = self.last_received.get(sender, -1)
+        if known >> INCARNATION_SHIFT != message.number >> INCARNATION_SHIFT or known < message.number:
+            self.last_received[sender] = message.number
             self.promised_ns[sender] = now_ns
-        self.take_promise(sender, message)
+        self.accept_grant(sender, message)
 
-    def take_promise(self, sender: NodeId, message: Heartbeat) -> None:
+    def accept_grant(self, sender: NodeId, message: Heartbeat) -> None:
         """Record the sender's grant, which starts when we sent the heartbeat that it echoes."""
         for echo in message.echoes:
             if echo.node == self.chain.node:
@@ -101,15 +101,15 @@ class Leases:
     def renew(self) -> None:
         """Recompute the lease's expiry from the oldest required grant."""
         granted = self.granted_ns
-        if not self.chain.place.in_chain:
+        if not self.chain.position.in_chain:
             self.until_ns = LONG_AGO_NS
             return
         oldest_ns = min((granted.get(node, LONG_AGO_NS) for node in self.chain.grantors()), default=NEVER)
         self.until_ns = NEVER if oldest_ns == NEVER else oldest_ns + self.options.lease_ns
 
-    def held(self, now_ns: int) -> bool:
+    def is_valid(self, now_ns: int) -> bool:
         """Return True if the lease is valid: no view without this node can have committed anything yet."""
-        return self.options.reads == LEASE and self.chain.place.in_chain and now_ns < self.until_ns
+        return self.options.reads == LEASE and self.chain.position.in_chain and now_ns < self.until_ns
 
     # -- granting leases
 
@@ -125,13 +125,13 @@ class Leases:
         wait_ns = self.wait_ns()
         if not wait_ns or self.chain.node not in view.nodes:
             return LONG_AGO_NS
-        if not self.knows_promises(view):
+        if not self.knows_all_grants(view):
             return now_ns + wait_ns
         promised = self.promised_ns
         left_out = [promised[node] for node in sorted(promised) if node not in view.nodes]
         return max(left_out, default=LONG_AGO_NS) + wait_ns
 
-    def knows_promises(self, view: View) -> bool:
+    def knows_all_grants(self, view: View) -> bool:
         """Return True if this replica's own grants cover every lease that may still be valid.
 
         Otherwise other nodes may have granted leases that it does not know of, as late as now.
@@ -140,7 +140,7 @@ class Leases:
         first = self.fresh and view.epoch == 1
         return first or chain.node in chain.view.nodes or chain.node in chain.counted
 
-    def fence_of_start(self, now_ns: int) -> int:
+    def fence_after_restart(self, now_ns: int) -> int:
         """Return the fence after a restart, assuming that a lease was granted just before it."""
         wait_ns = self.wait_ns()
         return LONG_AGO_NS if self.fresh or not wait_ns else now_ns + wait_ns
@@ -149,9 +149,9 @@ class Leases:
         """Return True if an excluded node may still hold a lease."""
         return now_ns < self.fence_ns
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of the lease state, or return ""."""
-        if (self.due_ns != NEVER) != bool(self.chain.place.others):
+        if (self.deadline_ns != NEVER) != bool(self.chain.position.others):
             return "the heartbeat timer must be set exactly when there are peers"
         if self.until_ns != NEVER and any(
             self.granted_ns.get(node, self.until_ns) + self.options.lease_ns < self.until_ns

@@ -61,7 +61,7 @@ class ChainPosition(msgspec.Struct, frozen=True):
         return self.role > JOINING
 
 
-def place_of(node: NodeId, view: View) -> ChainPosition:
+def position_of(node: NodeId, view: View) -> ChainPosition:
     """Return the position of `node` in `view`."""
     nodes = view.nodes
     if not nodes:
@@ -82,7 +82,7 @@ def place_of(node: NodeId, view: View) -> ChainPosition:
     return ChainPosition(OUT, head, tail)
 
 
-def flaw_of_view(view: View) -> str:
+def invalid_view_reason(view: View) -> str:
     """Return why `view` is invalid for a chain, or "" if it is valid."""
     if not 0 < view.epoch <= 1 << 62:
         return f"epoch {view.epoch} is not in [1, 2**62]"
@@ -100,18 +100,18 @@ class Chain:
         self.disk = disk
         self.counted: tuple[NodeId, ...] = ()
         """The joining nodes that the tail requires for commits."""
-        self.stand(View(0, ()))
+        self.set_view(View(0, ()))
 
-    def stand(self, view: View) -> None:
+    def set_view(self, view: View) -> None:
         """Set the current view in memory, and derive the position and membership from it."""
         self.view, self.epoch = view, view.epoch
-        self.place = place_of(self.node, view)
+        self.position = position_of(self.node, view)
         learners = tuple(sorted(set(view.joining) - set(view.nodes)))
         self.members = Members(voters=tuple(sorted(view.nodes)), learners=learners, known=self.known)
 
     def adopt(self, view: View) -> None:
         """Adopt a newer view and persist it. Messages wait until it is durable."""
-        self.stand(view)
+        self.set_view(view)
         self.counted = ()
         self.write_view()
 
@@ -132,4 +132,4 @@ class Chain:
 
         Every commit in a later view involves one of them, or a node that one of them brought up to date.
         """
-        return (*self.place.chain, *(node for node in self.counted if node != self.node))
+        return (*self.position.chain, *(node for node in self.counted if node != self.node))

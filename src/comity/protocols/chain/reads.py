@@ -15,7 +15,7 @@ from comity.protocols.chain.position import OUT, Chain
 from comity.replica import NEVER, REASON_NO_LEADER, NodeId, ReadAt, Refused, Reply, RequestId
 
 
-class Waiting(msgspec.Struct, frozen=True):
+class PendingRead(msgspec.Struct, frozen=True):
     """A read that is waiting for a version query."""
 
     request: RequestId
@@ -29,8 +29,8 @@ class VersionQueries:
 
     def __init__(self, chain: Chain, options: ChainOptions, number: int) -> None:
         self.chain, self.disk, self.options = chain, chain.disk, options
-        self.waiting: list[Waiting] = []
-        self.asked: list[Waiting] = []
+        self.waiting: list[PendingRead] = []
+        self.inflight: list[PendingRead] = []
         """The reads covered by the query in flight."""
         self.number = number
         """The ID of that query. It starts at a random value, so that a late reply to a query from before a
@@ -48,17 +48,17 @@ class VersionQueries:
 
     def wait(self, now_ns: int, request: RequestId, clean: bool) -> None:
         """Queue a read for the next query."""
-        self.waiting.append(Waiting(request, clean, now_ns + self.options.read_timeout_ns))
+        self.waiting.append(PendingRead(request, clean, now_ns + self.options.read_timeout_ns))
         self.set_deadline(now_ns)
 
-    def ask(self, now_ns: int, everyone: bool) -> None:
+    def start_query(self, now_ns: int, everyone: bool) -> None:
         """Start a query for all waiting reads.
 
         With a lease, only the tail is asked for its commit index. Without one (`everyone`), all grantors must
         also confirm that they have not moved to a later view.
         """
-        place = self.chain.place
-        self.asked, self.waiting = self.waiting, []
+        place = self.chain.position
+        self.inflight, self.waiting = self.waiting, []
         self.number += 1
         self.index = -1
         self.everyone = everyone
@@ -74,23 +74,23 @@ class VersionQueries:
             self.answers[node] = False
             self.disk.send(node, message)
 
-    def hear(self, sender: NodeId, message: ReadIndexReply) -> None:
+    def on_reply(self, sender: NodeId, message: ReadIndexReply) -> None:
         """Record a reply to the current query."""
         self.answers[sender] = True
-        if sender == self.chain.place.tail:
+        if sender == self.chain.position.tail:
             self.index = message.index
             if self.everyone:
                 # A later view could consist of counted joining nodes alone, so they must confirm too.
                 self.send([node for node in message.counted if node not in {*self.answers, self.chain.node}])
 
     @property
-    def answered(self) -> bool:
+    def all_replied(self) -> bool:
         """Whether a query is in flight and every queried node has replied."""
-        return bool(self.asked) and all(self.answers.values())
+        return bool(self.inflight) and all(self.answers.values())
 
-    def answer(self, now_ns: int, index: int) -> None:
+    def complete(self, now_ns: int, index: int) -> None:
         """Complete the in-flight reads at read index `index`."""
-        asked, self.asked, self.answers = self.asked, [], {}
+        asked, self.inflight, self.answers = self.inflight, [], {}
         for read in asked:
             self.disk.effects.reply.append(Reply(read.request, ReadAt(index)))
             self.clean += read.clean
@@ -102,37 +102,37 @@ class VersionQueries:
     def set_deadline(self, now_ns: int) -> None:
         """Set the timer to the next retry or the oldest read's deadline, whichever is earlier."""
         oldest_ns = min(
-            (reads[0].deadline_ns for reads in (self.asked, self.waiting) if reads), default=NEVER
+            (reads[0].deadline_ns for reads in (self.inflight, self.waiting) if reads), default=NEVER
         )
-        self.retry_ns = min(oldest_ns, now_ns + self.options.retry_ns if self.asked else NEVER)
+        self.retry_ns = min(oldest_ns, now_ns + self.options.retry_ns if self.inflight else NEVER)
 
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         """Reject the reads that have timed out, and resend the query to the nodes that have not replied."""
-        late = [read for read in (*self.asked, *self.waiting) if read.deadline_ns <= now_ns]
-        self.refuse(late, "the chain's membership could not be confirmed")
-        self.asked = [read for read in self.asked if read.deadline_ns > now_ns]
+        late = [read for read in (*self.inflight, *self.waiting) if read.deadline_ns <= now_ns]
+        self.reject(late, "the chain's membership could not be confirmed")
+        self.inflight = [read for read in self.inflight if read.deadline_ns > now_ns]
         self.waiting = [read for read in self.waiting if read.deadline_ns > now_ns]
-        if self.asked:
+        if self.inflight:
             self.send([node for node, answered in self.answers.items() if not answered])
         else:
             self.answers = {}
         self.set_deadline(now_ns)
 
-    def move(self, now_ns: int) -> None:
+    def on_view_change(self, now_ns: int) -> None:
         """Requeue the in-flight reads after a view change, or reject all reads if this node was removed."""
-        self.waiting, self.asked, self.answers = [*self.asked, *self.waiting], [], {}
-        if self.chain.place.role is OUT:
-            self.refuse(self.waiting, "this node was removed from the chain")
+        self.waiting, self.inflight, self.answers = [*self.inflight, *self.waiting], [], {}
+        if self.chain.position.role is OUT:
+            self.reject(self.waiting, "this node was removed from the chain")
             self.waiting = []
         self.set_deadline(now_ns)
 
-    def refuse(self, reads: list[Waiting], detail: str) -> None:
+    def reject(self, reads: list[PendingRead], detail: str) -> None:
         """Reject `reads` for lack of a leader."""
         for read in reads:
             self.disk.effects.reply.append(Reply(read.request, Refused(REASON_NO_LEADER, detail)))
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of the query state, or return ""."""
-        if bool(self.asked or self.waiting) != (self.retry_ns != NEVER):
+        if bool(self.inflight or self.waiting) != (self.retry_ns != NEVER):
             return "reads wait without a deadline, or a deadline without reads"
-        return "a version query is in flight without reads" if self.answers and not self.asked else ""
+        return "a version query is in flight without reads" if self.answers and not self.inflight else ""

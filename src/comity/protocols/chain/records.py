@@ -38,7 +38,7 @@ def counted_record(epoch: int, nodes: tuple[NodeId, ...]) -> Record:
     return Record(0, _encode(Counted(epoch, nodes)))
 
 
-class Durable(msgspec.Struct):
+class DurableState(msgspec.Struct):
     """A chain replica's recovered view, counted joining nodes and log."""
 
     view: View
@@ -46,7 +46,7 @@ class Durable(msgspec.Struct):
     replay: LogRecovery
 
 
-def recover(recovered: Recovered) -> Durable:
+def recover(recovered: Recovered) -> DurableState:
     """Replay the WAL and reconcile the log with the durable state machine. Raises `UnusableRecord`."""
     view, counted, replay = View(0, ()), Counted(0, ()), LogRecovery()
     for body in replay.read(recovered, decode, "a chain"):
@@ -56,4 +56,4 @@ def recover(recovered: Recovered) -> Durable:
             view = View(body.epoch, body.nodes, body.joining)
     if view.epoch < replay.log.last_term:
         view = View(0, ())  # The state machine is newer than the WAL, so wait for a later view.
-    return Durable(view, counted.nodes if counted.epoch == view.epoch else (), replay)
+    return DurableState(view, counted.nodes if counted.epoch == view.epoch else (), replay)

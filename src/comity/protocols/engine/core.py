@@ -48,7 +48,7 @@ from comity.replica import (
 )
 from comity.replica.keyed import Cells, RegisterSemantics
 
-AGAIN_NS = 100_000_000
+RETRY_NS = 100_000_000
 FENCED = Refused("fenced")
 LARGE_BYTES, LARGE_KEYS = 16 << 10, 1000
 """The size above which a value's size is remembered, and the maximum number of keys remembered."""
@@ -82,10 +82,10 @@ class EngineCore(KeyedCore):
         super().__init__()
         self.context, self.options, self.semantics = context, options, semantics
         self.abilities: Abilities | None = None
-        self.trouble = ""
+        self.last_error = ""
         """The error of the last backend call, or "" if it succeeded."""
         self.sizes: OrderedDict[bytes, int] = OrderedDict()
-        self.fading: list[bytes] = []
+        self.expiring: list[bytes] = []
         """The keys just read that have a TTL. The host drains this list."""
         self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
         self._view = context.view
@@ -99,8 +99,8 @@ class EngineCore(KeyedCore):
         fresh read.
         """
         self._sent: set[RequestId] = set()
-        self._flying = 0
-        self._rests = False
+        self._calls_in_flight = 0
+        self._needs_backoff = False
 
     # -- operations
 
@@ -122,9 +122,9 @@ class EngineCore(KeyedCore):
         """Cancel a timed-out request. Its outcome is unknown if it may be part of a write already sent."""
         sent = request in self._sent or request not in self._keys
         self._forget(request)
-        return Unknown("deadline") if sent else self._unanswered(self.trouble or "the request timed out")
+        return Unknown("deadline") if sent else self._rejection(self.last_error or "the request timed out")
 
-    def _unanswered(self, why: object, reason: str = REASON_BUSY) -> Refused:
+    def _rejection(self, why: object, reason: str = REASON_BUSY) -> Refused:
         return Refused(reason, f"the engine of '{self.context.group}': {why}")
 
     def _forget(self, request: RequestId) -> None:
@@ -148,14 +148,14 @@ class EngineCore(KeyedCore):
 
     def take(self, now_ns: int) -> Effects:
         """Start backend calls for the ready keys, up to the `in_flight` limit, and return the effects."""
-        if self._rests:
-            self._rests, self.deadline_ns = False, now_ns + AGAIN_NS
+        if self._needs_backoff:
+            self._needs_backoff, self.deadline_ns = False, now_ns + RETRY_NS
         most = self.abilities.keys_at_once // 2 if self.abilities else 1  # The other half is for marks.
-        for _ in range(self.options.in_flight - self._flying):
+        for _ in range(self.options.in_flight - self._calls_in_flight):
             # While another call is in flight, only a full batch is worth sending.
-            if len(self._ready) >= (most if self._flying else 1) and self.deadline_ns == NEVER:
+            if len(self._ready) >= (most if self._calls_in_flight else 1) and self.deadline_ns == NEVER:
                 self._begin(list(islice(self._ready, most)))
-        if self._ready and not self._flying:
+        if self._ready and not self._calls_in_flight:
             self.deadline_ns = now_ns if self.deadline_ns == NEVER else self.deadline_ns
         return super().take(now_ns)
 
@@ -164,7 +164,7 @@ class EngineCore(KeyedCore):
             del self._ready[key]
             self._taken[key] = next(reversed(self._waiting[key]))
         # After a failure, read even before a blind write. A failed read leaves no outcome in doubt.
-        unknown = [key for key in keys if self.trouble or not self._overwritten(key)]
+        unknown = [key for key in keys if self.last_error or not self._overwritten(key)]
         space, places = self.space, list(map(place_of, unknown))
         if self.abilities is None:
             self._call(keys, lambda engine: engine.abilities, partial(self._learned, keys))
@@ -183,13 +183,13 @@ class EngineCore(KeyedCore):
 
     def _call(self, keys: list[bytes], call: Callable[[Any], Any], then: Callable[[Any], None]) -> None:
         def done(result: Any) -> None:
-            self._flying -= 1
-            if self.trouble:
+            self._calls_in_flight -= 1
+            if self.last_error:
                 self.context.note("engine is back")
-            self.trouble = ""
+            self.last_error = ""
             then(result)
 
-        self._flying += 1
+        self._calls_in_flight += 1
         self.counts["calls"] += 1
         self.ask(call, done, partial(self._failed, keys))
 
@@ -212,7 +212,7 @@ class EngineCore(KeyedCore):
                 self._settle(key, {})
                 continue
             before = known.get(key) or Row(place_of(key), None, ANY)
-            value, outcomes, work = self._work_out(key, before.value, work)
+            value, outcomes, work = self._evaluate(key, before.value, work)
             size = 3 * len(before.place) + len(value or b"")
             if value == before.value:
                 self._settle(key, outcomes)
@@ -226,13 +226,13 @@ class EngineCore(KeyedCore):
         if rows:
             self._write(rows, pending)
 
-    def _work_out(self, key: bytes, value: bytes | None, work: int) -> tuple[bytes | None, Outcomes, int]:
+    def _evaluate(self, key: bytes, value: bytes | None, work: int) -> tuple[bytes | None, Outcomes, int]:
         """Apply a key's operations to `value`. Return (new value, outcomes, remaining byte budget `work`)."""
         assert self.abilities is not None
         now_ms, last, most = self.context.wall_ms(), self._taken[key], self.abilities
         first_ms, last_ms = self.semantics.expiry(value)
         if first_ms:
-            self.fading.append(key)
+            self.expiring.append(key)
         if 0 < last_ms <= now_ms:
             # Delete it before replying, or a node with a slower clock would show it again.
             value = None
@@ -243,7 +243,7 @@ class EngineCore(KeyedCore):
             try:
                 after, reply = self.semantics.change(operation.payload, value, now_ms)
             except ValueError as error:
-                outcomes[request] = self._unanswered(
+                outcomes[request] = self._rejection(
                     f"the stored row is not in comity's format: {error}", REASON_INVALID
                 )
                 continue
@@ -253,7 +253,7 @@ class EngineCore(KeyedCore):
                     f"the limits are {most.key_bytes} bytes per key and {most.value_bytes} bytes per value"
                 )
                 limits += "; split the value, or store it in a raft keyspace"
-                outcomes[request] = self._unanswered(f"{key[:64]!r} is too large: {limits}", REASON_INVALID)
+                outcomes[request] = self._rejection(f"{key[:64]!r} is too large: {limits}", REASON_INVALID)
             else:
                 value, outcomes[request] = after, Answered(reply)
         if value is not None and len(value) > LARGE_BYTES:
@@ -276,13 +276,13 @@ class EngineCore(KeyedCore):
             self._settle(key, outcomes if done else {})
 
     def _failed(self, keys: list[bytes], error: EngineError) -> None:
-        self._flying -= 1
+        self._calls_in_flight -= 1
         fenced = isinstance(error, Fenced)
         self.counts["fenced" if fenced else "failures"] += 1
         if not fenced:
-            if not self.trouble:
+            if not self.last_error:
                 self.context.note("engine failed", reason=str(error))
-            self.trouble, self._rests = str(error), not isinstance(error, Rejected)
+            self.last_error, self._needs_backoff = str(error), not isinstance(error, Rejected)
         for key in keys:
             waiting = list(self._waiting.get(key, ()))
             sent = [request for request in waiting if request in self._sent]
@@ -291,7 +291,7 @@ class EngineCore(KeyedCore):
                 case Fenced():
                     self._settle(key, dict.fromkeys(waiting, FENCED))
                 case Rejected():
-                    self._settle(key, dict.fromkeys(waiting, self._unanswered(error, REASON_INVALID)))
+                    self._settle(key, dict.fromkeys(waiting, self._rejection(error, REASON_INVALID)))
                 case Unavailable():
                     self._settle(key, {})
                 case _:
@@ -334,10 +334,15 @@ class EngineCore(KeyedCore):
     def check(self) -> None:
         """Raise `InvariantBroken` unless every key with waiting operations is in a call or ready for one."""
         if self._waiting.keys() - self._taken.keys() != self._ready.keys() or (
-            self._taken and not self._flying
+            self._taken and not self._calls_in_flight
         ):
             raise InvariantBroken(f"keys of {self.context.group} are neither in a call nor queued")
 
     def status(self) -> Mapping[str, Any]:
         """Return the space's name, the last error and the call counters."""
-        return {"role": "asks the engine", "space": self.space.name, "trouble": self.trouble, **self.counts}
+        return {
+            "role": "asks the engine",
+            "space": self.space.name,
+            "trouble": self.last_error,
+            **self.counts,
+        }

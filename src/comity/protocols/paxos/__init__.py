@@ -9,7 +9,7 @@ from comity.protocols.paxos.learner import Learner
 from comity.protocols.paxos.messages import CODEC
 from comity.protocols.paxos.options import PaxosOptions
 from comity.protocols.paxos.proposer import Proposer, decree
-from comity.protocols.paxos.tokens import joined
+from comity.protocols.paxos.tokens import merge_tokens
 from comity.replica import KeyedProtocol
 
 __all__ = [
@@ -32,5 +32,5 @@ PROTOCOL = KeyedProtocol(
     majority_settles=True,
     build=PaxosCore,
     promise=promise,
-    join_tokens=joined,
+    join_tokens=merge_tokens,
 )

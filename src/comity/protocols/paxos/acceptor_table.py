@@ -11,7 +11,7 @@ import msgspec
 
 from comity.protocols.paxos.acceptor import Acceptance, Acceptor
 from comity.protocols.paxos.ballots import ABOVE_ALL_NODES, NONE, Ballot
-from comity.protocols.paxos.common import FLOOR, Common, encode
+from comity.protocols.paxos.common import FLOOR, SharedState, encode
 from comity.protocols.paxos.key_cache import KeyCache
 from comity.protocols.paxos.messages import (
     Accept,
@@ -31,8 +31,8 @@ from comity.protocols.paxos.registers import (
     decode_acceptance,
     decode_register,
     encode_acceptance,
+    is_valid_register,
     mark_of,
-    readable,
 )
 from comity.replica import NodeId
 from comity.replica.registers import CLIENT
@@ -43,17 +43,17 @@ class AcceptorTable:
 
     rules: ClassVar[Acceptor] = Acceptor()
 
-    def __init__(self, common: Common) -> None:
+    def __init__(self, common: SharedState) -> None:
         self.common = common
         self.disk = common.disk
-        self.floor = common.number(FLOOR)
+        self.floor = common.load_int(FLOOR)
         """The highest ballot counter of any erased tombstone. An absent key accepts only higher ballots."""
         self.known_chosen: KeyCache[Ballot] = KeyCache(common.options.max_cached)
         """For recently used keys, the highest ballot known to be chosen. Not persisted."""
 
     # -- registers
 
-    def held(self, key: bytes) -> Acceptance:
+    def load(self, key: bytes) -> Acceptance:
         """Return the acceptor state of `key`. An absent key has an implicit promise at the floor."""
         cell = self.disk.cells.get(CLIENT + key)
         if cell is None:
@@ -71,11 +71,11 @@ class AcceptorTable:
         """Store a key's acceptor state as part of this turn's write."""
         self.disk.put(CLIENT + key, encode_acceptance(acceptance))
 
-    def removed(self, cell: bytes | None) -> bool:
+    def is_tombstone(self, cell: bytes | None) -> bool:
         """Return True if `cell` exists but holds no client value, as in a tombstone."""
         return cell is not None and decode_register(self.read(cell).value).value is None
 
-    def note_chosen(self, key: bytes, ballot: Ballot) -> None:
+    def mark_chosen(self, key: bytes, ballot: Ballot) -> None:
         """Record that `ballot` is chosen for `key`, which allows local session reads of its value."""
         known = self.known_chosen.get(key)
         self.known_chosen.put(key, ballot if known is None else max(known, ballot))
@@ -84,13 +84,13 @@ class AcceptorTable:
 
     def prepare(self, sender: NodeId, item: Prepare) -> Promised | Conflict | None:
         """Handle a Prepare (phase 1b)."""
-        if not self.common.follow(sender, item, item.counter):
+        if not self.common.observe_counter(sender, item, item.counter):
             return None
         ballot = (item.counter, sender)
-        held = self.held(item.key)
+        held = self.load(item.key)
         after = self.rules.prepare(held, ballot)
         if after is None:
-            return self.refuse(item.key, ballot, held)
+            return self.conflict(item.key, ballot, held)
         if after != held:
             self.store(item.key, after)
         return Promised(item.key, item.counter, held.accepted, held.value)
@@ -100,22 +100,22 @@ class AcceptorTable:
         if item.following and item.following <= item.counter:
             self.common.report.drop(sender, item, "following ballot is not above")
             return None
-        if not readable(item.value, item.counter):
+        if not is_valid_register(item.value, item.counter):
             self.common.report.drop(sender, item, "not a register")
             return None
-        if not self.common.follow(sender, item, item.following or item.counter):
+        if not self.common.observe_counter(sender, item, item.following or item.counter):
             return None
         ballot = (item.counter, sender)
         following = (item.following, sender) if item.following else NONE
-        held = self.held(item.key)
+        held = self.load(item.key)
         after = self.rules.accept(held, ballot, item.value, following)
         if after is None:
-            return self.refuse(item.key, ballot, held)
+            return self.conflict(item.key, ballot, held)
         if after is not held:
             self.store(item.key, after)
         return Accepted(item.key, item.counter, after.promise == following)
 
-    def refuse(self, key: bytes, ballot: Ballot, held: Acceptance) -> Conflict:
+    def conflict(self, key: bytes, ballot: Ballot, held: Acceptance) -> Conflict:
         """Return the Conflict response for a ballot below the current promise.
 
         Accepted ballots only increase, so a lower one proves that `ballot` was never accepted here (`clean`).
@@ -124,16 +124,16 @@ class AcceptorTable:
 
     def peek(self, sender: NodeId, item: Peek) -> Peeked:
         """Return the last accepted ballot and value, without making a promise."""
-        held = self.held(item.key)
+        held = self.load(item.key)
         return Peeked(item.number, held.accepted, held.value)
 
     def learn(self, sender: NodeId, item: Learn) -> None:
         """Record the ballots that a proposer reports as chosen."""
         if len(item.keys) != len(item.counters):
             self.common.report.drop(sender, item, "ballots without keys")
-        elif self.common.follow(sender, item, max(item.counters, default=0)):
+        elif self.common.observe_counter(sender, item, max(item.counters, default=0)):
             for key, counter in zip(item.keys, item.counters, strict=True):
-                self.note_chosen(key, (counter, sender))
+                self.mark_chosen(key, (counter, sender))
 
     def survey(self, sender: NodeId, item: Survey) -> Surveyed:
         """Confirm that this replica is in the view. The enclosing message carries its floor."""
@@ -143,7 +143,7 @@ class AcceptorTable:
 
     def erase(self, sender: NodeId, item: Erase) -> Erased | None:
         """Erase a tombstone, and raise the floor so that delayed messages cannot bring the key back."""
-        if not self.common.follow(sender, item, item.ballot[0]):
+        if not self.common.observe_counter(sender, item, item.ballot[0]):
             return None
         cell = self.disk.cells.get(CLIENT + item.key)
         if cell is not None:
@@ -168,7 +168,7 @@ class AcceptorTable:
             self.floor = floor
             self.disk.put(FLOOR, encode(floor))
 
-    def flaw(self, key: bytes) -> str:
+    def find_violation(self, key: bytes) -> str:
         """Describe a violated invariant of the acceptor state of `key`, or return ""."""
         cell = self.disk.cells.get(CLIENT + key)
         if cell is None:

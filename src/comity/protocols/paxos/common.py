@@ -9,7 +9,7 @@ import msgspec
 from comity.protocols.paxos.ballots import Counter
 from comity.protocols.paxos.options import PaxosOptions
 from comity.protocols.paxos.quorums import QuorumConfig
-from comity.protocols.paxos.rtt import Pace
+from comity.protocols.paxos.rtt import QuorumRtt
 from comity.protocols.paxos.timers import Timers
 from comity.replica import CoreContext, NodeId, View, within_reach
 from comity.replica.registers import DurabilityTracker, Report
@@ -29,7 +29,7 @@ _number = msgspec.msgpack.Decoder(int).decode
 _view = msgspec.msgpack.Decoder(View).decode
 
 
-class Common:
+class SharedState:
     """A Paxos replica's shared storage, ballot counter, quorum configuration, timers and RTT estimates."""
 
     def __init__(
@@ -44,13 +44,13 @@ class Common:
         self.options = options
         self.disk = disk
         self.report = report
-        self.counter = Counter(self.first_counter(self.number(RESERVED)), options.reserve_ballots)
-        self.electorate = QuorumConfig(context.node, disk.recovered(VIEW, _view, View(0, ())))
-        self.electorate.wiping = self.number(WIPING)
+        self.counter = Counter(self.first_counter(self.load_int(RESERVED)), options.reserve_ballots)
+        self.quorums = QuorumConfig(context.node, disk.recovered(VIEW, _view, View(0, ())))
+        self.quorums.wiping = self.load_int(WIPING)
         self.timers = Timers()
-        self.pace = Pace(options, self.electorate)
+        self.rtt = QuorumRtt(options, self.quorums)
 
-    def number(self, name: bytes) -> int:
+    def load_int(self, name: bytes) -> int:
         """Return the integer stored under metadata key `name`, or 0. Raises `UnusableRecord` if corrupt."""
         return self.disk.recovered(name, _number, 0)
 
@@ -64,7 +64,7 @@ class Common:
             self.disk.put(RESERVED, encode(bound))
             self.counter.written(self.disk.turn)
 
-    def follow(self, sender: NodeId, message: Any, counter: int) -> bool:
+    def observe_counter(self, sender: NodeId, message: Any, counter: int) -> bool:
         """Advance our counter to a peer's. Drop the message and return False if `counter` is implausible."""
         own = self.counter.value
         if counter > own:

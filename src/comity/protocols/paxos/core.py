@@ -7,7 +7,7 @@ from collections.abc import Collection as Nodes
 from typing import Any
 
 from comity.protocols.paxos.acceptor_table import AcceptorTable
-from comity.protocols.paxos.common import VIEW, Common, encode
+from comity.protocols.paxos.common import VIEW, SharedState, encode
 from comity.protocols.paxos.messages import (
     Accept,
     Accepted,
@@ -28,13 +28,13 @@ from comity.protocols.paxos.messages import (
     Surveyed,
 )
 from comity.protocols.paxos.options import PaxosOptions
-from comity.protocols.paxos.outbox import Answerer, LearnTimer, Outbox
+from comity.protocols.paxos.outbox import LearnTimer, Outbox, RequestHandler
 from comity.protocols.paxos.proposer_table import ProposerTable
-from comity.protocols.paxos.reading import Reading, Reads
-from comity.protocols.paxos.reconfiguration import Move, Reconfigurer, Wiper
+from comity.protocols.paxos.reading import QuorumRead, Reads
+from comity.protocols.paxos.reconfiguration import KeyMigration, Reconfigurer, WipeTimer
 from comity.protocols.paxos.registers import decode_register
-from comity.protocols.paxos.slots import Pending, Slot
-from comity.protocols.paxos.tokens import joined
+from comity.protocols.paxos.slots import PendingOperation, Slot
+from comity.protocols.paxos.tokens import merge_tokens
 from comity.protocols.paxos.tombstone_gc import Collection, CollectTimer, SweepTimer, TombstoneCollector
 from comity.replica import (
     CAUSAL,
@@ -77,15 +77,15 @@ class PaxosCore(RegisterCore):
     ) -> None:
         super().__init__(context, cells)
         self.options = options
-        common = self.common = Common(context, options, self.disk, self.report)
-        self.electorate = common.electorate
-        answerers: dict[type, Answerer] = {}
+        common = self.common = SharedState(context, options, self.disk, self.report)
+        self.quorums = common.quorums
+        answerers: dict[type, RequestHandler] = {}
         self.acceptors = AcceptorTable(common)
-        self.mail = Outbox(common, self.effects, answerers)
-        self.collector = TombstoneCollector(common, self.acceptors, self.mail)
-        self.mover = Reconfigurer(common, self.mail)
+        self.outbox = Outbox(common, self.effects, answerers)
+        self.collector = TombstoneCollector(common, self.acceptors, self.outbox)
+        self.reconfigurer = Reconfigurer(common, self.outbox)
         self.proposers = ProposerTable(
-            common, self.acceptors, self.mail, self.collector, self.mover, semantics
+            common, self.acceptors, self.outbox, self.collector, self.reconfigurer, semantics
         )
         self.reads = Reads(self.proposers)
         self.behind = 0
@@ -99,36 +99,36 @@ class PaxosCore(RegisterCore):
             Erase: self.acceptors.erase,
             Survey: self.acceptors.survey,
         }
-        self.heard: dict[type, Handler] = {
+        self.response_handlers: dict[type, Handler] = {
             Promised: self.proposers.on_promised,
             Accepted: self.proposers.on_accepted,
             Conflict: self.proposers.on_conflict,
             Peeked: self.reads.on_peeked,
             Released: self.collector.on_released,
             Erased: self.collector.on_erased,
-            Surveyed: self.mover.on_surveyed,
+            Surveyed: self.reconfigurer.on_surveyed,
         }
-        self.due: dict[type, Callable[[int, Any], None]] = {
-            Slot: self.proposers.slot_due,
-            Reading: self.reads.ask_again,
-            Collection: self.collector.ask_again,
-            Move: self.mover.ask_again,
-            LearnTimer: self.mail.tell_all_chosen,
+        self.timer_handlers: dict[type, Callable[[int, Any], None]] = {
+            Slot: self.proposers.on_timer,
+            QuorumRead: self.reads.on_timer,
+            Collection: self.collector.on_timer,
+            KeyMigration: self.reconfigurer.on_timer,
+            LearnTimer: self.outbox.flush_chosen,
             SweepTimer: self.collector.sweep,
             CollectTimer: self.collect,
-            Wiper: self.wipe,
+            WipeTimer: self.wipe,
         }
 
     # -- lifecycle
 
     def start(self, now_ns: int) -> None:
         """Adopt the given view or resume the stored one, and reserve a block of ballots."""
-        epoch = self.electorate.view.epoch
+        epoch = self.quorums.view.epoch
         self.report.remember("start", now_ns, epoch, self.common.counter.value, self.acceptors.floor)
         if self.context.view.epoch > epoch:
             self.view(now_ns, self.context.view)
         elif epoch:
-            self.wipe(now_ns, self.mover.wiper)
+            self.wipe(now_ns, self.reconfigurer.wiper)
             self.begin_moving(now_ns)
             self.collector.start_sweep(now_ns)
         self.common.reserve_ballots()
@@ -136,7 +136,7 @@ class PaxosCore(RegisterCore):
     def wake(self, now_ns: int) -> None:
         """Handle the timers that have expired."""
         for timed in self.common.timers.due(now_ns):
-            self.due[type(timed)](now_ns, timed)
+            self.timer_handlers[type(timed)](now_ns, timed)
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
@@ -147,78 +147,81 @@ class PaxosCore(RegisterCore):
         """Start the pending rounds and reads, batch the messages per peer, and return the turn's effects."""
         self.begin(now_ns)
         # The local acceptor's responses count at once only while nothing awaits an fsync.
-        while self.mail.own and self.mail.own_count():
-            answers, self.mail.own = self.mail.own, []
+        while self.outbox.local_responses and self.outbox.local_state_durable():
+            answers, self.outbox.local_responses = self.outbox.local_responses, []
             for answer in answers:
-                self.heard[type(answer)](now_ns, self.node, answer)
+                self.response_handlers[type(answer)](now_ns, self.node, answer)
             self.begin(now_ns)
         self.common.reserve_ballots()
-        self.mail.flush(now_ns, self.acceptors.floor)
+        self.outbox.flush(now_ns, self.acceptors.floor)
         self.disk.close_turn()
-        if self.mail.own:
-            self.mail.gate_own()
-        if self.common.pace.noted:
-            self.common.pace.forget()
+        if self.outbox.local_responses:
+            self.outbox.hold_local_responses()
+        if self.common.rtt.has_new_sample:
+            self.common.rtt.invalidate()
         return super().take(now_ns)
 
     def begin(self, now_ns: int) -> None:
         """Start the key migrations, reads and rounds that are ready."""
-        if self.mover.move is not None:
-            for key in self.mover.next_keys(self.mover.move):
-                self.reads.add(now_ns, key, Pending(0, None))
-            if self.mover.has_moved(self.mover.move):
-                self.mover.settle()
+        if self.reconfigurer.move is not None:
+            for key in self.reconfigurer.next_keys(self.reconfigurer.move):
+                self.reads.add(now_ns, key, PendingOperation(0, None))
+            if self.reconfigurer.has_moved(self.reconfigurer.move):
+                self.reconfigurer.settle()
         self.reads.begin(now_ns)
         self.proposers.begin(now_ns)
 
     @property
     def busy(self) -> bool:
         """Whether `take` has work to do or effects to return."""
-        mail, move = self.mail, self.mover.move
+        mail, move = self.outbox, self.reconfigurer.move
         return bool(
             self.disk.dirty
             or self.proposers.ready
             or self.reads.fresh
-            or mail.own
-            or mail.asks_to_all
-            or mail.asks
-            or mail.answers
+            or mail.local_responses
+            or mail.broadcasts
+            or mail.requests
+            or mail.responses
             or self.effects
-            or (move is not None and (self.mover.has_moved(move) or self.mover.may_take_up(move)))
+            or (
+                move is not None
+                and (self.reconfigurer.has_moved(move) or self.reconfigurer.can_start_keys(move))
+            )
         )
 
     def persisted(self, now_ns: int, writes: int) -> None:
         """Advance the durable write count, and deliver the local acceptor's responses that waited for it."""
         self.disk.persisted(writes)
         self.common.counter.persisted(writes)
-        for answer in self.mail.durable_answers():
-            self.heard[type(answer)](now_ns, self.node, answer)
+        for answer in self.outbox.durable_local_responses():
+            self.response_handlers[type(answer)](now_ns, self.node, answer)
 
     # -- clients
 
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
         """Queue a write for the key's next round, or start a read by the cheapest path its level allows."""
         pendings = self.proposers.pendings
-        if refusal := self.refusal(operation):
+        if refusal := self.rejection(operation):
             self.reply(request, refusal)
-        elif not operation.writes and (answered := self.reads.read_here(operation)):
+        elif not operation.writes and (answered := self.reads.read_locally(operation)):
             self.reply(request, answered)
         elif len(pendings) >= self.options.max_waiting:
             self.report.count("refused")
             detail = f"{len(pendings)} requests are already pending on this node"
             self.reply(request, Refused(REASON_OVERLOADED, detail))
         else:
-            pending = pendings[request] = Pending(request, operation)
+            pending = pendings[request] = PendingOperation(request, operation)
             if operation.writes:
                 self.proposers.enqueue(now_ns, operation.key, pending)
             else:
                 self.reads.add(now_ns, operation.key, pending)
 
-    def refusal(self, operation: KeyOperation) -> Refused | None:
+    def rejection(self, operation: KeyOperation) -> Refused | None:
         """Return the rejection for an operation that this replica cannot run, or None."""
-        if self.node not in self.electorate.voters:
-            return self.not_here()
-        if self.electorate.wiping:
+        if self.node not in self.quorums.voters:
+            return self.not_a_replica()
+        if self.quorums.wiping:
             return Refused(REASON_BUSY, "this replica is still joining the keyspace")
         if operation.level not in LEVELS:
             known = ", ".join(LEVELS)
@@ -229,9 +232,9 @@ class PaxosCore(RegisterCore):
             )
         return None
 
-    def not_here(self) -> Refused:
+    def not_a_replica(self) -> Refused:
         """Return a rejection that redirects the client to the nodes that have a replica."""
-        nodes = self.electorate.view.nodes
+        nodes = self.quorums.view.nodes
         others = ", ".join(map(str, nodes)) or "none yet"
         detail = f"node {self.node} does not replicate this keyspace; nodes with a replica: {others}"
         return Refused(REASON_NOT_LEADER, detail, nodes[0] if nodes else 0)
@@ -241,14 +244,14 @@ class PaxosCore(RegisterCore):
         pending = self.proposers.pendings.pop(request, None)
         if pending is None:
             return Unknown("this replica has no record of the request")
-        pending.gone = True
+        pending.abandoned = True
         if self.may_have_happened(pending):
             return Unknown("the write was proposed, but no quorum of replicas responded in time")
         return Refused(REASON_BUSY, "no quorum of replicas responded in time")
 
-    def may_have_happened(self, pending: Pending) -> bool:
+    def may_have_happened(self, pending: PendingOperation) -> bool:
         """Return True if an abandoned operation may have taken effect, or still may."""
-        return self.proposers.exposed(pending)
+        return self.proposers.may_be_accepted(pending)
 
     # -- peers
 
@@ -264,45 +267,45 @@ class PaxosCore(RegisterCore):
         elif (later := self.compare_epochs(message.epoch)) < 0:
             self.report.count("stale")
             if kind is Asks:
-                self.effects.send.append(Send(sender, Stale(self.electorate.view.epoch)))
+                self.effects.send.append(Send(sender, Stale(self.quorums.view.epoch)))
         elif later > 0:
             self.behind = max(self.behind, message.epoch)
             self.report.count("too_new")
             self.early.keep(sender, message)
-        elif sender not in self.electorate.voters:
+        elif sender not in self.quorums.voters:
             self.report.drop(sender, message, "not in the view")
-        elif self.electorate.active and self.common.follow(sender, message, message.floor):
+        elif self.quorums.active and self.common.observe_counter(sender, message, message.floor):
             self.acceptors.raise_floor(message.floor)
             if kind is Asks:
                 self.on_asks(sender, message)
             else:
                 if message.sent_ns:
-                    self.common.pace.note(sender, now_ns - message.sent_ns)
-                heard = self.heard
+                    self.common.rtt.add_sample(sender, now_ns - message.sent_ns)
+                heard = self.response_handlers
                 for answer in message.items:
                     heard[type(answer)](now_ns, sender, answer)
 
     def on_asks(self, sender: NodeId, message: Asks) -> None:
         """Handle a batch of requests from a proposer."""
-        mail = self.mail
+        mail = self.outbox
         if message.sent_ns:
-            mail.asked_ns.setdefault(sender, message.sent_ns)
+            mail.echo_ns.setdefault(sender, message.sent_ns)
         for item in message.items:
             if self.disk.cells.full:
                 self.report.count("put_off")  # The proposer will retry the remaining requests.
                 break
-            mail.answer(sender, item)
+            mail.handle_request(sender, item)
 
     def compare_epochs(self, epoch: int) -> int:
         """Return a negative number, zero or a positive number for an older, the current or a newer epoch.
 
         Older epochs must be rejected, because their quorums need not intersect the current ones.
         """
-        return epoch - self.electorate.view.epoch
+        return epoch - self.quorums.view.epoch
 
     def on_stale(self, sender: NodeId, message: Stale) -> None:
         """Note that a peer is in a newer view. Requests keep being retried until we get that view too."""
-        if message.epoch > self.electorate.view.epoch:
+        if message.epoch > self.quorums.view.epoch:
             self.behind = max(self.behind, message.epoch)
             self.context.note("paxos.behind", sender=sender, epoch=message.epoch)
 
@@ -312,62 +315,62 @@ class PaxosCore(RegisterCore):
         """Adopt a newer view from the metadata group, and persist it, because its epoch is a
         fencing token.
         """
-        electorate = self.electorate
+        electorate = self.quorums
         if view.epoch <= electorate.view.epoch:
             return
         self.report.remember("view", now_ns, view.epoch, view.nodes, view.outgoing)
         electorate.adopt(view)
         self.disk.put(VIEW, encode(view))
-        self.common.pace.trips.keep(electorate.peers)
-        self.common.pace.forget()
-        self.mail.drop()
-        self.mover.move = None
-        if self.enters(view):
-            self.mover.enter()
-        self.wipe(now_ns, self.mover.wiper)
+        self.common.rtt.table.keep(electorate.peers)
+        self.common.rtt.invalidate()
+        self.outbox.drop()
+        self.reconfigurer.move = None
+        if self.is_joining(view):
+            self.reconfigurer.enter()
+        self.wipe(now_ns, self.reconfigurer.wiper)
         if self.node not in electorate.voters:
             self.leave()
         for collection in list(self.collector.collections.values()):
             self.collector.end(now_ns, collection)
-        self.proposers.start_anew()
-        self.reads.start_anew(now_ns)
+        self.proposers.on_view_change()
+        self.reads.on_view_change(now_ns)
         self.begin_moving(now_ns)
         self.hear_early(now_ns, view.epoch)
 
-    def enters(self, view: View) -> bool:
+    def is_joining(self, view: View) -> bool:
         """Return True if `view` adds this node to the group."""
         return self.node in view.nodes and bool(view.outgoing) and self.node not in view.outgoing
 
     def leave(self) -> None:
         """Fail all pending operations, because this node was removed from the view."""
         for pending in list(self.proposers.pendings.values()):
-            exposed = self.proposers.exposed(pending)
-            pending.gone = True
-            outcome = Unknown("this replica left the keyspace") if exposed else self.not_here()
+            exposed = self.proposers.may_be_accepted(pending)
+            pending.abandoned = True
+            outcome = Unknown("this replica left the keyspace") if exposed else self.not_a_replica()
             self.proposers.reply(pending, outcome)
 
-    def wipe(self, now_ns: int, timer: Wiper) -> None:
+    def wipe(self, now_ns: int, timer: WipeTimer) -> None:
         """Delete a batch of registers left from an earlier membership, and activate once none remain."""
-        if self.electorate.wiping and self.mover.wipe(now_ns):
+        if self.quorums.wiping and self.reconfigurer.wipe(now_ns):
             self.collector.tombstones.clear()
             self.acceptors.known_chosen.clear()
             self.begin_moving(now_ns)
 
     def begin_moving(self, now_ns: int) -> None:
         """Start migrating this replica's registers into the current view, if that is still needed."""
-        if self.mover.settled < self.electorate.view.epoch and self.electorate.active:
+        if self.reconfigurer.settled < self.quorums.view.epoch and self.quorums.active:
             self.collector.start_sweep(now_ns)
-            self.mover.begin(now_ns)
+            self.reconfigurer.begin(now_ns)
 
     @property
     def current(self) -> View:
         """The replica's current view."""
-        return self.electorate.view
+        return self.quorums.view
 
     @property
     def settled(self) -> int:
         """The highest epoch into which all registers of this replica have moved."""
-        return self.mover.settled
+        return self.reconfigurer.settled
 
     def collect(self, now_ns: int, timer: CollectTimer) -> None:
         """Start collecting the tombstones whose delay has expired."""
@@ -383,7 +386,7 @@ class PaxosCore(RegisterCore):
     @property
     def listable(self) -> bool:
         """Whether this acceptor is in the view and has no registers of an earlier membership."""
-        return self.electorate.active
+        return self.quorums.active
 
     def version(self, cell: bytes) -> tuple[int, int]:
         """Return the ballot that this acceptor last accepted in `cell`."""
@@ -391,22 +394,27 @@ class PaxosCore(RegisterCore):
 
     def covers(self, nodes: Nodes[NodeId]) -> bool:
         """Return True if `nodes` is a quorum, and therefore intersects every other quorum."""
-        return self.electorate.has_quorum(nodes)
+        return self.quorums.has_quorum(nodes)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
         """Merge two session tokens into one that covers the writes of both."""
-        return joined(first, second)
+        return merge_tokens(first, second)
 
     def flaw(self) -> str:
         """Describe a violated invariant of this replica, or return ""."""
-        return self.mail.flaw() or self.collector.flaw() or self.mover.flaw() or self.proposers.flaw()
+        return (
+            self.outbox.find_violation()
+            or self.collector.find_violation()
+            or self.reconfigurer.find_violation()
+            or self.proposers.find_violation()
+        )
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's role, view, queue lengths and counters for status reports."""
         counts, proposers = self.report.counts, self.proposers
         rounds = counts.get("rounds", 0)
-        view = self.electorate.view
-        role = "replica" if self.electorate.active else "joining" if self.electorate.wiping else "spare"
+        view = self.quorums.view
+        role = "replica" if self.quorums.active else "joining" if self.quorums.wiping else "spare"
         return {
             "role": role,
             "ballot": self.common.counter.value,
@@ -415,13 +423,13 @@ class PaxosCore(RegisterCore):
             "members": {"nodes": list(view.nodes), "outgoing": list(view.outgoing)},
             "settled": self.settled,
             "behind": self.behind,
-            "moved": self.mover.moved,
+            "moved": self.reconfigurer.moved,
             "keys": len(self.disk.cells),
-            "round_trip_ns": self.common.pace.of_quorum()[0],
+            "round_trip_ns": self.common.rtt.estimate()[0],
             "floor": self.acceptors.floor,
             "waiting": len(proposers.pendings),
             "keys_waiting": len(proposers.slots),
-            "reading": len(self.reads.under_way),
+            "reading": len(self.reads.inflight),
             "rounds": rounds,
             "one_round_trip_share": round(counts.get("one_round_trip", 0) / rounds, 4) if rounds else 0.0,
             "cached": len(proposers.cache),

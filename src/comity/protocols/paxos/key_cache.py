@@ -15,10 +15,10 @@ class KeyCache(Generic[T]):
     It approximates LRU. An ordered dict of this size would pause for tens of milliseconds when it resizes.
     """
 
-    __slots__ = ("_new", "_old", "most")
+    __slots__ = ("_new", "_old", "capacity")
 
-    def __init__(self, most: int) -> None:
-        self.most = most
+    def __init__(self, capacity: int) -> None:
+        self.capacity = capacity
         self._new: dict[bytes, T] = {}
         self._old: dict[bytes, T] = {}
 
@@ -39,7 +39,7 @@ class KeyCache(Generic[T]):
     def put(self, key: bytes, known: T) -> None:
         """Cache a value for `key`, replacing any earlier one."""
         self._new[key] = known
-        if len(self._new) >= self.most // 2:
+        if len(self._new) >= self.capacity // 2:
             self._old, self._new = self._new, {}
 
     def clear(self) -> None:

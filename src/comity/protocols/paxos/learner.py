@@ -35,7 +35,7 @@ class Learner:
         return self.chosen is not None
 
 
-class Watcher(Learner):
+class PollingLearner(Learner):
     """A learner that remembers every ballot that each acceptor has reported, for repeated polling.
 
     Under continuous writes, the latest reports of a quorum may never agree.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 from comity.protocols.paxos.ballots import Ballot
-from comity.protocols.paxos.common import Common
+from comity.protocols.paxos.common import SharedState
 from comity.protocols.paxos.messages import Answer, Answers, Ask, Asks, Learn, size_of
 from comity.protocols.paxos.timers import Timed
 from comity.replica import Effects, NodeId, Send
@@ -15,7 +15,7 @@ from comity.replica import Effects, NodeId, Send
 LEARN_BYTES = 16
 """The estimated size of each key's entry in a `Learn`, excluding the key itself."""
 
-Answerer = Callable[[NodeId, Any], Answer | None]
+RequestHandler = Callable[[NodeId, Any], Answer | None]
 """A request handler, which maps (sender, request) to a response or None."""
 
 
@@ -28,19 +28,19 @@ class LearnTimer(Timed):
 class Outbox:
     """A turn's outgoing requests and responses. Requests to this replica itself are handled directly."""
 
-    def __init__(self, common: Common, effects: Effects, answerers: dict[type, Answerer]) -> None:
+    def __init__(self, common: SharedState, effects: Effects, answerers: dict[type, RequestHandler]) -> None:
         self.common = common
         self.node = common.node
         self.options = common.options
         self.effects = effects
-        self.answerers = answerers
+        self.request_handlers = answerers
         """The local handler for each request type."""
-        self.asks_to_all: list[Ask] = []
-        self.asks: dict[NodeId, list[Ask]] = {}
-        self.answers: dict[NodeId, list[Answer]] = {}
-        self.asked_ns: dict[NodeId, int] = {}
+        self.broadcasts: list[Ask] = []
+        self.requests: dict[NodeId, list[Ask]] = {}
+        self.responses: dict[NodeId, list[Answer]] = {}
+        self.echo_ns: dict[NodeId, int] = {}
         """For each peer, the timestamp of its first request batch in this turn, to be echoed."""
-        self.own: list[Answer] = []
+        self.local_responses: list[Answer] = []
         """The responses to this replica's own requests in this turn."""
         self.gated: deque[tuple[int, list[Answer]]] = deque()
         """Such responses from earlier turns, each with the write that must be durable before they count."""
@@ -50,100 +50,100 @@ class Outbox:
 
     # -- requests
 
-    def ask_everyone(self, item: Ask) -> None:
+    def broadcast(self, item: Ask) -> None:
         """Send a request to all replicas, including this one."""
-        self.asks_to_all.append(item)
-        self.answer(self.node, item)
+        self.broadcasts.append(item)
+        self.handle_request(self.node, item)
 
-    def ask(self, nodes: Collection[NodeId], item: Ask) -> None:
+    def send(self, nodes: Collection[NodeId], item: Ask) -> None:
         """Send a request to `nodes`, which may include this replica."""
         for node in nodes:
             if node == self.node:
-                self.answer(node, item)
+                self.handle_request(node, item)
             else:
-                self.asks.setdefault(node, []).append(item)
+                self.requests.setdefault(node, []).append(item)
 
-    def answer(self, sender: NodeId, item: Ask) -> None:
+    def handle_request(self, sender: NodeId, item: Ask) -> None:
         """Handle a request and queue its response, which takes effect once this turn's write is durable."""
-        answer = self.answerers[type(item)](sender, item)
+        answer = self.request_handlers[type(item)](sender, item)
         if answer is None:
             return
         if sender == self.node:
-            self.own.append(answer)
+            self.local_responses.append(answer)
         else:
-            self.answers.setdefault(sender, []).append(answer)
+            self.responses.setdefault(sender, []).append(answer)
 
     # -- responses to this replica's own requests
 
-    def own_count(self) -> bool:
+    def local_state_durable(self) -> bool:
         """Return True if the local acceptor's state is durable, so that its responses count at once."""
         return self.common.disk.durable()
 
-    def durable_answers(self) -> Iterator[Answer]:
+    def durable_local_responses(self) -> Iterator[Answer]:
         """Yield the local responses whose write has become durable."""
         while self.gated and self.gated[0][0] <= self.common.disk.synced:
             yield from self.gated.popleft()[1]
 
     def drop(self) -> None:
         """Discard all queued requests and responses, on a view change."""
-        self.asks_to_all, self.asks, self.answers, self.asked_ns = [], {}, {}, {}
-        self.own = []
+        self.broadcasts, self.requests, self.responses, self.echo_ns = [], {}, {}, {}
+        self.local_responses = []
         self.gated.clear()
 
     # -- notices of chosen ballots, which let other acceptors serve session reads locally
 
-    def tell_chosen(self, now_ns: int, key: bytes, ballot: Ballot) -> None:
+    def announce_chosen(self, now_ns: int, key: bytes, ballot: Ballot) -> None:
         """Queue a notice that our `ballot` is chosen for `key`."""
-        if self.common.electorate.peers:
+        if self.common.quorums.peers:
             self.learns[key] = ballot[0]
             if len(self.learns) >= self.options.max_message_items:
-                self.tell_all_chosen(now_ns, self.learn_timer)
+                self.flush_chosen(now_ns, self.learn_timer)
             elif len(self.learns) == 1:
                 self.common.timers.arm(self.learn_timer, now_ns + self.options.learn_ns)
 
-    def tell_all_chosen(self, now_ns: int, timer: LearnTimer) -> None:
+    def flush_chosen(self, now_ns: int, timer: LearnTimer) -> None:
         """Turn all queued notices into `Learn` requests."""
         learns, self.learns = self.learns, {}
-        timer.due_ns = -1
+        timer.deadline_ns = -1
         keys: list[bytes] = []
         room = self.options.max_message_bytes
         for key in learns:
             if keys and len(key) > room:
-                self.asks_to_all.append(Learn(keys, [learns[key] for key in keys]))
+                self.broadcasts.append(Learn(keys, [learns[key] for key in keys]))
                 keys, room = [], self.options.max_message_bytes
             keys.append(key)
             room -= len(key) + LEARN_BYTES
         if keys:
-            self.asks_to_all.append(Learn(keys, [learns[key] for key in keys]))
+            self.broadcasts.append(Learn(keys, [learns[key] for key in keys]))
 
     # -- the end of a turn
 
-    def answer_lane(self) -> list[Send]:
+    def response_effects(self) -> list[Send]:
         """Return the effect list for responses, which must wait until the acceptor's state is durable."""
         return self.effects.send_durable
 
     def flush(self, now_ns: int, floor: int) -> None:
         """Emit all queued messages. Requests wait for the disk if their ballots are not durably reserved."""
-        epoch = self.common.electorate.view.epoch
-        if self.asks_to_all or self.asks:
-            if self.asks_to_all and self.learns:
-                self.tell_all_chosen(now_ns, self.learn_timer)  # Piggyback the notices on this broadcast.
+        epoch = self.common.quorums.view.epoch
+        if self.broadcasts or self.requests:
+            if self.broadcasts and self.learns:
+                self.flush_chosen(now_ns, self.learn_timer)  # Piggyback the notices on this broadcast.
             lane = self.effects.send if self.common.counter.safe else self.effects.send_durable
-            shared = [Asks(epoch, floor, part, now_ns) for part in self.parts(self.asks_to_all)]
-            for peer in self.common.electorate.peers:
+            shared = [Asks(epoch, floor, part, now_ns) for part in self.parts(self.broadcasts)]
+            for peer in self.common.quorums.peers:
                 messages = shared
-                if self.asks.get(peer):
-                    items = [*self.asks_to_all, *self.asks[peer]]
+                if self.requests.get(peer):
+                    items = [*self.broadcasts, *self.requests[peer]]
                     messages = [Asks(epoch, floor, part, now_ns) for part in self.parts(items)]
                 lane.extend(Send(peer, message) for message in messages)
-            self.asks_to_all, self.asks = [], {}
-        if self.answers:
-            lane = self.answer_lane()
-            for peer, answers in self.answers.items():
-                asked_ns = self.asked_ns.get(peer, 0)
+            self.broadcasts, self.requests = [], {}
+        if self.responses:
+            lane = self.response_effects()
+            for peer, answers in self.responses.items():
+                asked_ns = self.echo_ns.get(peer, 0)
                 lane.extend(Send(peer, Answers(epoch, floor, part, asked_ns)) for part in self.parts(answers))
-            self.answers = {}
-        self.asked_ns = {}
+            self.responses = {}
+        self.echo_ns = {}
 
     def parts(self, items: Sequence[Any]) -> list[list[Any]]:
         """Split `items` into batches that each fit in one message."""
@@ -163,12 +163,12 @@ class Outbox:
             parts.append(part)
         return parts
 
-    def gate_own(self) -> None:
+    def hold_local_responses(self) -> None:
         """Hold the remaining local responses until this turn's write is durable."""
-        self.gated.append((self.common.disk.written, self.own))
-        self.own = []
+        self.gated.append((self.common.disk.written, self.local_responses))
+        self.local_responses = []
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of the outbox or ballot counter, or return ""."""
         counter = self.common.counter
         if counter.durable > counter.reserved:

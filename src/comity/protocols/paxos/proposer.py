@@ -95,7 +95,7 @@ class Proposer:
         """Record that `node` has promised a higher ballot."""
         self.refused[node] = True
 
-    def hopeless(self, everyone: Collection[NodeId]) -> bool:
+    def cannot_reach_quorum(self, everyone: Collection[NodeId]) -> bool:
         """Return True if so many acceptors have rejected this ballot that no quorum is possible."""
         return not self.quorum([node for node in everyone if node not in self.refused])
 

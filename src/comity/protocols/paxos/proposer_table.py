@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from comity.protocols.paxos.acceptor_table import AcceptorTable
 from comity.protocols.paxos.ballots import NONE, Ballot
-from comity.protocols.paxos.common import Common
+from comity.protocols.paxos.common import SharedState
 from comity.protocols.paxos.key_cache import KeyCache
 from comity.protocols.paxos.learner import Learner
 from comity.protocols.paxos.messages import Accept, Accepted, Conflict, Prepare, Promised, Release, Released
@@ -20,21 +20,21 @@ from comity.protocols.paxos.registers import (
     Register,
     decode_register,
     encode_register,
+    is_valid_register,
     mark_of,
-    marked,
-    readable,
+    with_mark,
 )
-from comity.protocols.paxos.slots import Pending, Phase, Slot, Try
+from comity.protocols.paxos.slots import Attempt, PendingOperation, Phase, Slot
 from comity.protocols.paxos.tokens import token_after
 from comity.protocols.paxos.tombstone_gc import COLLECT_RESENDS, TombstoneCollector
 from comity.replica import Answered, NodeId, Outcome, RegisterSemantics, Reply, RequestId, Unknown
 from comity.replica.registers import CLIENT
 
-LOOKED_AT = 16
+CHECK_SAMPLE_KEYS = 16
 """The number of keys sampled by one invariant check."""
 
 
-class Cached(NamedTuple):
+class CachedPromise(NamedTuple):
     """A promise for ballot `following`, given by the quorum that accepted our ballot `counter`.
 
     The next write can skip phase 1, which would find the value of `counter`. The local acceptor has that
@@ -50,7 +50,7 @@ class ProposerTable:
 
     def __init__(
         self,
-        common: Common,
+        common: SharedState,
         acceptors: AcceptorTable,
         mail: Outbox,
         collector: TombstoneCollector,
@@ -60,28 +60,28 @@ class ProposerTable:
         self.common = common
         self.node = common.node
         self.options = common.options
-        self.electorate = common.electorate
+        self.quorums = common.quorums
         self.counter = common.counter
         self.timers = common.timers
-        self.pace = common.pace
+        self.rtt = common.rtt
         self.report = common.report
         self.acceptors = acceptors
-        self.mail = mail
+        self.outbox = mail
         self.collector = collector
-        self.mover = mover
+        self.reconfigurer = mover
         self.semantics = semantics
         self.random = common.context.stream("paxos.backoff")
         self.slots: dict[bytes, Slot] = {}
         self.ready: dict[bytes, Slot] = {}
         """Keys whose next round may start at the end of this turn."""
-        self.pendings: dict[RequestId, Pending] = {}
+        self.pendings: dict[RequestId, PendingOperation] = {}
         """The client operations that have no outcome yet."""
-        self.cache: KeyCache[Cached] = KeyCache(self.options.max_cached)
+        self.cache: KeyCache[CachedPromise] = KeyCache(self.options.max_cached)
         """The promises held for the next ballot of recently written keys."""
 
     # -- waiting
 
-    def enqueue(self, now_ns: int, key: bytes, pending: Pending) -> None:
+    def enqueue(self, now_ns: int, key: bytes, pending: PendingOperation) -> None:
         """Queue an operation for the key's next round, aborting any round that is collecting its
         tombstone.
         """
@@ -99,10 +99,10 @@ class ProposerTable:
 
         The round determines whether the value is a tombstone, since the local acceptor may be out of date.
         """
-        if self.acceptors.disk.cells.get(CLIENT + key) is None or not self.electorate.active:
+        if self.acceptors.disk.cells.get(CLIENT + key) is None or not self.quorums.active:
             return  # An inactive replica finds the key again in the next view's sweep.
-        if self.electorate.view.outgoing or key in self.slots:
-            self.collector.remember(now_ns, key, self.options.collect_ns)
+        if self.quorums.view.outgoing or key in self.slots:
+            self.collector.enqueue(now_ns, key, self.options.collect_ns)
             return
         self.collector.begin(key)
         slot = self.slots[key] = self.ready[key] = Slot(key)
@@ -118,16 +118,16 @@ class ProposerTable:
 
     def start_round(self, now_ns: int, slot: Slot) -> None:
         """Start a round with phase 1, or with phase 2 if a usable promise is cached."""
-        if not slot.wanted():
+        if not slot.has_work():
             self.forget(slot)
             return
         slot.collecting = not slot.waiting
         slot.resends = 0
-        slot.interval_ns = self.pace.patience_ns()
+        slot.interval_ns = self.rtt.retry_timeout_ns()
         cached = self.cache.pop(slot.key)
         slot.skipped_prepare = False
         if cached is not None and not slot.collecting:
-            held, following = self.acceptors.held(slot.key), (cached.following, self.node)
+            held, following = self.acceptors.load(slot.key), (cached.following, self.node)
             # Prepare anyway if the local acceptor has since promised a competing ballot: that costs one more
             # round trip, and a rejected accept would cost two.
             if held.accepted == (cached.counter, self.node) and held.promise <= following:
@@ -136,21 +136,21 @@ class ProposerTable:
                 self.propose(now_ns, slot, slot.proposer, held.value)
                 return
         counter = self.counter.draw()
-        slot.proposer = Proposer((counter, self.node), self.electorate.has_quorum)
+        slot.proposer = Proposer((counter, self.node), self.quorums.has_quorum)
         slot.phase = Phase.PREPARE
-        self.ask(now_ns, slot, Prepare(slot.key, counter))
+        self.send_phase(now_ns, slot, Prepare(slot.key, counter))
 
-    def ask(self, now_ns: int, slot: Slot, item: Prepare | Accept) -> None:
+    def send_phase(self, now_ns: int, slot: Slot, item: Prepare | Accept) -> None:
         """Send the current phase's request to every acceptor, and start the retry timer."""
         slot.item = item
         self.timers.arm(slot, now_ns + slot.interval_ns)
-        self.mail.ask_everyone(item)
+        self.outbox.broadcast(item)
 
     def forget(self, slot: Slot) -> None:
         """Discard the slot of a key that has no waiting operations."""
         if self.slots.get(slot.key) is slot:
             del self.slots[slot.key]
-        slot.rest()
+        slot.become_idle()
 
     # -- phase 1
 
@@ -162,7 +162,7 @@ class ProposerTable:
         proposer = slot.proposer
         if proposer.ballot[0] != item.counter:
             return
-        if not readable(item.value, item.accepted[0]) or item.accepted >= proposer.ballot:
+        if not is_valid_register(item.value, item.accepted[0]) or item.accepted >= proposer.ballot:
             self.report.drop(sender, item, "impossible promise")
             return
         if proposer.promise(sender, item.accepted, item.value):
@@ -176,7 +176,7 @@ class ProposerTable:
 
     def accept_quorum(self, nodes: Collection[NodeId]) -> bool:
         """Return True if a value accepted by `nodes` is chosen."""
-        return self.electorate.has_quorum(nodes)
+        return self.quorums.has_quorum(nodes)
 
     def propose(self, now_ns: int, slot: Slot, proposer: Proposer, base: bytes | None) -> None:
         """Apply the waiting operations to `base` and start phase 2 with the result.
@@ -189,7 +189,7 @@ class ProposerTable:
                 self.end_collecting(now_ns, slot, None)
                 return
             after, following = register, 0
-            proposer.learner = Learner(self.electorate.has_everyone)
+            proposer.learner = Learner(self.quorums.has_everyone)
         else:
             after = self.evaluate(slot, proposer.ballot[0], register)
             if not slot.running:
@@ -201,8 +201,8 @@ class ProposerTable:
         value = base if after is register and base is not None else encode_register(after)
         proposer.propose(value, (following, self.node) if following else NONE)
         slot.phase = Phase.ACCEPT
-        slot.interval_ns = self.pace.patience_ns()
-        self.ask(now_ns, slot, Accept(slot.key, proposer.ballot[0], following, value))
+        slot.interval_ns = self.rtt.retry_timeout_ns()
+        self.send_phase(now_ns, slot, Accept(slot.key, proposer.ballot[0], following, value))
 
     def evaluate(self, slot: Slot, counter: int, register: Register) -> Register:
         """Apply the waiting operations to `register` in order, and store their replies in `slot.running`.
@@ -211,12 +211,12 @@ class ProposerTable:
         that ballot, the operation has taken effect and keeps its earlier reply. Otherwise it is applied now.
         It thus takes effect at most once, whichever ballot is chosen.
         """
-        if slot.tries and not any(pending.tries for pending in slot.waiting if not pending.gone):
+        if slot.tries and not any(pending.tries for pending in slot.waiting if not pending.abandoned):
             slot.tries = {}  # No remaining operation depends on them.
         mark = mark_of(register.marks, self.node)
         history = slot.lineage(mark) if slot.tries else []
         slot.running = []
-        again: list[tuple[Pending, bytes]] = []
+        again: list[tuple[PendingOperation, bytes]] = []
         value = register.value
         now_ms = self.common.context.wall_ms()
         waiting = slot.waiting
@@ -224,7 +224,7 @@ class ProposerTable:
         # Retried operations ignore the batch limits: `finish` discards the attempts that they depend on.
         while waiting and (waiting[0].tries or (len(slot.running) < most and room > 0)):
             pending = waiting.popleft()
-            if pending.gone:
+            if pending.abandoned:
                 continue
             operation = pending.operation
             if operation is None:
@@ -233,7 +233,7 @@ class ProposerTable:
             reply = self.reply_in(pending, history) if pending.tries else None
             if reply is None:
                 if self.undecidable(pending, slot):
-                    pending.gone = True
+                    pending.abandoned = True
                     why = "a write proposed before the membership change is still undecided"
                     self.reply(pending, Unknown(why))
                     continue
@@ -243,24 +243,24 @@ class ProposerTable:
             slot.running.append((pending, reply))
         if value == register.value:
             return register  # Nothing changed, so a retry cannot apply anything twice.
-        slot.tries[counter] = Try(mark)
+        slot.tries[counter] = Attempt(mark)
         for pending, reply in again:
             pending.tries[counter] = reply
-            pending.epoch = self.electorate.view.epoch
-        return Register(value, marked(register.marks, self.node, counter, self.electorate.voters))
+            pending.epoch = self.quorums.view.epoch
+        return Register(value, with_mark(register.marks, self.node, counter, self.quorums.voters))
 
-    def reply_in(self, pending: Pending, history: Sequence[int]) -> bytes | None:
+    def reply_in(self, pending: PendingOperation, history: Sequence[int]) -> bytes | None:
         """Return the operation's reply from a ballot in `history`, or None if it was in none of them."""
         return next((pending.tries[counter] for counter in history if counter in pending.tries), None)
 
-    def undecidable(self, pending: Pending, slot: Slot) -> bool:
+    def undecidable(self, pending: PendingOperation, slot: Slot) -> bool:
         """Return True if the marks cannot show whether an earlier attempt of the operation took effect.
 
         A membership change may have dropped this node's mark, or there may be too many undecided attempts.
         """
         if not pending.tries:
             return False
-        return pending.epoch < self.electorate.since or len(slot.tries) >= self.options.max_tries
+        return pending.epoch < self.quorums.since or len(slot.tries) >= self.options.max_tries
 
     def on_accepted(self, now_ns: int, sender: NodeId, item: Accepted) -> None:
         """Record an acceptance, and finish the round once the value is chosen."""
@@ -275,44 +275,44 @@ class ProposerTable:
         key, ballot = slot.key, proposer.ballot
         self.report.count("rounds")
         self.report.count("one_round_trip" if slot.skipped_prepare else "two_round_trips")
-        self.acceptors.note_chosen(key, ballot)
+        self.acceptors.mark_chosen(key, ballot)
         if slot.collecting:
             self.end_collecting(now_ns, slot, ballot)
             return
         if self.may_cache(proposer):
-            self.cache.put(key, Cached(proposer.following[0], ballot[0]))
-        self.mail.tell_chosen(now_ns, key, ballot)
+            self.cache.put(key, CachedPromise(proposer.following[0], ballot[0]))
+        self.outbox.announce_chosen(now_ns, key, ballot)
         running, slot.running = slot.running, []
         for pending, reply in running:
             self.succeed(key, pending, reply, ballot)
         slot.tries = {}
         slot.losses = 0
         if slot.removed:
-            self.collector.remember(now_ns, key, self.options.collect_ns)
+            self.collector.enqueue(now_ns, key, self.options.collect_ns)
         self.after_round(slot)
 
     def may_cache(self, proposer: Proposer) -> bool:
         """Return True if a quorum both accepted the value and promised the next ballot."""
         return proposer.holds_next()
 
-    def succeed(self, key: bytes, pending: Pending, reply: bytes, ballot: Ballot) -> None:
+    def succeed(self, key: bytes, pending: PendingOperation, reply: bytes, ballot: Ballot) -> None:
         """Complete a client operation, or a key migration, with a result from the chosen `ballot`."""
-        if pending.gone:
+        if pending.abandoned:
             return
         if pending.operation is None:
-            self.mover.key_moved(key)
+            self.reconfigurer.key_moved(key)
             return
         pending.tries = {}
         self.reply(pending, Answered(reply, token_after(pending.operation.token, key, ballot)))
 
-    def reply(self, pending: Pending, outcome: Outcome) -> None:
+    def reply(self, pending: PendingOperation, outcome: Outcome) -> None:
         """Reply to an operation, unless it was abandoned."""
         if self.pendings.pop(pending.request, None) is not None:
-            self.mail.effects.reply.append(Reply(pending.request, outcome))
+            self.outbox.effects.reply.append(Reply(pending.request, outcome))
 
     def after_round(self, slot: Slot) -> None:
         """Schedule the key's next round, or discard its slot if nothing is waiting."""
-        slot.rest()
+        slot.become_idle()
         if slot.waiting or slot.collect:
             self.ready[slot.key] = slot
         else:
@@ -328,31 +328,31 @@ class ProposerTable:
 
     def on_conflict(self, now_ns: int, sender: NodeId, item: Conflict) -> None:
         """Advance the counter past a higher promise, and abandon the round if it cannot succeed."""
-        if not self.common.follow(sender, item, item.promise[0]):
+        if not self.common.observe_counter(sender, item, item.promise[0]):
             return
         slot = self.slots.get(item.key)
         if slot is None:
             return
         if item.clean:
-            self.note_clean(slot, sender, item.counter)
+            self.on_clean_conflict(slot, sender, item.counter)
         proposer = slot.proposer
         if proposer is not None and proposer.ballot[0] == item.counter:
             proposer.refuse(sender)
-            if slot.collecting or proposer.hopeless(self.electorate.voters):
-                self.lose(now_ns, slot)
+            if slot.collecting or proposer.cannot_reach_quorum(self.quorums.voters):
+                self.on_round_lost(now_ns, slot)
 
-    def note_clean(self, slot: Slot, sender: NodeId, counter: int) -> None:
+    def on_clean_conflict(self, slot: Slot, sender: NodeId, counter: int) -> None:
         """Record that `sender` never accepted an attempt. Discard the attempt once that holds for all."""
         attempt = slot.tries.get(counter)
         if attempt is None:
             return
         attempt.clean[sender] = True
-        if self.electorate.has_everyone(attempt.clean):
+        if self.quorums.has_everyone(attempt.clean):
             del slot.tries[counter]
             for pending in itertools.chain(slot.waiting, (pending for pending, _ in slot.running)):
                 pending.tries.pop(counter, None)
 
-    def lose(self, now_ns: int, slot: Slot) -> None:
+    def on_round_lost(self, now_ns: int, slot: Slot) -> None:
         """Requeue the operations of a round that lost to another ballot, and retry after a random backoff."""
         self.report.count("conflicts")
         if slot.collecting:
@@ -376,13 +376,13 @@ class ProposerTable:
         first conflict may only mean that another proposer wrote the key earlier.
         """
         options = self.options
-        trip_ns = min(self.pace.of_quorum()[0], options.retry_max_ns) if losses > 1 else 0
+        trip_ns = min(self.rtt.estimate()[0], options.retry_max_ns) if losses > 1 else 0
         least = max(options.backoff_ns, trip_ns)
         most = max(options.backoff_max_ns, min(BACKOFF_ROUNDS * trip_ns, options.retry_max_ns))
         longest = min(most, least << min(losses - 1, 32))
         return self.random.between(longest // 4, longest)
 
-    def slot_due(self, now_ns: int, slot: Slot) -> None:
+    def on_timer(self, now_ns: int, slot: Slot) -> None:
         """Handle a key's timer: end the backoff, or resend the request to acceptors that have not replied."""
         if slot.phase is Phase.BACKOFF:
             slot.phase = Phase.IDLE
@@ -391,7 +391,7 @@ class ProposerTable:
         proposer = slot.proposer
         if proposer is None or slot.item is None:
             return
-        if not slot.wanted():
+        if not slot.has_work():
             self.forget(slot)
             return
         slot.resends += 1
@@ -399,31 +399,31 @@ class ProposerTable:
             self.end_collecting(now_ns, slot, None)
             return
         heard = proposer.promises if slot.phase is Phase.PREPARE else proposer.learner.accepted
-        missing = self.electorate.without([*heard, *proposer.refused])
+        missing = self.quorums.without([*heard, *proposer.refused])
         if proposer.refused:
             # Some acceptors rejected the ballot, and the silent ones may be down. Allow those their usual
             # response time, then try a new ballot.
-            more_ns = max(map(self.pace.trips.timeout_ns, missing), default=0) - slot.interval_ns
+            more_ns = max(map(self.rtt.table.timeout_ns, missing), default=0) - slot.interval_ns
             if slot.resends == 1 and more_ns > 0:
                 self.timers.arm(slot, now_ns + min(more_ns, self.options.retry_max_ns))
             else:
-                self.lose(now_ns, slot)
+                self.on_round_lost(now_ns, slot)
             return
         self.report.count("resends")
-        self.mail.ask(missing, slot.item)
+        self.outbox.send(missing, slot.item)
         slot.interval_ns = min(slot.interval_ns * 2, self.options.retry_max_ns)
         self.timers.arm(slot, now_ns + slot.interval_ns)
 
     # -- view changes and tombstone removal
 
-    def start_anew(self) -> None:
+    def on_view_change(self) -> None:
         """Restart all rounds after a view change, because responses from the old view no longer count."""
-        if self.electorate.since == self.electorate.view.epoch:
+        if self.quorums.since == self.quorums.view.epoch:
             self.forget_promises()
         for slot in list(self.slots.values()):
             slot.collect = slot.collecting = False
             slot.requeue()
-            waiting = [pending for pending in slot.waiting if not pending.gone and pending.operation]
+            waiting = [pending for pending in slot.waiting if not pending.abandoned and pending.operation]
             slot.waiting.clear()
             slot.waiting.extend(waiting)
             slot.losses = 0
@@ -433,7 +433,7 @@ class ProposerTable:
         """Drop the cached promises, which came from quorums of the previous membership."""
         self.cache.clear()
 
-    def exposed(self, pending: Pending) -> bool:
+    def may_be_accepted(self, pending: PendingOperation) -> bool:
         """Return True if the operation is a write in an undecided attempt or in the current round."""
         if pending.operation is None or not pending.operation.writes:
             return False
@@ -447,7 +447,7 @@ class ProposerTable:
 
         An undecided write blocks the removal, which would erase the marks needed to resolve that write.
         """
-        if not self.common.follow(sender, item, item.ballot[0]):
+        if not self.common.observe_counter(sender, item, item.ballot[0]):
             return None
         self.cache.pop(item.key)
         slot = self.slots.get(item.key)
@@ -457,19 +457,19 @@ class ProposerTable:
         """Return True if this node has no undecided write of the slot's key."""
         return slot is None or not slot.tries
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant, or return "". Only a sample of the keys is checked."""
         options, counter = self.options, self.counter.value
         if len(self.pendings) > options.max_waiting:
             return f"{len(self.pendings)} operations wait"
         if max(len(self.cache), len(self.acceptors.known_chosen)) > options.max_cached:
             return f"{len(self.cache)} promises and {len(self.acceptors.known_chosen)} ballots are cached"
-        if self.cache and not self.electorate.active:
+        if self.cache and not self.quorums.active:
             return "promises are cached outside the view"
-        for key, slot in itertools.islice(self.slots.items(), LOOKED_AT):
-            if flaw := slot.flaw(self.node, counter) or self.acceptors.flaw(key):
+        for key, slot in itertools.islice(self.slots.items(), CHECK_SAMPLE_KEYS):
+            if flaw := slot.find_violation(self.node, counter) or self.acceptors.find_violation(key):
                 return f"key {key!r}: {flaw}"
-        for key, cached in self.cache.latest(LOOKED_AT):
+        for key, cached in self.cache.latest(CHECK_SAMPLE_KEYS):
             if cached.following > counter:
                 return f"key {key!r}: the promise {cached.following} is for a ballot that was never issued"
             if key in self.slots and self.slots[key].proposer is not None:

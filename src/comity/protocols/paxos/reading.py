@@ -11,26 +11,28 @@ they stop changing or never agree, it falls back to an identity change: a round 
 from __future__ import annotations
 
 from comity.protocols.paxos.ballots import NONE, Ballot
-from comity.protocols.paxos.learner import Watcher
+from comity.protocols.paxos.learner import PollingLearner
 from comity.protocols.paxos.messages import Peek, Peeked
 from comity.protocols.paxos.proposer_table import ProposerTable
-from comity.protocols.paxos.registers import decode_register, readable
-from comity.protocols.paxos.slots import Pending
+from comity.protocols.paxos.registers import decode_register, is_valid_register
+from comity.protocols.paxos.slots import PendingOperation
 from comity.protocols.paxos.timers import Timed
 from comity.protocols.paxos.tokens import ballot_seen, token_after
 from comity.replica import EVENTUAL, SESSION, Answered, KeyOperation, NodeId
 from comity.replica.registers import CLIENT
 
-LOOKS = 8
+MAX_POLLS = 8
 """The number of times that a read polls again before it falls back to a Paxos round."""
 
 
-class Reading(Timed):
+class QuorumRead(Timed):
     """A quorum read of one key, shared by all reads of that key that arrived in the same turn."""
 
-    __slots__ = ("disagreed", "interval_ns", "item", "learner", "looks", "moved_ns", "pendings", "values")
+    __slots__ = ("disagreed", "interval_ns", "item", "learner", "moved_ns", "pendings", "polls", "values")
 
-    def __init__(self, item: Peek, pendings: list[Pending], learner: Watcher, interval_ns: int) -> None:
+    def __init__(
+        self, item: Peek, pendings: list[PendingOperation], learner: PollingLearner, interval_ns: int
+    ) -> None:
         super().__init__()
         self.item = item
         self.pendings = pendings
@@ -40,7 +42,7 @@ class Reading(Timed):
         self.interval_ns = interval_ns
         self.disagreed = False
         """Whether a quorum has replied without agreeing on a ballot."""
-        self.looks = 0
+        self.polls = 0
         """The number of repeated polls so far."""
         self.moved_ns = 0
         """The last time that an acceptor reported a higher ballot than before."""
@@ -53,18 +55,18 @@ class Reads:
         self.proposers = proposers
         self.options = proposers.options
         self.common = proposers.common
-        self.electorate = proposers.electorate
+        self.quorums = proposers.quorums
         self.acceptors = proposers.acceptors
-        self.mail = proposers.mail
+        self.outbox = proposers.outbox
         self.semantics = proposers.semantics
         self.report = proposers.report
-        self.fresh: dict[bytes, list[Pending]] = {}
+        self.fresh: dict[bytes, list[PendingOperation]] = {}
         """The reads that arrived in this turn, by key."""
-        self.under_way: dict[int, Reading] = {}
+        self.inflight: dict[int, QuorumRead] = {}
 
     # -- through a quorum
 
-    def add(self, now_ns: int, key: bytes, pending: Pending) -> None:
+    def add(self, now_ns: int, key: bytes, pending: PendingOperation) -> None:
         """Queue a read for the end of this turn, or add it to the key's next round if the key has one."""
         if key in self.proposers.slots:
             self.proposers.enqueue(now_ns, key, pending)
@@ -78,18 +80,18 @@ class Reads:
             for key, pendings in fresh.items():
                 # The ballot counter gives IDs that stay unique across restarts.
                 item = Peek(key, self.common.counter.draw())
-                patience_ns = self.common.pace.patience_ns()
-                reading = Reading(item, pendings, Watcher(self.electorate.has_quorum), patience_ns)
-                self.under_way[item.number] = reading
-                self.common.timers.arm(reading, now_ns + patience_ns)
-                self.mail.ask_everyone(item)
+                timeout_ns = self.common.rtt.retry_timeout_ns()
+                reading = QuorumRead(item, pendings, PollingLearner(self.quorums.has_quorum), timeout_ns)
+                self.inflight[item.number] = reading
+                self.common.timers.arm(reading, now_ns + timeout_ns)
+                self.outbox.broadcast(item)
 
     def on_peeked(self, now_ns: int, sender: NodeId, item: Peeked) -> None:
         """Record an acceptor's report, and finish the read if a ballot is now known to be chosen."""
-        reading = self.under_way.get(item.number)
+        reading = self.inflight.get(item.number)
         if reading is None:
             return
-        if not readable(item.value, item.accepted[0]):
+        if not is_valid_register(item.value, item.accepted[0]):
             self.report.drop(sender, item, "not a register")
             return
         known = reading.values.get(sender)
@@ -101,29 +103,29 @@ class Reads:
         if found is not None:
             self.end(reading)
             self.finish(now_ns, reading, *found)
-        elif not reading.disagreed and self.electorate.has_quorum(reading.values):
+        elif not reading.disagreed and self.quorums.has_quorum(reading.values):
             reading.disagreed = True  # A write may be in flight, so poll again shortly.
-            self.common.timers.arm(reading, now_ns + self.look_again_ns())
+            self.common.timers.arm(reading, now_ns + self.poll_interval_ns())
 
-    def value_read(self, reading: Reading) -> tuple[Ballot, bytes | None] | None:
+    def value_read(self, reading: QuorumRead) -> tuple[Ballot, bytes | None] | None:
         """Return the chosen (ballot, value), or None if none is known yet."""
         chosen = reading.learner.chosen
         if chosen is None:
             return None
         return next((named for named in reading.values.values() if named[0] == chosen), None)
 
-    def finish(self, now_ns: int, reading: Reading, ballot: Ballot, value: bytes | None) -> None:
+    def finish(self, now_ns: int, reading: QuorumRead, ballot: Ballot, value: bytes | None) -> None:
         """Answer the waiting reads from a chosen value."""
         self.report.count("quorum_reads", len(reading.pendings))
         key = reading.item.key
         if ballot > NONE:
-            self.acceptors.note_chosen(key, ballot)
+            self.acceptors.mark_chosen(key, ballot)
         register = decode_register(value)
         now_ms = self.common.context.wall_ms()
         room = self.options.max_round_bytes
         for pending in reading.pendings:
             operation = pending.operation
-            if pending.gone or operation is None:
+            if pending.abandoned or operation is None:
                 self.proposers.succeed(key, pending, b"", ballot)
                 continue
             if room <= 0:
@@ -138,53 +140,53 @@ class Reads:
                 # the key again.
                 self.proposers.enqueue(now_ns, key, pending)
 
-    def end(self, reading: Reading) -> None:
+    def end(self, reading: QuorumRead) -> None:
         """Stop tracking a quorum read, so that late responses are ignored."""
-        reading.due_ns = -1
-        self.under_way.pop(reading.item.number, None)
+        reading.deadline_ns = -1
+        self.inflight.pop(reading.item.number, None)
 
-    def look_again_ns(self) -> int:
+    def poll_interval_ns(self) -> int:
         """Return the polling interval: about half an RTT, as back-to-back writes each last one RTT."""
-        return max(self.options.backoff_ns, min(self.common.pace.of_quorum()[0] // 2, self.options.retry_ns))
+        return max(self.options.backoff_ns, min(self.common.rtt.estimate()[0] // 2, self.options.retry_ns))
 
-    def worth_looking(self, now_ns: int, reading: Reading) -> bool:
+    def should_poll(self, now_ns: int, reading: QuorumRead) -> bool:
         """Return True if polls remain and the ballots changed recently, which suggests a write in flight."""
-        options, timeout_ns = self.options, self.common.pace.of_quorum()[1]
+        options, timeout_ns = self.options, self.common.rtt.estimate()[1]
         settled_ns = max(options.backoff_ns, min(timeout_ns, options.retry_max_ns))
-        return reading.looks < LOOKS and now_ns < reading.moved_ns + settled_ns
+        return reading.polls < MAX_POLLS and now_ns < reading.moved_ns + settled_ns
 
-    def ask_again(self, now_ns: int, reading: Reading) -> None:
+    def on_timer(self, now_ns: int, reading: QuorumRead) -> None:
         """Handle a read's timer: resend, poll again, or fall back to a Paxos round."""
-        if all(pending.gone for pending in reading.pendings):
+        if all(pending.abandoned for pending in reading.pendings):
             self.end(reading)
         elif not reading.disagreed:
             self.report.count("resends")
-            self.mail.ask(self.electorate.without(reading.values), reading.item)
+            self.outbox.send(self.quorums.without(reading.values), reading.item)
             reading.interval_ns = min(reading.interval_ns * 2, self.options.retry_max_ns)
             self.common.timers.arm(reading, now_ns + reading.interval_ns)
-        elif self.worth_looking(now_ns, reading):
-            reading.looks += 1
+        elif self.should_poll(now_ns, reading):
+            reading.polls += 1
             self.report.count("looks")
-            self.mail.ask(self.electorate.voters, reading.item)
-            self.common.timers.arm(reading, now_ns + self.look_again_ns())
+            self.outbox.send(self.quorums.voters, reading.item)
+            self.common.timers.arm(reading, now_ns + self.poll_interval_ns())
         else:
             self.report.count("identity_reads", len(reading.pendings))
             self.end(reading)
             for pending in reading.pendings:
-                if not pending.gone:
+                if not pending.abandoned:
                     self.proposers.enqueue(now_ns, reading.item.key, pending)
 
-    def start_anew(self, now_ns: int) -> None:
+    def on_view_change(self, now_ns: int) -> None:
         """Restart all quorum reads after a view change, because old responses no longer count."""
-        for reading in list(self.under_way.values()):
+        for reading in list(self.inflight.values()):
             self.end(reading)
             for pending in reading.pendings:
-                if not pending.gone and pending.operation is not None:
+                if not pending.abandoned and pending.operation is not None:
                     self.add(now_ns, reading.item.key, pending)
 
     # -- from the local acceptor
 
-    def read_here(self, operation: KeyOperation) -> Answered | None:
+    def read_locally(self, operation: KeyOperation) -> Answered | None:
         """Answer an eventual or session read from the local acceptor, or return None if it needs a quorum."""
         key, level = operation.key, operation.level
         if level not in (EVENTUAL, SESSION):

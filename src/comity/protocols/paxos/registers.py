@@ -44,7 +44,7 @@ def mark_of(marks: Marks, node: NodeId) -> int:
     return 0
 
 
-def marked(marks: Marks, node: NodeId, counter: int, keep: tuple[NodeId, ...]) -> Marks:
+def with_mark(marks: Marks, node: NodeId, counter: int, keep: tuple[NodeId, ...]) -> Marks:
     """Return the marks after a change by `node`, dropping those of proposers not in `keep`."""
     if len(marks) == 1 and marks[0][0] == node:
         return ((node, counter),)
@@ -52,7 +52,7 @@ def marked(marks: Marks, node: NodeId, counter: int, keep: tuple[NodeId, ...]) -
     return tuple(sorted([*others, (node, counter)]))
 
 
-def readable(value: bytes | None, counter: int) -> bool:
+def is_valid_register(value: bytes | None, counter: int) -> bool:
     """Return True if `value` is None, or a well-formed register with no mark above `counter`."""
     if value is None:
         return True

@@ -15,7 +15,7 @@ from comity.replica import NodeId
 
 GRANULARITY_NS = 1_000_000
 """The minimum margin added to the smoothed RTT (G in RFC 6298)."""
-LONGEST_NS = 60_000_000_000
+MAX_SAMPLE_NS = 60_000_000_000
 """The largest valid sample. A larger one echoes a clock from before a restart."""
 
 
@@ -49,7 +49,7 @@ class RttTable:
 
     def add(self, peer: NodeId, took_ns: int) -> None:
         """Add an RTT sample for `peer`, unless it is out of range."""
-        if not 0 <= took_ns <= LONGEST_NS:
+        if not 0 <= took_ns <= MAX_SAMPLE_NS:
             return
         trip = self.to.get(peer)
         if trip is None:
@@ -89,38 +89,38 @@ def until_quorum(
     return waited_ns
 
 
-class Pace:
+class QuorumRtt:
     """The estimated time for a quorum to respond, cached until a turn brings a new sample."""
 
     def __init__(self, options: PaxosOptions, electorate: QuorumConfig) -> None:
         self.options = options
-        self.electorate = electorate
-        self.trips = RttTable()
-        self.noted = False
+        self.quorums = electorate
+        self.table = RttTable()
+        self.has_new_sample = False
         """Whether this turn has added an RTT sample."""
         self.known: tuple[int, int] | None = None
 
-    def note(self, peer: NodeId, took_ns: int) -> None:
+    def add_sample(self, peer: NodeId, took_ns: int) -> None:
         """Add an RTT sample for `peer`."""
-        self.trips.add(peer, took_ns)
-        self.noted = True
+        self.table.add(peer, took_ns)
+        self.has_new_sample = True
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Invalidate the cached estimate, after new samples or a view change."""
-        self.noted = False
+        self.has_new_sample = False
         self.known = None
 
-    def of_quorum(self) -> tuple[int, int]:
+    def estimate(self) -> tuple[int, int]:
         """Return (smoothed RTT, retransmission timeout) of the fastest quorum, with 0 for unknown."""
         if self.known is None:
-            node, peers, decide = self.electorate.node, self.electorate.peers, self.electorate.has_quorum
+            node, peers, decide = self.quorums.node, self.quorums.peers, self.quorums.has_quorum
             self.known = (
-                until_quorum(node, peers, self.trips.smoothed_ns, decide),
-                until_quorum(node, peers, self.trips.timeout_ns, decide),
+                until_quorum(node, peers, self.table.smoothed_ns, decide),
+                until_quorum(node, peers, self.table.timeout_ns, decide),
             )
         return self.known
 
-    def patience_ns(self) -> int:
+    def retry_timeout_ns(self) -> int:
         """Return the first retransmission timeout of a request, clamped to the configured limits."""
         options = self.options
-        return max(options.retry_ns, min(self.of_quorum()[1], options.retry_max_ns))
+        return max(options.retry_ns, min(self.estimate()[1], options.retry_max_ns))

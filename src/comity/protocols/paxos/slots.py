@@ -20,24 +20,24 @@ class Phase(enum.IntEnum):
     BACKOFF = 3
 
 
-class Pending:
+class PendingOperation:
     """A pending client operation or, if `operation` is None, the identity change that migrates a key.
 
     `tries` maps the counter of each undecided attempt to the operation's reply if that attempt took effect.
     `epoch` is that of the last attempt.
     """
 
-    __slots__ = ("epoch", "gone", "operation", "request", "tries")
+    __slots__ = ("abandoned", "epoch", "operation", "request", "tries")
 
     def __init__(self, request: RequestId, operation: KeyOperation | None) -> None:
         self.request = request
         self.operation = operation
         self.tries: dict[int, bytes] = {}
         self.epoch = 0
-        self.gone = False
+        self.abandoned = False
 
 
-class Try:
+class Attempt:
     """A write that this node proposed and does not know to be chosen.
 
     `parent` is the counter of this node's last change in the value that it built on, or 0. `clean` holds the
@@ -79,9 +79,9 @@ class Slot(Timed):
     def __init__(self, key: bytes) -> None:
         super().__init__()
         self.key = key
-        self.waiting: deque[Pending] = deque()
-        self.running: list[tuple[Pending, bytes]] = []
-        self.tries: dict[int, Try] = {}
+        self.waiting: deque[PendingOperation] = deque()
+        self.running: list[tuple[PendingOperation, bytes]] = []
+        self.tries: dict[int, Attempt] = {}
         self.phase = Phase.IDLE
         self.proposer: Proposer | None = None
         self.item: Prepare | Accept | None = None
@@ -108,28 +108,28 @@ class Slot(Timed):
         self.proposer = None
         self.item = None
 
-    def rest(self) -> None:
+    def become_idle(self) -> None:
         """Return to the idle phase and cancel the timer."""
         self.phase = Phase.IDLE
         self.proposer = None
         self.item = None
-        self.due_ns = -1
+        self.deadline_ns = -1
 
-    def wanted(self) -> bool:
+    def has_work(self) -> bool:
         """Return True if an operation or a tombstone collection is still waiting for this key."""
         return (
             self.collect
-            or any(not pending.gone for pending in self.waiting)
-            or any(not pending.gone for pending, _ in self.running)
+            or any(not pending.abandoned for pending in self.waiting)
+            or any(not pending.abandoned for pending, _ in self.running)
         )
 
-    def flaw(self, node: NodeId, counter: int) -> str:
+    def find_violation(self, node: NodeId, counter: int) -> str:
         """Describe a violated invariant, or return "". `counter` is the current ballot counter of `node`."""
         proposer = self.proposer
         under_way = self.phase is Phase.PREPARE or self.phase is Phase.ACCEPT
         if under_way != (proposer is not None):
             return f"phase {self.phase.name} and a proposer do not agree"
-        if under_way and self.due_ns < 0:
+        if under_way and self.deadline_ns < 0:
             return "a round has no deadline"
         if self.running and self.phase is not Phase.ACCEPT:
             return f"operations run in phase {self.phase.name}"
@@ -141,6 +141,6 @@ class Slot(Timed):
             if proposer.chosen:
                 return "a chosen value is still being proposed"
         for pending in self.waiting:
-            if pending.tries and not pending.gone and not pending.tries.keys() & self.tries.keys():
+            if pending.tries and not pending.abandoned and not pending.tries.keys() & self.tries.keys():
                 return "an undecided operation cannot be looked up"
         return ""

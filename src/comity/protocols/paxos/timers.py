@@ -11,10 +11,10 @@ from comity.replica import NEVER
 class Timed:
     """An object that can be scheduled in `Timers`. Changing its deadline cancels the earlier timer."""
 
-    __slots__ = ("due_ns",)
+    __slots__ = ("deadline_ns",)
 
     def __init__(self) -> None:
-        self.due_ns = NEVER
+        self.deadline_ns = NEVER
 
 
 class Timers:
@@ -26,7 +26,7 @@ class Timers:
 
     def arm(self, timed: Timed, due_ns: int) -> None:
         """Schedule `timed`, replacing its previous deadline."""
-        timed.due_ns = due_ns
+        timed.deadline_ns = due_ns
         self.armed += 1
         heapq.heappush(self.heap, (due_ns, self.armed, timed))
 
@@ -34,13 +34,13 @@ class Timers:
         """Yield all expired timers, including those armed during the iteration."""
         while self.next_ns <= now_ns:
             timed = heapq.heappop(self.heap)[2]
-            timed.due_ns = NEVER
+            timed.deadline_ns = NEVER
             yield timed
 
     @property
     def next_ns(self) -> int:
         """The earliest deadline, or `NEVER`."""
         heap = self.heap
-        while heap and heap[0][2].due_ns != heap[0][0]:
+        while heap and heap[0][2].deadline_ns != heap[0][0]:
             heapq.heappop(heap)
         return heap[0][0] if heap else NEVER

@@ -46,7 +46,7 @@ def token_after(token: bytes, key: bytes, ballot: Ballot) -> bytes:
     return _encode(Seen(digest, ballot))
 
 
-def joined(first: bytes, second: bytes) -> bytes:
+def merge_tokens(first: bytes, second: bytes) -> bytes:
     """Merge two session tokens into one that covers both."""
     if not first or not second or first == second:
         return first or second

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from comity.protocols.paxos.acceptor_table import AcceptorTable
 from comity.protocols.paxos.ballots import NONE, Ballot
-from comity.protocols.paxos.common import Common
+from comity.protocols.paxos.common import SharedState
 from comity.protocols.paxos.messages import Erase, Erased, Release, Released
 from comity.protocols.paxos.outbox import Outbox
 from comity.protocols.paxos.timers import Timed
@@ -57,11 +57,11 @@ class SweepTimer(Timed):
 class TombstoneCollector:
     """Collects the tombstones that this replica wrote or found in a sweep."""
 
-    def __init__(self, common: Common, acceptors: AcceptorTable, mail: Outbox) -> None:
+    def __init__(self, common: SharedState, acceptors: AcceptorTable, mail: Outbox) -> None:
         self.common = common
         self.options = common.options
         self.acceptors = acceptors
-        self.mail = mail
+        self.outbox = mail
         self.random = common.context.stream("paxos.sweep")
         self.tombstones: dict[bytes, int] = {}
         """The queued keys and their earliest collection times, roughly in time order."""
@@ -73,7 +73,7 @@ class TombstoneCollector:
 
     # -- finding tombstones
 
-    def remember(self, now_ns: int, key: bytes, delay_ns: int) -> None:
+    def enqueue(self, now_ns: int, key: bytes, delay_ns: int) -> None:
         """Queue a tombstone for collection after `delay_ns`. If the queue is full, leave it to a sweep."""
         if key in self.tombstones or key in self.collections:
             return
@@ -81,7 +81,7 @@ class TombstoneCollector:
             self.start_sweep(now_ns)
             return
         self.tombstones[key] = now_ns + delay_ns
-        if self.collect_timer.due_ns > now_ns + delay_ns or self.collect_timer.due_ns < 0:
+        if self.collect_timer.deadline_ns > now_ns + delay_ns or self.collect_timer.deadline_ns < 0:
             self.common.timers.arm(self.collect_timer, now_ns + delay_ns)
 
     def due(self, now_ns: int) -> Iterator[bytes]:
@@ -97,7 +97,7 @@ class TombstoneCollector:
 
     def start_sweep(self, now_ns: int) -> None:
         """Schedule an incremental scan of all registers, or another pass if one is already running."""
-        if self.sweep_timer.due_ns == NEVER or self.sweep_timer.due_ns < 0:
+        if self.sweep_timer.deadline_ns == NEVER or self.sweep_timer.deadline_ns < 0:
             self.common.timers.arm(self.sweep_timer, now_ns + self.options.sweep_ns)
         else:
             self.sweep_again = True
@@ -114,9 +114,9 @@ class TombstoneCollector:
                 break
             seen += 1
             last = (position, name)
-            if name[:1] == CLIENT and len(cell) <= TOMBSTONE_BYTES and self.acceptors.removed(cell):
+            if name[:1] == CLIENT and len(cell) <= TOMBSTONE_BYTES and self.acceptors.is_tombstone(cell):
                 if len(self.tombstones) < options.max_tombstones:
-                    self.remember(now_ns, name[1:], self.again_ns())
+                    self.enqueue(now_ns, name[1:], self.retry_delay_ns())
                 else:
                     self.sweep_again = True
         self.sweep_position = last or (0, b"")
@@ -141,30 +141,30 @@ class TombstoneCollector:
             self.end(now_ns, collection)
             return
         collection.ballot = ballot
-        self.enter(now_ns, collection, Release(key, ballot))
+        self.begin_step(now_ns, collection, Release(key, ballot))
 
-    def enter(self, now_ns: int, collection: Collection, item: Release | Erase) -> None:
+    def begin_step(self, now_ns: int, collection: Collection, item: Release | Erase) -> None:
         """Start the next step by sending `item` to all replicas, which must all agree."""
         collection.item = item
         collection.answered = {}
         collection.resends = 0
-        self.common.timers.arm(collection, now_ns + self.common.pace.patience_ns())
-        self.mail.ask_everyone(item)
+        self.common.timers.arm(collection, now_ns + self.common.rtt.retry_timeout_ns())
+        self.outbox.broadcast(item)
 
     def on_released(self, now_ns: int, sender: NodeId, item: Released) -> None:
         """Record a proposer's release, and start erasing once all have released the key."""
-        collection = self.answered(now_ns, sender, item, Release, item.free)
+        collection = self.record_response(now_ns, sender, item, Release, item.free)
         if collection is not None:
-            self.enter(now_ns, collection, Erase(item.key, item.ballot))
+            self.begin_step(now_ns, collection, Erase(item.key, item.ballot))
 
     def on_erased(self, now_ns: int, sender: NodeId, item: Erased) -> None:
         """Record an acceptor's erasure. The collection ends once all have erased the key, or one declines."""
-        collection = self.answered(now_ns, sender, item, Erase, item.gone)
+        collection = self.record_response(now_ns, sender, item, Erase, item.gone)
         if collection is not None:
             self.common.report.count("collected")
             self.end(now_ns, collection)
 
-    def answered(
+    def record_response(
         self, now_ns: int, sender: NodeId, item: Released | Erased, kind: type, agreed: bool
     ) -> Collection | None:
         """Record a response, and return its collection once all replicas agree. One refusal aborts it."""
@@ -175,29 +175,29 @@ class TombstoneCollector:
             self.end(now_ns, collection)
             return None
         collection.answered[sender] = True
-        return collection if self.common.electorate.has_everyone(collection.answered) else None
+        return collection if self.common.quorums.has_everyone(collection.answered) else None
 
     def end(self, now_ns: int, collection: Collection) -> None:
         """End a collection, and queue another attempt if the tombstone is still stored here."""
-        collection.due_ns = -1
+        collection.deadline_ns = -1
         self.collections.pop(collection.key, None)
-        if self.acceptors.removed(self.acceptors.disk.cells.get(CLIENT + collection.key)):
-            self.remember(now_ns, collection.key, self.again_ns())
+        if self.acceptors.is_tombstone(self.acceptors.disk.cells.get(CLIENT + collection.key)):
+            self.enqueue(now_ns, collection.key, self.retry_delay_ns())
 
-    def again_ns(self) -> int:
+    def retry_delay_ns(self) -> int:
         """Return a random retry delay, so that two replicas collecting the same key stop colliding."""
         return self.options.collect_ns * self.random.between(8, 64) // 8
 
-    def ask_again(self, now_ns: int, collection: Collection) -> None:
+    def on_timer(self, now_ns: int, collection: Collection) -> None:
         """Resend the current step to the replicas that have not replied, or abort after too many resends."""
         if collection.resends >= COLLECT_RESENDS or collection.item is None:
             self.end(now_ns, collection)
             return
         collection.resends += 1
-        self.mail.ask(self.common.electorate.without(collection.answered), collection.item)
-        self.common.timers.arm(collection, now_ns + self.common.pace.patience_ns() * 2)
+        self.outbox.send(self.common.quorums.without(collection.answered), collection.item)
+        self.common.timers.arm(collection, now_ns + self.common.rtt.retry_timeout_ns() * 2)
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated limit of the collector, or return ""."""
         waiting, under_way = len(self.tombstones), len(self.collections)
         if waiting > self.options.max_tombstones or under_way > self.options.collect_window:

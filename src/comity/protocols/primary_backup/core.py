@@ -8,7 +8,7 @@ from typing import Any
 from comity.protocols.primary_backup.histories import IncomingHistory
 from comity.protocols.primary_backup.joining import Joining
 from comity.protocols.primary_backup.leases import Leases
-from comity.protocols.primary_backup.loss import Losses
+from comity.protocols.primary_backup.loss import LossTracker
 from comity.protocols.primary_backup.messages import (
     Append,
     AppendReply,
@@ -81,20 +81,20 @@ class PrimaryBackupCore(LoggedCore):
         self.options = options
         log, disk = self.log, self.disk
         self.role = OUTSIDE
-        self.adopted = ViewState(context.node, context.members.known, durable, disk)
-        self.incoming: IncomingHistory = IncomingHistory(log, self.adopted, options, context.note)
+        self.view_state = ViewState(context.node, context.members.known, durable, disk)
+        self.incoming: IncomingHistory = IncomingHistory(log, self.view_state, options, context.note)
         self.followers = Replicator(context.node, log, options, Append, InstallSnapshot, options.silent_ns)
         self.rounds = HeartbeatRounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)
         number = context.stream("primary_backup.reads").word() >> 3
-        self.asked = ReadIndexClient(disk, ReadIndex, number, options.retry_ns, options.read_expiry_ns)
-        self.promises = Leases(options)
-        self.losses = Losses(options, log)
-        self.joining = Joining(options, self.adopted, self.followers, self.losses)
-        self.told_commit = 0
+        self.read_index = ReadIndexClient(disk, ReadIndex, number, options.retry_ns, options.read_expiry_ns)
+        self.leases = Leases(options)
+        self.losses = LossTracker(options, log)
+        self.joining = Joining(options, self.view_state, self.followers, self.losses)
+        self.reported_commit = 0
         """Backup only: the highest commit index that the primary has reported in this term."""
         self.acknowledgement_due = False
         """Backup only: whether to send an AppendReply at the end of this turn. One covers all Appends."""
-        self.hold_due_ns = NEVER
+        self.hold_deadline_ns = NEVER
         """Primary only: the time at which the earlier primaries' leases expire and commits may resume."""
         self.superseded = self.superseded_ns = 0
         """Primary only: a newer epoch that a member has reported (0 for none), and when it last did so."""
@@ -116,13 +116,13 @@ class PrimaryBackupCore(LoggedCore):
     def start(self, now_ns: int) -> None:
         """Persist any state that recovery had to correct, and take up the role in the latest known view."""
         log = self.log
-        self.history.remember("start", now_ns, self.adopted.reign, log.base, log.commit, log.last)
+        self.history.remember("start", now_ns, self.view_state.term, log.base, log.commit, log.last)
         if self.recorded_base != (log.base, log.base_term):
             anew = not log.entries and log.base <= self.recorded_base[0]
             log.write_base(replaced_record(log.base, log.base_term) if anew else None)
         if not self.fresh:
-            self.promises.restart(now_ns)
-        if self.context.view.epoch > self.adopted.epoch:
+            self.leases.restart(now_ns)
+        if self.context.view.epoch > self.view_state.epoch:
             self.view(now_ns, self.context.view)
         else:
             self.assume_role(now_ns)
@@ -130,29 +130,29 @@ class PrimaryBackupCore(LoggedCore):
     def wake(self, now_ns: int) -> None:
         """Handle the timers that have expired."""
         if self.role is PRIMARY:
-            if now_ns >= self.rounds.due_ns:
+            if now_ns >= self.rounds.deadline_ns:
                 self.tick(now_ns)
-            if now_ns >= self.hold_due_ns:
-                self.hold_due_ns = NEVER
+            if now_ns >= self.hold_deadline_ns:
+                self.hold_deadline_ns = NEVER
                 self.advance_commit(now_ns)
-            if now_ns >= self.rounds.commit_due_ns:
+            if now_ns >= self.rounds.commit_deadline_ns:
                 self.followers.pending = True
-        elif now_ns >= self.asked.retry_ns:
-            self.asked.wake(now_ns, self.adopted.reign, self.adopted.primary)
+        elif now_ns >= self.read_index.retry_ns:
+            self.read_index.on_timer(now_ns, self.view_state.term, self.view_state.primary)
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
         """The earliest deadline of the timers that apply to the current role."""
         if self.role is PRIMARY:
-            return min(self.rounds.due_ns, self.rounds.commit_due_ns, self.hold_due_ns)
-        return self.asked.retry_ns
+            return min(self.rounds.deadline_ns, self.rounds.commit_deadline_ns, self.hold_deadline_ns)
+        return self.read_index.retry_ns
 
     def take(self, now_ns: int) -> Effects:
         """Send the messages batched during this turn and return the turn's effects."""
         if self.role is PRIMARY:
             if self.followers.pending:
                 self.end_primary_turn(now_ns)
-        elif self.acknowledgement_due or self.asked.waiting:
+        elif self.acknowledgement_due or self.read_index.waiting:
             self.end_backup_turn(now_ns)
         taken, self.effects = self.effects, Effects()
         self.disk.effects = self.effects
@@ -164,7 +164,7 @@ class PrimaryBackupCore(LoggedCore):
         if self.role is PRIMARY:
             if self.followers.pending:
                 return True
-        elif self.acknowledgement_due or (self.asked.waiting and not self.asked.asked):
+        elif self.acknowledgement_due or (self.read_index.waiting and not self.read_index.inflight):
             return True
         return bool(self.effects)
 
@@ -174,7 +174,7 @@ class PrimaryBackupCore(LoggedCore):
         self.incoming.release()
         if self.role is PRIMARY:
             self.advance_commit(now_ns)
-            self.joining.consider(now_ns)
+            self.joining.advance(now_ns)
         elif self.role is not OUTSIDE:
             self.follow_commit()
 
@@ -196,13 +196,13 @@ class PrimaryBackupCore(LoggedCore):
         The sender of an older epoch gets `Fenced`. A newer epoch is not adopted from a peer, because only the
         metadata group issues views.
         """
-        if self.adopted.fences(message.term):
+        if self.view_state.fences(message.term):
             self.drop(sender, message, "an epoch that is over")
             # Never answer Fenced with Fenced, or two replicas could exchange them for ever.
             if not isinstance(message, Fenced):
-                self.disk.send(sender, Fenced(self.adopted.reign))
+                self.disk.send(sender, Fenced(self.view_state.term))
             return False
-        if epoch_of(message.term) > self.adopted.epoch:
+        if epoch_of(message.term) > self.view_state.epoch:
             self.drop(sender, message, "an epoch not adopted yet")
             self.supersede(now_ns, sender, epoch_of(message.term))
             return False
@@ -222,16 +222,16 @@ class PrimaryBackupCore(LoggedCore):
             return
         if not self.superseded:
             self.history.remember("superseded", now_ns, epoch, "by", sender)
-            self.context.note("primary_backup.superseded", epoch=epoch, adopted=self.adopted.epoch)
+            self.context.note("primary_backup.superseded", epoch=epoch, adopted=self.view_state.epoch)
             self.suspend_reads()
-            self.asked.refuse(SUPERSEDED)
+            self.read_index.reject_all(SUPERSEDED)
         self.superseded, self.superseded_ns = epoch, now_ns
 
     # -- views and roles
 
     def view(self, now_ns: int, view: View) -> None:
         """Adopt a view from the metadata group, unless it is not newer than the current one."""
-        if view.epoch <= self.adopted.epoch:
+        if view.epoch <= self.view_state.epoch:
             return
         if view.epoch > MAX_EPOCH or len(set(view.nodes)) != len(view.nodes):
             raise self.history.broken(
@@ -239,15 +239,15 @@ class PrimaryBackupCore(LoggedCore):
             )
         self.history.remember("view", now_ns, view.epoch, view.nodes, view.joining)
         self.retire()
-        self.adopted.adopt(view)
+        self.view_state.adopt(view)
         self.assume_role(now_ns)
 
     def assume_role(self, now_ns: int) -> None:
         """Take up the role that the view assigns. A primary first finishes installing any snapshot."""
-        role = self.adopted.role()
+        role = self.view_state.role()
         if role is OUTSIDE or (role is PRIMARY and self.incoming.installing):
             self.role = OUTSIDE
-            self.asked.refuse("this replica is not an active member")
+            self.read_index.reject_all("this replica is not an active member")
         elif role is not self.role:
             self.role = role
             if role is PRIMARY:
@@ -260,41 +260,41 @@ class PrimaryBackupCore(LoggedCore):
         self.role = OUTSIDE
         self.suspend_reads()
         self.rounds.end()
-        self.followers.part()
-        self.joining.deciding = self.joining.declared = ()
-        self.hold_due_ns, self.superseded = NEVER, 0
+        self.followers.clear()
+        self.joining.required = self.joining.declared = ()
+        self.hold_deadline_ns, self.superseded = NEVER, 0
         self.acknowledgement_due = self.incoming.diverged = False
 
     def suspend_reads(self) -> None:
         """Move all pending local reads back to the waiting queue. Peers will retry their own."""
-        self.asked.waiting = [*self.rounds.take(), *self.asked.take()]
+        self.read_index.waiting = [*self.rounds.drain(), *self.read_index.drain()]
 
     def begin_following(self) -> None:
         """Start following, and tell the primary where our log ends so that it need not probe."""
-        self.follow_anew()
-        present = Present(self.adopted.reign, self.log.last, self.log.last_term)
-        self.disk.send(self.adopted.primary, present)
+        self.reset_match()
+        present = Present(self.view_state.term, self.log.last, self.log.last_term)
+        self.disk.send(self.view_state.primary, present)
 
-    def follow_anew(self) -> None:
+    def reset_match(self) -> None:
         """Forget how far the log matches the primary's, so that only compared entries are acknowledged."""
-        self.log.matched = self.told_commit = 0
+        self.log.matched = self.reported_commit = 0
         self.incoming.diverged = self.acknowledgement_due = False
 
     def begin_leading(self, now_ns: int) -> None:
         """Start a new term as primary: persist it, and append the no-op that commits the existing entries."""
-        adopted, log = self.adopted, self.log
-        adopted.begin_reign(adopted.next_reign())
-        self.follow_anew()
+        adopted, log = self.view_state, self.log
+        adopted.begin_term(adopted.next_term())
+        self.reset_match()
         self.rounds.begin(now_ns)
-        self.rounds.waiting = self.asked.take()
+        self.rounds.waiting = self.read_index.drain()
         self.joining.settled_commit = log.commit
-        self.followers.term = adopted.reign
+        self.followers.term = adopted.term
         everyone = {*adopted.view.nodes, *adopted.view.joining} - {self.node}
-        self.followers.gather(now_ns, sorted(everyone), log.last + 1)
+        self.followers.set_followers(now_ns, sorted(everyone), log.last + 1)
         self.losses.begin()
-        self.joining.choose()
-        self.adopted.first_index = log.last + 1
-        self.history.remember("primary", now_ns, adopted.reign, self.adopted.first_index)
+        self.joining.update_required()
+        self.view_state.first_index = log.last + 1
+        self.history.remember("primary", now_ns, adopted.term, self.view_state.first_index)
         self.append(NOOP, b"")
         self.start_round(now_ns)
 
@@ -307,7 +307,7 @@ class PrimaryBackupCore(LoggedCore):
         elif self.role is not PRIMARY:
             reason = REASON_NOT_LEADER if self.leader else REASON_NO_LEADER
             self.reply(request, Refused(reason, "not the primary", self.leader))
-        elif detail := self.overburdened(payload) or self.beyond_loss_bound(payload):
+        elif detail := self.overload_reason(payload) or self.beyond_loss_bound(payload):
             self.reply(request, Refused(REASON_OVERLOADED, detail, self.node))
         else:
             self.append(COMMAND, payload)
@@ -317,7 +317,7 @@ class PrimaryBackupCore(LoggedCore):
         """Append an entry of this term. It is replicated at the end of the turn, in parallel with
         the fsync.
         """
-        self.log.write([Entry(self.adopted.reign, kind, payload)])
+        self.log.write([Entry(self.view_state.term, kind, payload)])
         self.losses.unreplicated_bytes += len(payload)
         self.followers.pending = True
 
@@ -326,14 +326,14 @@ class PrimaryBackupCore(LoggedCore):
 
         Without a backup there can be no failover, so the limit does not apply.
         """
-        return "" if self.options.sync or not self.joining.deciding else self.losses.refusal(payload)
+        return "" if self.options.sync or not self.joining.required else self.losses.reject_reason(payload)
 
     def end_primary_turn(self, now_ns: int) -> None:
         """Send this turn's read round, then new entries, then the commit index if neither carried it."""
         self.followers.pending = False
-        if self.rounds.wanted and self.may_serve_reads():
+        if self.rounds.needs_read_round and self.may_serve_reads():
             self.rounds.begin_reads()
-            if self.serves_at_once(now_ns):
+            if self.can_read_locally(now_ns):
                 self.rounds.answer_reads()
             else:
                 self.start_round(now_ns)
@@ -344,30 +344,30 @@ class PrimaryBackupCore(LoggedCore):
         """Return the primary's own match index. As for backups, only durable entries count."""
         return self.log.durable
 
-    def agreed_match(self) -> int:
+    def quorum_match(self) -> int:
         """Return the largest index durable on the primary and, in sync mode, on all required backups."""
-        matches = [peer.match for peer in self.joining.deciding] if self.options.sync else []
+        matches = [peer.match for peer in self.joining.required] if self.options.sync else []
         return min([self.own_match(), *matches])
 
     def hold_until_ns(self) -> int:
         """Return the time at which all leases granted to earlier primaries outside this view expire."""
-        return self.promises.bind_until_ns((*self.adopted.view.nodes, *self.adopted.counted))
+        return self.leases.latest_expiry_ns((*self.view_state.view.nodes, *self.view_state.counted))
 
     def advance_commit(self, now_ns: int) -> None:
         """Commit the entries that are durable on all required replicas."""
-        index = self.agreed_match()
+        index = self.quorum_match()
         if index <= self.log.commit or self.superseded:
             return
         hold_ns = self.hold_until_ns()
         # An earlier primary may still be serving lease reads, which would miss these entries.
         if hold_ns > now_ns:
-            self.hold_due_ns = min(self.hold_due_ns, hold_ns)
-        elif self.log.term(index) == self.adopted.reign:
+            self.hold_deadline_ns = min(self.hold_deadline_ns, hold_ns)
+        elif self.log.term(index) == self.view_state.term:
             # Entries of earlier terms commit only together with one of this term.
             self.log.commit_to(index)
             self.followers.pending = True
 
-    def answering(self, now_ns: int, sender: NodeId, message: Any, index: int) -> Progress | None:
+    def responder_progress(self, now_ns: int, sender: NodeId, message: Any, index: int) -> Progress | None:
         """Return the progress of a response's sender and record the contact, or drop it and return None.
 
         `index` is the highest log index that the response refers to.
@@ -375,10 +375,10 @@ class PrimaryBackupCore(LoggedCore):
         peer = self.followers.progress.get(sender)
         if index > self.log.last:
             self.drop(sender, message, "beyond the log")
-        elif peer is None or message.term != self.adopted.reign:
+        elif peer is None or message.term != self.view_state.term:
             self.drop(sender, message, "not of this reign")
         else:
-            peer.heard_ns = now_ns
+            peer.last_contact_ns = now_ns
             return peer
         return None
 
@@ -386,7 +386,7 @@ class PrimaryBackupCore(LoggedCore):
         """Update a backup's progress, back off after a rejection, or send a snapshot if it has diverged."""
         followers = self.followers
         claimed = message.match if message.diverged else max(message.match, message.rejected)
-        peer = self.answering(now_ns, sender, message, claimed)
+        peer = self.responder_progress(now_ns, sender, message, claimed)
         if peer is None:
             return
         if message.diverged:
@@ -395,19 +395,19 @@ class PrimaryBackupCore(LoggedCore):
         elif message.rejected:
             followers.back_track(peer, message.rejected, message.hint_index, message.hint_term)
             if peer.retracted:
-                self.losses.count(self.joining.deciding)
+                self.losses.update(self.joining.required)
         elif followers.acknowledged(now_ns, peer, message.match):
-            self.losses.count(self.joining.deciding)
+            self.losses.update(self.joining.required)
             self.advance_commit(now_ns)
-            self.joining.consider(now_ns)
+            self.joining.advance(now_ns)
 
     def on_present(self, now_ns: int, sender: NodeId, message: Present) -> None:
         """Resume replication from the end of the log of a backup that has adopted this view or restarted."""
         peer, log = self.followers.progress.get(sender), self.log
-        if peer is None or epoch_of(message.term) != self.adopted.epoch:
+        if peer is None or epoch_of(message.term) != self.view_state.epoch:
             self.drop(sender, message, "not of this view")
             return
-        peer.heard_ns = now_ns
+        peer.last_contact_ns = now_ns
         last = min(message.last_index, log.last)
         if peer.state is not SNAPSHOT or log.last_at_or_below(last, message.last_term) > log.base:
             self.followers.probe_from(peer, last, message.last_term)
@@ -422,16 +422,16 @@ class PrimaryBackupCore(LoggedCore):
     def accepts_primary(self, now_ns: int, sender: NodeId, message: Any) -> bool:
         """Return True, and adopt its term, if `sender` is the view's primary and its term is not stale."""
         reign = message.term
-        if sender != self.adopted.primary or start_of(reign) == 0:
+        if sender != self.view_state.primary or start_of(reign) == 0:
             self.drop(sender, message, "not from the primary")
         elif self.role is OUTSIDE:
             self.drop(sender, message, "not a member")
-        elif reign < self.adopted.reign:
+        elif reign < self.view_state.term:
             self.drop(sender, message, "an earlier start of the primary")
         else:
-            if reign > self.adopted.reign:
-                self.adopted.begin_reign(reign)
-                self.follow_anew()
+            if reign > self.view_state.term:
+                self.view_state.begin_term(reign)
+                self.reset_match()
             return True
         return False
 
@@ -442,15 +442,15 @@ class PrimaryBackupCore(LoggedCore):
         elif not self.accepts_primary(now_ns, sender, message) or self.incoming.installing:
             return
         elif self.incoming.diverged:
-            self.incoming.plead_divergence(message)
-        elif self.incoming.take_over(message):
+            self.incoming.request_snapshot(message)
+        elif self.incoming.merge_entries(message):
             self.acknowledgement_due = True
-            self.told_commit = max(self.told_commit, message.commit)
+            self.reported_commit = max(self.reported_commit, message.commit)
             self.follow_commit()
 
     def follow_limit(self) -> int:
         """Return the primary's commit index, capped at the prefix known to match its log."""
-        return min(self.told_commit, self.log.matched)
+        return min(self.reported_commit, self.log.matched)
 
     def follow_commit(self) -> None:
         """Adopt the primary's commit index."""
@@ -463,13 +463,13 @@ class PrimaryBackupCore(LoggedCore):
 
     def end_backup_turn(self, now_ns: int) -> None:
         """Acknowledge this turn's Appends, and send one ReadIndex for the waiting reads."""
-        adopted = self.adopted
+        adopted = self.view_state
         if self.acknowledgement_due:
             self.acknowledgement_due = False
             if self.role is not OUTSIDE and not self.incoming.diverged:
-                self.acknowledge(adopted.primary, AppendReply(adopted.reign, self.log.matched))
-        if self.asked.waiting and self.role is not OUTSIDE:
-            self.asked.ask(now_ns, adopted.reign, adopted.primary)
+                self.acknowledge(adopted.primary, AppendReply(adopted.term, self.log.matched))
+        if self.read_index.waiting and self.role is not OUTSIDE:
+            self.read_index.send_batch(now_ns, adopted.term, adopted.primary)
 
     def acknowledge(self, primary: NodeId, reply: AppendReply) -> None:
         """Send `reply` once the entries that it acknowledges are durable."""
@@ -479,13 +479,13 @@ class PrimaryBackupCore(LoggedCore):
 
     def tick(self, now_ns: int) -> None:
         """Run the heartbeat timer: start a round, retransmit lost messages, and check the joining nodes."""
-        self.rounds.due_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
+        self.rounds.deadline_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
         if self.superseded and now_ns - self.superseded_ns >= self.options.silent_ns:
             self.superseded = 0
             self.advance_commit(now_ns)
         self.start_round(now_ns)
         self.followers.retransmit(now_ns, self.log.last)
-        self.joining.consider(now_ns)
+        self.joining.advance(now_ns)
         self.joining.settled_commit = self.log.commit
 
     def start_round(self, now_ns: int) -> None:
@@ -495,21 +495,21 @@ class PrimaryBackupCore(LoggedCore):
 
     def confirmed_round(self) -> int:
         """Return the latest round that every required backup has acknowledged."""
-        return min((peer.round for peer in self.joining.deciding), default=self.rounds.round)
+        return min((peer.round for peer in self.joining.required), default=self.rounds.round)
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
         """Adopt the primary's commit index, renew its lease, and acknowledge the round."""
         if self.accepts_primary(now_ns, sender, message):
-            self.told_commit = max(self.told_commit, message.commit)
+            self.reported_commit = max(self.reported_commit, message.commit)
             self.follow_commit()
             if message.round:
-                self.promises.give(now_ns, sender)
-                self.disk.send(sender, HeartbeatReply(self.adopted.reign, message.round, self.log.matched))
+                self.leases.grant(now_ns, sender)
+                self.disk.send(sender, HeartbeatReply(self.view_state.term, message.round, self.log.matched))
 
     def on_heartbeat_reply(self, now_ns: int, sender: NodeId, message: HeartbeatReply) -> None:
         """Count a backup's acknowledgement of a heartbeat round."""
         possible = message.round <= self.rounds.round
-        peer = self.answering(now_ns, sender, message, message.received if possible else NEVER)
+        peer = self.responder_progress(now_ns, sender, message, message.received if possible else NEVER)
         if peer is None:
             return
         peer.received = message.received
@@ -531,26 +531,26 @@ class PrimaryBackupCore(LoggedCore):
         elif self.role is OUTSIDE:
             detail = (
                 "this replica is not an active member"
-                if self.adopted.epoch
+                if self.view_state.epoch
                 else "the membership is not known yet"
             )
             self.reply(request, Refused(REASON_NO_LEADER, detail, self.leader))
         elif self.role is PRIMARY:
-            self.rounds.read(request, self.serves_at_once(now_ns))
+            self.rounds.read(request, self.can_read_locally(now_ns))
         else:
-            self.asked.waiting.append(request)
+            self.read_index.waiting.append(request)
 
     def may_serve_reads(self) -> bool:
         """Return True once an entry of this term is committed, so that the commit index is up to date."""
-        return self.log.commit >= self.adopted.first_index
+        return self.log.commit >= self.view_state.first_index
 
-    def serves_at_once(self, now_ns: int) -> bool:
+    def can_read_locally(self, now_ns: int) -> bool:
         """Return True if a read needs no heartbeat round: without backups, in async mode, or under
         a lease.
         """
         if not self.may_serve_reads():
             return False
-        return not self.joining.deciding or not self.options.sync or self.has_lease(now_ns)
+        return not self.joining.required or not self.options.sync or self.has_lease(now_ns)
 
     def has_lease(self, now_ns: int) -> bool:
         """Return True if the lease from every required backup is still valid."""
@@ -564,16 +564,20 @@ class PrimaryBackupCore(LoggedCore):
         elif sender not in self.followers.progress:
             self.drop(sender, message, "not a member")
         else:
-            self.rounds.ask(sender, message, self.serves_at_once(now_ns))
+            self.rounds.on_read_index(sender, message, self.can_read_locally(now_ns))
 
     def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
         """Complete or reject the in-flight batch of reads. Replies for earlier batches are ignored."""
-        if message.number != self.asked.number or not self.asked.asked or sender != self.adopted.primary:
+        if (
+            message.number != self.read_index.number
+            or not self.read_index.inflight
+            or sender != self.view_state.primary
+        ):
             return
         if message.refused:
-            self.asked.refuse("the primary is not ready")
-        elif self.incoming.known():  # Otherwise the request is retried later.
-            self.asked.answered(now_ns, message.index)
+            self.read_index.reject_all("the primary is not ready")
+        elif self.incoming.applied_matches_primary():  # Otherwise the request is retried later.
+            self.read_index.on_reply(now_ns, message.index)
 
     # -- snapshots
 
@@ -582,7 +586,7 @@ class PrimaryBackupCore(LoggedCore):
         if flaw := flaw_of_snapshot(message):
             self.drop(sender, message, flaw)
         elif self.accepts_primary(now_ns, sender, message) and not self.incoming.installing:
-            if self.incoming.wants(message):
+            if self.incoming.needs_snapshot(message):
                 self.incoming.stage(now_ns, sender, message)
             else:
                 self.acknowledgement_due = True
@@ -590,7 +594,7 @@ class PrimaryBackupCore(LoggedCore):
     def snapshot_staged(self, now_ns: int) -> None:
         """Resume a snapshot transfer that was waiting for the disk."""
         following = self.role not in {OUTSIDE, PRIMARY}
-        self.incoming.staged(self.adopted.reign, self.adopted.primary if following else 0)
+        self.incoming.staged(self.view_state.term, self.view_state.primary if following else 0)
 
     def snapshot_refused(self, now_ns: int) -> None:
         """Abandon the incoming snapshot, and take up a primary role that was waiting for it."""
@@ -604,20 +608,20 @@ class PrimaryBackupCore(LoggedCore):
         log.install(index, arrived.term, keep=not incoming.replaces)
         log.write_base(replaced_record(index, log.base_term) if anew else None)
         incoming.diverged = incoming.replaces = False
-        if arrived.source == self.adopted.reign:
+        if arrived.source == self.view_state.term:
             log.matched = max(log.matched, index)
             self.acknowledgement_due = True
         self.assume_role(now_ns)
 
     def on_snapshot_reply(self, now_ns: int, sender: NodeId, message: SnapshotReply) -> None:
         """Continue a snapshot transfer from the cursor that the backup requests."""
-        if peer := self.answering(now_ns, sender, message, 0):
-            self.followers.snapshot_answered(now_ns, peer, message)
+        if peer := self.responder_progress(now_ns, sender, message, 0):
+            self.followers.on_snapshot_reply(now_ns, peer, message)
 
     def checkpoint(self) -> Sequence[Record]:
         """Return the records that start a new WAL segment."""
-        records = [hard_state_record(*self.adopted.written), *self.log.checkpoint()]
-        arriving = self.incoming.arriving
+        records = [hard_state_record(*self.view_state.written), *self.log.checkpoint()]
+        arriving = self.incoming.partial
         if self.incoming.installing and self.incoming.replaces and arriving is not None:
             records.append(replacing_record(arriving.index, arriving.term))
         return records
@@ -627,18 +631,18 @@ class PrimaryBackupCore(LoggedCore):
     @property
     def leader(self) -> NodeId:
         """The current primary, or 0 if this replica is the primary but superseded or not yet active."""
-        primary = self.adopted.primary
+        primary = self.view_state.primary
         return 0 if self.superseded or (primary == self.node and self.role is not PRIMARY) else primary
 
     @property
     def current(self) -> View:
         """The replica's current view."""
-        return self.adopted.view
+        return self.view_state.view
 
     @property
     def members(self) -> Members:
         """The view's nodes as voters, and the joining nodes as learners."""
-        return self.adopted.members
+        return self.view_state.members
 
     @property
     def position(self) -> tuple[int, int]:
@@ -649,13 +653,13 @@ class PrimaryBackupCore(LoggedCore):
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's role, view, log positions and replication lag for status reports."""
-        view, losses, options = self.adopted.view, self.losses, self.options
-        alone = not self.joining.deciding
+        view, losses, options = self.view_state.view, self.losses, self.options
+        alone = not self.joining.required
         return {
             "role": self.role.name.lower(),
             "term": view.epoch,
             "epoch": view.epoch,
-            "start": start_of(self.adopted.reign),
+            "start": start_of(self.view_state.term),
             "leader": self.leader,
             "mode": options.mode,
             "reads": options.reads,
@@ -671,21 +675,26 @@ class PrimaryBackupCore(LoggedCore):
             **super().status(),
         }
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of this replica, or return ""."""
-        adopted, log, incoming, view = self.adopted, self.log, self.incoming, self.adopted.view
-        if flaw := adopted.flaw() or self.rounds.flaw():
+        adopted, log, incoming, view = self.view_state, self.log, self.incoming, self.view_state.view
+        if flaw := adopted.find_violation() or self.rounds.find_violation():
             return flaw
         if epoch_of(log.last_term) > adopted.epoch:
-            return f"an entry of term {log.last_term} under term {adopted.reign}"
-        if bool(incoming.last) > bool(incoming.installing) or (incoming.installing and not incoming.arriving):
+            return f"an entry of term {log.last_term} under term {adopted.term}"
+        if bool(incoming.last) > bool(incoming.installing) or (incoming.installing and not incoming.partial):
             return "a last chunk is held without an install, or an install has no snapshot"
         if self.role is PRIMARY:
-            return self.flaw_of_primary()
-        if self.rounds.due_ns != NEVER or self.followers.peers or self.joining.declared or self.superseded:
+            return self.find_primary_violation()
+        if (
+            self.rounds.deadline_ns != NEVER
+            or self.followers.peers
+            or self.joining.declared
+            or self.superseded
+        ):
             return "a non-primary has primary state"
         if self.role is OUTSIDE:
-            waits = self.asked.waiting or self.asked.asked
+            waits = self.read_index.waiting or self.read_index.inflight
             return "reads are waiting on a replica outside the view" if waits else ""
         if self.node not in (*view.nodes[1:], *view.joining):
             return "a backup is not in its view"
@@ -693,15 +702,15 @@ class PrimaryBackupCore(LoggedCore):
             return "a backup has diverged in sync mode"
         return ""
 
-    def flaw_of_primary(self) -> str:
+    def find_primary_violation(self) -> str:
         """Describe a violated invariant of the primary role, or return ""."""
-        adopted, log, first = self.adopted, self.log, self.adopted.first_index
-        if adopted.primary != self.node or not start_of(adopted.reign) or self.rounds.due_ns == NEVER:
+        adopted, log, first = self.view_state, self.log, self.view_state.first_index
+        if adopted.primary != self.node or not start_of(adopted.term) or self.rounds.deadline_ns == NEVER:
             return "the primary is not the view's, has no term, or has no heartbeat timer"
-        if self.asked.asked or self.incoming.installing or self.incoming.diverged:
+        if self.read_index.inflight or self.incoming.installing or self.incoming.diverged:
             return "the primary has a ReadIndex in flight, is installing a snapshot, or has diverged"
-        if not 0 < first <= log.last or log.last_term != adopted.reign:
+        if not 0 < first <= log.last or log.last_term != adopted.term:
             return f"no entry of its term: first {first}, last {log.last}"
         if first <= log.commit > log.durable:
             return f"committed up to {log.commit}, durable up to {log.durable}"
-        return self.joining.flaw()
+        return self.joining.find_violation()

@@ -15,7 +15,7 @@ from comity.protocols.primary_backup.options import PrimaryBackupOptions
 from comity.protocols.primary_backup.records import replacing_record
 from comity.protocols.primary_backup.view_state import ViewState
 from comity.replica import SnapshotChunk, SnapshotWrite
-from comity.replica.logged import Arriving, DurableLog, IncomingSnapshot
+from comity.replica.logged import DurableLog, IncomingSnapshot, PartialSnapshot
 
 
 class IncomingHistory(IncomingSnapshot):
@@ -25,7 +25,7 @@ class IncomingHistory(IncomingSnapshot):
         self, log: DurableLog, adopted: ViewState, options: PrimaryBackupOptions, note: Callable[..., None]
     ) -> None:
         super().__init__(log.disk, SnapshotReply)
-        self.log, self.adopted, self.note = log, adopted, note
+        self.log, self.view_state, self.note = log, adopted, note
         self.sync = options.sync
         self.diverged = False
         """Whether an applied entry is missing from the primary's log. Only a snapshot can repair that."""
@@ -35,7 +35,7 @@ class IncomingHistory(IncomingSnapshot):
         """The snapshot's last chunk, held until `last_needs` records are durable."""
         self.last_needs = 0
 
-    def take_over(self, message: Append) -> bool:
+    def merge_entries(self, message: Append) -> bool:
         """Merge an Append into the log, overwriting any conflicting uncommitted suffix.
 
         Returns False, after replying, if the consistency check fails or a committed entry conflicts.
@@ -54,7 +54,7 @@ class IncomingHistory(IncomingSnapshot):
                 self.diverge(message, previous)
             else:
                 hint = log.hint(previous, last_term)
-                self.disk.send(self.adopted.primary, AppendReply(self.adopted.reign, 0, previous, *hint))
+                self.disk.send(self.view_state.primary, AppendReply(self.view_state.term, 0, previous, *hint))
         elif conflict <= min(log.commit, previous + len(entries)):
             self.diverge(message, conflict)
         else:
@@ -74,12 +74,12 @@ class IncomingHistory(IncomingSnapshot):
         if last_reign > reign:
             self.diverge(message, message.previous_index + len(message.entries))
         else:
-            reply = AppendReply(self.adopted.reign, 0, message.previous_index or 1, base, reign)
-            self.disk.send(self.adopted.primary, reply)
+            reply = AppendReply(self.view_state.term, 0, message.previous_index or 1, base, reign)
+            self.disk.send(self.view_state.primary, reply)
 
     def diverge(self, message: Append, index: int) -> None:
         """Handle a conflict at the committed `index`: request a snapshot, or raise in sync mode."""
-        primary, commit = self.adopted.primary, self.log.commit
+        primary, commit = self.view_state.primary, self.log.commit
         if self.sync:
             raise self.disk.history.contradicted(
                 f"entry {index} is committed, but conflicts with the log of primary {primary}: "
@@ -88,21 +88,21 @@ class IncomingHistory(IncomingSnapshot):
         self.diverged = True
         self.disk.history.remember("diverged", index, commit, "primary", primary)
         self.note("primary_backup.diverged", index=index, applied=commit, primary=primary)
-        self.plead_divergence(message)
+        self.request_snapshot(message)
 
-    def plead_divergence(self, message: Append) -> None:
+    def request_snapshot(self, message: Append) -> None:
         """Request a snapshot, because applied entries cannot be undone one by one."""
-        reply = AppendReply(self.adopted.reign, 0, message.previous_index or 1, diverged=True)
-        self.disk.send(self.adopted.primary, reply)
+        reply = AppendReply(self.view_state.term, 0, message.previous_index or 1, diverged=True)
+        self.disk.send(self.view_state.primary, reply)
 
-    def known(self) -> bool:
+    def applied_matches_primary(self) -> bool:
         """Return True if all applied entries are known to be in the primary's log.
 
         An async primary may have been promoted without the most recent ones.
         """
         return self.sync or (self.log.matched >= self.log.commit and not self.diverged)
 
-    def wants(self, message: InstallSnapshot) -> bool:
+    def needs_snapshot(self, message: InstallSnapshot) -> bool:
         """Return True if the snapshot is ahead of this replica, or may replace diverged state."""
         log = self.log
         if self.diverged:
@@ -111,7 +111,7 @@ class IncomingHistory(IncomingSnapshot):
             log.matched = max(log.matched, message.index)
         return message.index > (log.commit if self.sync else log.matched)
 
-    def install(self, arriving: Arriving, last: SnapshotChunk) -> None:
+    def install(self, arriving: PartialSnapshot, last: SnapshotChunk) -> None:
         """Queue the last chunk until the view, and any `Replacing` record, are durable."""
         log, disk = self.log, self.disk
         # In async mode, applied entries that were never matched may have diverged. Compacted ones can no

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.protocols.primary_backup.loss import Losses
+from comity.protocols.primary_backup.loss import LossTracker
 from comity.protocols.primary_backup.options import PrimaryBackupOptions
 from comity.protocols.primary_backup.view_state import ViewState
 from comity.replica import NodeId
@@ -13,11 +13,11 @@ class Joining:
     """The backups that a primary requires, and the joining nodes that it has declared caught up."""
 
     def __init__(
-        self, options: PrimaryBackupOptions, adopted: ViewState, followers: Replicator, losses: Losses
+        self, options: PrimaryBackupOptions, adopted: ViewState, followers: Replicator, losses: LossTracker
     ) -> None:
-        self.options, self.adopted, self.followers, self.losses = options, adopted, followers, losses
+        self.options, self.view_state, self.followers, self.losses = options, adopted, followers, losses
         self.log = followers.log
-        self.deciding: tuple[Progress, ...] = ()
+        self.required: tuple[Progress, ...] = ()
         """The other members and the counted joining nodes."""
         self.declared: tuple[NodeId, ...] = ()
         """The counted joining nodes reported as caught up in this view."""
@@ -26,19 +26,19 @@ class Joining:
 
     def counting(self) -> set[NodeId]:
         """Return the members of the view and the counted joining nodes."""
-        return {*self.adopted.view.nodes, *self.adopted.counted}
+        return {*self.view_state.view.nodes, *self.view_state.counted}
 
-    def choose(self) -> None:
+    def update_required(self) -> None:
         """Recompute the required backups, after a view change or after counting a joining node."""
         counting = self.counting()
-        self.deciding = tuple(peer for peer in self.followers.peers if peer.node in counting)
-        self.losses.count(self.deciding)
+        self.required = tuple(peer for peer in self.followers.peers if peer.node in counting)
+        self.losses.update(self.required)
 
     def may_count(self, peer: Progress) -> bool:
         """Return True if a joining node lags so little that commits can start to wait for it."""
         return peer.state is REPLICATE and self.log.last - peer.match <= self.options.join_lag_entries
 
-    def is_level(self, peer: Progress) -> bool:
+    def is_caught_up(self, peer: Progress) -> bool:
         """Return True if `peer` holds every committed entry.
 
         Async commits never wait for it, so in that mode it needs only the entries committed as of the last
@@ -46,13 +46,13 @@ class Joining:
         """
         if self.options.sync:
             return peer.match >= self.log.commit
-        return peer.match >= self.settled_commit and not self.losses.too_much(peer.match)
+        return peer.match >= self.settled_commit and not self.losses.exceeds_limit(peer.match)
 
-    def consider(self, now_ns: int) -> None:
+    def advance(self, now_ns: int) -> None:
         """Count the joining nodes that are close, and declare them once that is durable and they
         caught up.
         """
-        adopted, disk = self.adopted, self.log.disk
+        adopted, disk = self.view_state, self.log.disk
         # Until an entry of this term commits, the commit index may be too low to compare against.
         if self.log.commit < adopted.first_index:
             return
@@ -64,19 +64,19 @@ class Joining:
                 if not self.may_count(peer):
                     continue
                 adopted.count(node)
-                self.choose()
+                self.update_required()
                 disk.history.remember("counts", now_ns, node, peer.match)
-            if disk.hard_state_durable() and self.is_level(peer):
+            if disk.hard_state_durable() and self.is_caught_up(peer):
                 self.declared = (*self.declared, node)
                 disk.history.remember("caught up", now_ns, node, peer.match, self.log.commit)
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of the required backups, or return ""."""
-        commit, held = self.log.commit, self.losses.secured_match(self.deciding)
-        if self.options.sync and commit >= self.adopted.first_index:
-            behind = [peer.node for peer in self.deciding if peer.match < commit and not peer.retracted]
-            if any(node in self.adopted.view.nodes or node in self.declared for node in behind):
+        commit, held = self.log.commit, self.losses.secured_match(self.required)
+        if self.options.sync and commit >= self.view_state.first_index:
+            behind = [peer.node for peer in self.required if peer.match < commit and not peer.retracted]
+            if any(node in self.view_state.view.nodes or node in self.declared for node in behind):
                 return f"replicas {behind} are required but lack committed entries (up to {commit})"
-        if not set(self.declared) <= set(self.adopted.counted):
+        if not set(self.declared) <= set(self.view_state.counted):
             return "a joining replica is declared caught up but not counted"
         return "" if self.losses.secured == held else f"the backups hold {held}, not {self.losses.secured}"

@@ -11,7 +11,7 @@ from comity.protocols.primary_backup.options import LEASE, PrimaryBackupOptions
 from comity.replica import NodeId
 from comity.replica.logged import LONG_AGO_NS
 
-MAX_PROMISES = 64
+MAX_GRANTS = 64
 
 
 class Leases:
@@ -29,14 +29,14 @@ class Leases:
         if self.lease_ns:
             self.restart_ns = now_ns + self.lease_ns
 
-    def give(self, now_ns: int, primary: NodeId) -> None:
+    def grant(self, now_ns: int, primary: NodeId) -> None:
         """Record a lease for `primary`, whose heartbeat round is about to be acknowledged."""
         if self.lease_ns:
-            if len(self.until_ns) >= MAX_PROMISES:
+            if len(self.until_ns) >= MAX_GRANTS:
                 self.until_ns = {node: until for node, until in self.until_ns.items() if until > now_ns}
             self.until_ns[primary] = now_ns + self.lease_ns
 
-    def bind_until_ns(self, members: Iterable[NodeId]) -> int:
+    def latest_expiry_ns(self, members: Iterable[NodeId]) -> int:
         """Return the latest expiry of the leases granted to nodes outside `members`.
 
         A member's lease needs no wait: it must acknowledge each commit, and has given up its lease by then.

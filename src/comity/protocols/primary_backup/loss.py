@@ -11,7 +11,7 @@ def payload_bytes(entries: list[Entry]) -> int:
     return sum(len(entry.payload) for entry in entries)
 
 
-class Losses:
+class LossTracker:
     """A primary's count of unreplicated entries and bytes, checked against the loss limits."""
 
     def __init__(self, options: PrimaryBackupOptions, log: DurableLog) -> None:
@@ -26,14 +26,14 @@ class Losses:
         self.unreplicated_bytes = payload_bytes(self.log.entries)
         """The payload size of the entries after `secured`."""
 
-    def secured_match(self, deciding: tuple[Progress, ...]) -> int:
+    def secured_match(self, backups: tuple[Progress, ...]) -> int:
         """Return the match index of the best backup or the worst, depending on `loss_counts`."""
-        matches = [peer.match for peer in deciding] or [0]
+        matches = [peer.match for peer in backups] or [0]
         return max(matches) if self.options.loss_counts == BEST else min(matches)
 
-    def count(self, deciding: tuple[Progress, ...]) -> None:
+    def update(self, backups: tuple[Progress, ...]) -> None:
         """Update the counts after a change in the backups or their match indexes."""
-        best, log = self.secured_match(deciding), self.log
+        best, log = self.secured_match(backups), self.log
         if log.base <= self.secured < best:
             first = self.secured - log.base
             self.unreplicated_bytes -= payload_bytes(log.entries[first : first + best - self.secured])
@@ -41,7 +41,7 @@ class Losses:
             self.unreplicated_bytes = payload_bytes(log.after(best))
         self.secured = best
 
-    def too_much(self, match: int) -> bool:
+    def exceeds_limit(self, match: int) -> bool:
         """Return True if promoting a replica at index `match` would exceed a loss limit."""
         options = self.options
         if options.loss_entries and self.log.last - match > options.loss_entries:
@@ -49,7 +49,7 @@ class Losses:
         lacking = self.log.after(match) if options.loss_bytes else []
         return bool(lacking) and (match < self.log.base or payload_bytes(lacking) > options.loss_bytes)
 
-    def refusal(self, payload: bytes) -> str:
+    def reject_reason(self, payload: bytes) -> str:
         """Return why proposing `payload` would exceed a loss limit, or "" if it would not."""
         options = self.options
         lacking = self.log.last - self.secured

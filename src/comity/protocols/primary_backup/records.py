@@ -55,7 +55,7 @@ def replaced_record(index: int, reign: int) -> Record:
     return Record(0, _encode(Replaced(index, reign)))
 
 
-class Durable(msgspec.Struct):
+class DurableState(msgspec.Struct):
     """A replica's durable state, consistent with its state machine."""
 
     reign: int
@@ -65,7 +65,7 @@ class Durable(msgspec.Struct):
     replay: LogRecovery
 
 
-def recover(recovered: Recovered) -> Durable:
+def recover(recovered: Recovered) -> DurableState:
     """Replay the WAL and reconcile the log with the durable state machine. Raises `UnusableRecord`."""
     hard_state, replay = HardState(0, (), (), (), ()), _Replay()
     for body in replay.read(recovered, decode, "primary-backup"):
@@ -83,7 +83,7 @@ def recover(recovered: Recovered) -> Durable:
             f"{epoch_of(reign)}: records are missing"
         )
     view = View(epoch_of(reign), hard_state.nodes, hard_state.joining, hard_state.outgoing)
-    return Durable(reign, view, hard_state.counted, replay)
+    return DurableState(reign, view, hard_state.counted, replay)
 
 
 class _Replay(LogRecovery):

@@ -13,16 +13,16 @@ MAX_START = (1 << START_BITS) - 1
 MAX_EPOCH = (1 << 42) - 1
 
 
-def reign_of(epoch: int, start: int) -> int:
+def make_term(epoch: int, start: int) -> int:
     """Pack an epoch and a start count into a term. Start 0 means that the primary has not been heard yet."""
     return epoch << START_BITS | start
 
 
-def epoch_of(reign: int) -> int:
+def epoch_of(term: int) -> int:
     """Return the epoch part of a term."""
-    return reign >> START_BITS
+    return term >> START_BITS
 
 
-def start_of(reign: int) -> int:
+def start_of(term: int) -> int:
     """Return the start count of a term, which is 1 for the primary's first start in an epoch."""
-    return reign & MAX_START
+    return term & MAX_START

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import enum
 
-from comity.protocols.primary_backup.records import Durable, hard_state_record
-from comity.protocols.primary_backup.terms import MAX_START, epoch_of, reign_of, start_of
+from comity.protocols.primary_backup.records import DurableState, hard_state_record
+from comity.protocols.primary_backup.terms import MAX_START, epoch_of, make_term, start_of
 from comity.replica import Member, Members, NodeId, View
 from comity.replica.logged import DurabilityTracker
 
@@ -34,22 +34,22 @@ class ViewState:
     """The hard state of a primary-backup replica: view, term and counted joining nodes."""
 
     def __init__(
-        self, node: NodeId, known: tuple[Member, ...], durable: Durable, disk: DurabilityTracker
+        self, node: NodeId, known: tuple[Member, ...], durable: DurableState, disk: DurabilityTracker
     ) -> None:
         self.node = node
         self.known = known
         self.disk = disk
-        self.reign = durable.reign
+        self.term = durable.reign
         """The primary's latest known term in this view."""
         self.counted = durable.counted
         """Primary only: the joining nodes that count for commits until the epoch ends."""
         self.first_index = 0
         """Primary only: the index of the no-op that began this term."""
-        self.stand(durable.view)
-        self.written = (self.reign, self.view, self.counted)
+        self.set_view(durable.view)
+        self.written = (self.term, self.view, self.counted)
         """The hard state last written to the WAL. Equals the current state between calls."""
 
-    def stand(self, view: View) -> None:
+    def set_view(self, view: View) -> None:
         """Set the current view in memory, and derive the primary and membership from it."""
         self.view, self.epoch = view, view.epoch
         self.primary: NodeId = view.nodes[0] if view.nodes else 0
@@ -58,44 +58,44 @@ class ViewState:
 
     def adopt(self, view: View) -> None:
         """Adopt and persist a newer view, which fences all older epochs."""
-        self.stand(view)
-        self.reign, self.counted = reign_of(view.epoch, 0), ()
+        self.set_view(view)
+        self.term, self.counted = make_term(view.epoch, 0), ()
         self.write()
 
     def write(self) -> None:
         """Write the hard state to the WAL. Messages wait until it is durable."""
-        self.written = (self.reign, self.view, self.counted)
+        self.written = (self.term, self.view, self.counted)
         self.disk.write_hard_state(hard_state_record(*self.written))
 
-    def begin_reign(self, reign: int) -> None:
+    def begin_term(self, term: int) -> None:
         """Adopt and persist a new term of the primary."""
-        self.reign = reign
+        self.term = term
         self.write()
 
-    def next_reign(self) -> int:
+    def next_term(self) -> int:
         """Return the term for the primary's next start in this epoch."""
-        return self.reign + 1
+        return self.term + 1
 
     def count(self, node: NodeId) -> None:
         """Count a joining node for commits, durably, so that a restarted primary still waits for it."""
         self.counted = (*self.counted, node)
         self.write()
 
-    def fences(self, reign: int) -> bool:
+    def fences(self, term: int) -> bool:
         """Return True if the term belongs to an epoch older than the current view's."""
-        return epoch_of(reign) < self.epoch
+        return epoch_of(term) < self.epoch
 
     def role(self) -> Role:
         """Return this replica's role in the view."""
         if self.primary == self.node:
             # A primary that has used up its start counts must wait for a new epoch.
-            return OUTSIDE if start_of(self.reign) == MAX_START else PRIMARY
+            return OUTSIDE if start_of(self.term) == MAX_START else PRIMARY
         if self.node in self.view.nodes:
             return BACKUP
         return JOINING if self.node in self.view.joining and self.view.nodes else OUTSIDE
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of the hard state, or return ""."""
-        if self.written != (self.reign, self.view, self.counted):
-            return f"the view written is {self.written}, not {(self.reign, self.view, self.counted)}"
-        return "" if epoch_of(self.reign) == self.epoch else f"term {self.reign} is not of the current epoch"
+        if self.written != (self.term, self.view, self.counted):
+            return f"the view written is {self.written}, not {(self.term, self.view, self.counted)}"
+        return "" if epoch_of(self.term) == self.epoch else f"term {self.term} is not of the current epoch"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.protocols.raft.configurations import Change, Configurations, after, describe, joint
+from comity.protocols.raft.configurations import Change, Configurations, apply_change, describe, enter_joint
 from comity.protocols.raft.options import RaftOptions
 from comity.replica import (
     REASON_BUSY,
@@ -34,16 +34,16 @@ class ConfChanges:
         self.request = request
         members, own = self.configurations.members, self.followers.node
         try:
-            target = after(members, change)
+            target = apply_change(members, change)
         except ValueError as error:
-            self.answer(Refused(REASON_INVALID, str(error), own))
+            self.reply(Refused(REASON_INVALID, str(error), own))
             return None
-        laggards = [node for node in target.voters if not self.level(now_ns, node)]
+        laggards = [node for node in target.voters if not self.is_ready_to_vote(now_ns, node)]
         if target == members:
-            self.answer(Done(describe(members)))
+            self.reply(Done(describe(members)))
         elif laggards:
             detail = f"still catching up: {', '.join(map(str, laggards))}"
-            self.answer(Refused(REASON_BUSY, detail, own))
+            self.reply(Refused(REASON_BUSY, detail, own))
         else:
             return self.first_step(target)
         return None
@@ -51,25 +51,27 @@ class ConfChanges:
     def first_step(self, target: Members) -> Members:
         """Return a joint configuration if the voters change, otherwise `target` itself."""
         members = self.configurations.members
-        return target if target.voters == members.voters else joint(members, target)
+        return target if target.voters == members.voters else enter_joint(members, target)
 
-    def answer(self, outcome: Outcome) -> None:
+    def reply(self, outcome: Outcome) -> None:
         """Reply to the pending membership change request, if there is one."""
         if self.request is not None:
             self.followers.log.disk.effects.reply.append(Reply(self.request, outcome))
             self.request = None
 
-    def level(self, now_ns: int, node: NodeId) -> bool:
+    def is_ready_to_vote(self, now_ns: int, node: NodeId) -> bool:
         """Return True if `node` already votes, or is alive and caught up enough to vote (thesis 4.2.1)."""
         peer = self.followers.progress[node]
-        alive = now_ns - peer.heard_ns < self.options.election_ns
-        return self.configurations.members.votes(node) or (alive and self.near(peer))
+        alive = now_ns - peer.last_contact_ns < self.options.election_ns
+        return self.configurations.members.votes(node) or (alive and self.is_caught_up(peer))
 
-    def near(self, peer: Progress) -> bool:
+    def is_caught_up(self, peer: Progress) -> bool:
         """Return True if `peer` is replicating and lags by at most `promote_lag` entries."""
         return peer.state is REPLICATE and peer.match + self.options.promote_lag >= self.followers.log.last
 
     def caught_up(self) -> tuple[NodeId, ...]:
         """Return the other voters, and the learners that are ready for promotion."""
         votes = self.configurations.members.votes
-        return tuple(peer.node for peer in self.followers.peers if votes(peer.node) or self.near(peer))
+        return tuple(
+            peer.node for peer in self.followers.peers if votes(peer.node) or self.is_caught_up(peer)
+        )

@@ -37,54 +37,54 @@ class Configurations:
         """The bootstrap membership, used until the state machine has applied a membership change."""
         try:
             self.install(recovered.applied if recovered.members else 0, recovered.members)
-            self.follow(log, recovered.applied + 1)
+            self.reload_from(log, recovered.applied + 1)
         except msgspec.DecodeError as error:
             raise UnusableRecord(f"a durable membership cannot be read: {error}") from None
 
     def install(self, index: int, encoded: bytes) -> None:
         """Reset to the membership of a snapshot at `index`. An empty `encoded` means the bootstrap one."""
         members = decode_members(encoded) if encoded else self.initial
-        self.held = [(index, members)]
+        self.entries = [(index, members)]
         """(index, membership) pairs in log order. Only the first is committed."""
         self.members = members
         """The active configuration: always the last of `entries`."""
 
     def append(self, index: int, members: Members) -> None:
         """Activate the configuration that was appended to the log at `index`."""
-        self.held.append((index, members))
+        self.entries.append((index, members))
         self.members = members
 
-    def follow(self, log: Log, first: int) -> None:
+    def reload_from(self, log: Log, first: int) -> None:
         """Rebuild the configurations from index `first` on, after the log was appended to or overwritten."""
-        while len(self.held) > 1 and self.held[-1][0] >= first:
-            self.held.pop()
-        self.members = self.held[-1][1]
+        while len(self.entries) > 1 and self.entries[-1][0] >= first:
+            self.entries.pop()
+        self.members = self.entries[-1][1]
         for index, entry in enumerate(log.entries[first - log.base - 1 :], first):
             if entry.kind == MEMBERS:
                 self.append(index, decode_members(entry.payload))
 
-    def committed(self, index: int) -> None:
+    def commit_to(self, index: int) -> None:
         """Forget the configurations that are superseded by one committed at or below `index`."""
-        while len(self.held) > 1 and self.held[1][0] <= index:
-            self.held.pop(0)
+        while len(self.entries) > 1 and self.entries[1][0] <= index:
+            self.entries.pop(0)
 
     @property
     def changing(self) -> bool:
         """Whether a membership change is in progress: the configuration is joint or uncommitted."""
-        return self.members.joint or len(self.held) > 1
+        return self.members.joint or len(self.entries) > 1
 
     def everyone(self) -> set[NodeId]:
         """Return the members of all tracked configurations, including nodes that are being removed."""
-        return {node for _, members in self.held for node in members.everyone()}
+        return {node for _, members in self.entries for node in members.everyone()}
 
     def votes(self, node: NodeId) -> bool:
         """Return True if `node` is a voter in any tracked configuration.
 
         A node may still be needed as leader until its removal is committed (thesis 4.2.2).
         """
-        return any(members.votes(node) for _, members in self.held)
+        return any(members.votes(node) for _, members in self.entries)
 
-    def agreed(self, values: Mapping[NodeId, int]) -> int:
+    def quorum_value(self, values: Mapping[NodeId, int]) -> int:
         """Return the largest value that a majority of each voter set has reached, or 0 without voters.
 
         Given match indexes, this is the candidate commit index (paper 5.3, 5.4). Given heartbeat rounds, it
@@ -96,17 +96,17 @@ class Configurations:
             return min(value, _majority_floor([values[voter] for voter in members.outgoing]))
         return value
 
-    def flaw(self, commit: int, first_index: int) -> str:
+    def find_violation(self, commit: int, first_index: int) -> str:
         """Describe a violated invariant, or return "".
 
         `first_index` is the index of the first entry of the term on a leader, and 0 on other replicas.
         """
-        members, (previous_index, previous) = self.members, self.held[0]
-        if members is not self.held[-1][1] or previous_index > commit:
+        members, (previous_index, previous) = self.members, self.entries[0]
+        if members is not self.entries[-1][1] or previous_index > commit:
             return f"the latest configuration is not active, or {previous_index} is wrongly marked committed"
         if any(members.votes(node) for node in members.learners):
             return "a learner has a vote"
-        for index, later in self.held[1:]:
+        for index, later in self.entries[1:]:
             if index <= commit:
                 return f"configuration {index} is committed"
             known = previous_index > 0 or first_index  # A joining node's bootstrap membership may be stale.
@@ -114,7 +114,7 @@ class Configurations:
             if known and later.voters != previous.voters and not entering:
                 return f"majorities of configurations {previous_index} and {index} need not intersect"
             previous_index, previous = index, later
-        if first_index and sum(index > first_index for index, _ in self.held[1:]) > 1:
+        if first_index and sum(index > first_index for index, _ in self.entries[1:]) > 1:
             return "two membership changes overlap"
         return ""
 
@@ -124,7 +124,7 @@ def _majority_floor(values: list[int]) -> int:
     return values[(len(values) - 1) // 2] if values else 0
 
 
-def after(members: Members, change: Change) -> Members:
+def apply_change(members: Members, change: Change) -> Members:
     """Return the final configuration that results from applying `change` to the non-joint `members`.
 
     Raises `ValueError` with a message for the operator if the change is invalid.
@@ -165,7 +165,7 @@ def after(members: Members, change: Change) -> Members:
     )
 
 
-def joint(members: Members, target: Members) -> Members:
+def enter_joint(members: Members, target: Members) -> Members:
     """Return the joint configuration between `members` and `target`."""
     known = {member.node: member for member in (*members.known, *target.known)}
     return Members(
@@ -176,7 +176,7 @@ def joint(members: Members, target: Members) -> Members:
     )
 
 
-def left(members: Members) -> Members:
+def leave_joint(members: Members) -> Members:
     """Return the configuration that follows the joint configuration `members`."""
     everyone = {*members.voters, *members.learners}
     return Members(

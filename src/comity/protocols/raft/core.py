@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from comity.protocols.raft.conf_change import ConfChanges
-from comity.protocols.raft.configurations import Change, Configurations, describe, left
+from comity.protocols.raft.configurations import Change, Configurations, describe, leave_joint
 from comity.protocols.raft.elections import CANDIDATE, FOLLOWER, LEADER, Elections
 from comity.protocols.raft.messages import (
-    ANSWERS,
+    RESPONSES,
     Append,
     AppendReply,
     Heartbeat,
@@ -86,7 +86,7 @@ class RaftCore(LoggedCore):
         self.configurations = Configurations(context.members, recovered, log)
         self.incoming = IncomingSnapshot(disk, SnapshotReply)
         self.elections = Elections(context, options, durable, log, self.configurations, self.incoming)
-        self.standing = self.elections.standing()
+        self.soft_state = self.elections.soft_state()
         """The role, leader and term as of the last `sync_role`."""
         self.followers = Replicator(
             context.node, log, options, Append, InstallSnapshot, options.election_max_ns
@@ -94,15 +94,17 @@ class RaftCore(LoggedCore):
         self.followers.members = encode_members(context.members)
         self.rounds = HeartbeatRounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)
         number = context.stream("raft.reads").word() >> 3
-        self.asked = ReadIndexClient(disk, ReadIndex, number, options.retry_ns, options.election_ns)
+        self.read_index = ReadIndexClient(disk, ReadIndex, number, options.retry_ns, options.election_ns)
         self.changes = ConfChanges(options, self.configurations, self.followers)
-        self.handover = LeadershipTransfer(self.followers, options.election_ns)
-        self.quiet = Quiescence(context, self.configurations, self.elections, self.followers, self.rounds)
+        self.transfer = LeadershipTransfer(self.followers, options.election_ns)
+        self.quiescence = Quiescence(
+            context, self.configurations, self.elections, self.followers, self.rounds
+        )
         self.acknowledgement_due = False
         """Follower only: whether to send an AppendReply at the end of this turn. One covers all Appends."""
         self.first_index = 0
         """Leader only: the index of the no-op that began this term."""
-        self.leaving = False
+        self.conf_change_pending = False
         """Leader only: whether a membership change may need further steps when the commit index advances."""
         elections = self.elections
         self.handlers: dict[type, Handler] = {
@@ -132,39 +134,39 @@ class RaftCore(LoggedCore):
             elections.write_hard_state()
         self.history.remember("start", now_ns, elections.term, log.base, log.commit, log.last)
         elections.start(now_ns, self.fresh)
-        self.follow_role(now_ns)
+        self.sync_role(now_ns)
 
     def wake(self, now_ns: int) -> None:
         """Handle the timers that have expired."""
         elections = self.elections
         if elections.role is LEADER:
-            if now_ns >= self.rounds.due_ns:
+            if now_ns >= self.rounds.deadline_ns:
                 self.tick(now_ns)
-            if now_ns >= self.handover.due_ns:
-                self.handover.give_up()
-            if now_ns >= self.rounds.commit_due_ns:
+            if now_ns >= self.transfer.deadline_ns:
+                self.transfer.abort()
+            if now_ns >= self.rounds.commit_deadline_ns:
                 self.followers.pending = True
         else:
-            if now_ns >= elections.due_ns:
-                elections.wake(now_ns)
-            if now_ns >= self.asked.retry_ns and elections.leader:
-                self.asked.wake(now_ns, elections.term, elections.leader)
-        self.follow_role(now_ns)
+            if now_ns >= elections.deadline_ns:
+                elections.on_timer(now_ns)
+            if now_ns >= self.read_index.retry_ns and elections.leader:
+                self.read_index.on_timer(now_ns, elections.term, elections.leader)
+        self.sync_role(now_ns)
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
         """The earliest deadline of the timers that apply to the current role."""
         if self.elections.role is LEADER:
             rounds = self.rounds
-            return min(rounds.due_ns, rounds.commit_due_ns, self.handover.due_ns)
-        return min(self.elections.due_ns, self.asked.retry_ns)
+            return min(rounds.deadline_ns, rounds.commit_deadline_ns, self.transfer.deadline_ns)
+        return min(self.elections.deadline_ns, self.read_index.retry_ns)
 
     def take(self, now_ns: int) -> Effects:
         """Send the messages batched during this turn and return the turn's effects."""
         if self.elections.role is LEADER:
             if self.followers.pending:
                 self.end_leader_turn(now_ns)
-        elif self.acknowledgement_due or self.asked.waiting:
+        elif self.acknowledgement_due or self.read_index.waiting:
             self.end_follower_turn(now_ns)
         taken, self.effects = self.effects, Effects()
         self.disk.effects = self.effects
@@ -176,7 +178,7 @@ class RaftCore(LoggedCore):
         if self.elections.role is LEADER:
             if self.followers.pending:
                 return True
-        elif self.acknowledgement_due or (self.asked.waiting and not self.asked.asked):
+        elif self.acknowledgement_due or (self.read_index.waiting and not self.read_index.inflight):
             return True
         return bool(self.effects)
 
@@ -184,26 +186,26 @@ class RaftCore(LoggedCore):
         """Validate a peer's message and dispatch it to its handler."""
         elections = self.elections
         handler = self.handlers.get(type(message))
-        if self.quiet.on:
-            self.quiet.heard(now_ns, sender, message)
+        if self.quiescence.quiesced:
+            self.quiescence.on_message(now_ns, sender, message)
         if handler is None:
             self.drop(sender, message, "not a message of raft")
         elif sender == self.node or sender < 1:
             self.drop(sender, message, "impossible sender")
         elif message.term <= elections.term:
             handler(now_ns, sender, message)
-        elif doubt := elections.doubt(sender, message):
-            self.drop(sender, message, doubt)
+        elif reason := elections.reject_term_reason(sender, message):
+            self.drop(sender, message, reason)
         # A request with a higher term is left to its handler, because a pre-vote or a vote request under a
         # live leader must not change our term.
-        elif isinstance(message, ANSWERS):
-            self.answered_later(now_ns, message.term)
+        elif isinstance(message, RESPONSES):
+            self.on_higher_term_response(now_ns, message.term)
         else:
             handler(now_ns, sender, message)
         if elections.changed:
-            self.follow_role(now_ns)
+            self.sync_role(now_ns)
 
-    def answered_later(self, now_ns: int, term: int) -> None:
+    def on_higher_term_response(self, now_ns: int, term: int) -> None:
         """Step down because a response carried a higher term (5.1).
 
         Often that term has no leader: its candidate lost or crashed. A deposed leader therefore campaigns at
@@ -211,7 +213,7 @@ class RaftCore(LoggedCore):
         """
         led = self.elections.role is LEADER
         self.elections.become_follower(now_ns, term, 0)
-        self.follow_role(now_ns)
+        self.sync_role(now_ns)
         if led and self.options.pre_vote:  # Without pre-vote this could disrupt a new leader.
             self.elections.campaign(now_ns)
 
@@ -223,37 +225,37 @@ class RaftCore(LoggedCore):
         elif self.elections.role is CANDIDATE:
             self.elections.count_own_vote(now_ns)
         if self.elections.changed:
-            self.follow_role(now_ns)
+            self.sync_role(now_ns)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
         """React to a hint that `peer` has exited: abort a transfer to it, or campaign early if it led."""
-        if peer == self.handover.successor:
-            self.handover.due_ns = now_ns
+        if peer == self.transfer.target:
+            self.transfer.deadline_ns = now_ns
         # The hint may be wrong. With lease reads, an early election could then violate a valid lease.
         if peer == self.elections.leader != self.node and not self.options.lease_reads:
-            self.quiet.end(now_ns)
+            self.quiescence.end(now_ns)
             self.elections.leader_lost(now_ns)
-            self.follow_role(now_ns)
+            self.sync_role(now_ns)
 
     def node_changed(self, now_ns: int, node: NodeId) -> None:
         """Wake the group from quiescence if the change in the liveness of `node` requires it."""
-        self.quiet.node_changed(now_ns, node)
+        self.quiescence.node_changed(now_ns, node)
 
     # -- roles
 
-    def follow_role(self, now_ns: int) -> None:
+    def sync_role(self, now_ns: int) -> None:
         """Update the other components after a change of role, leader or term.
 
         Must run before any other rule is applied.
         """
         if not self.elections.changed:
             return
-        was, now = self.standing, self.elections.standing()
-        self.standing, self.elections.changed = now, False
+        was, now = self.soft_state, self.elections.soft_state()
+        self.soft_state, self.elections.changed = now, False
         if was.role is LEADER:
             self.end_leading(now.leader or self.elections.vote)
         if was.leader != now.leader:
-            self.asked.refuse("the leader is gone")
+            self.read_index.reject_all("the leader is gone")
         if was.term != now.term:
             self.log.matched = self.log.commit  # Only committed entries are in every later leader's log.
         if now.role is LEADER:
@@ -262,30 +264,32 @@ class RaftCore(LoggedCore):
     def begin_leading(self, now_ns: int) -> None:
         """Initialize leader state and append the no-op that commits earlier terms' entries (5.4.2; 6.4)."""
         self.followers.term = self.elections.term
-        self.gather_followers(now_ns)
+        self.update_followers(now_ns)
         self.rounds.begin(now_ns)
-        self.leaving = True  # The previous leader may have left a change unfinished.
+        self.conf_change_pending = True  # The previous leader may have left a change unfinished.
         self.first_index = self.append(NOOP, b"")
 
     def end_leading(self, successor: NodeId) -> None:
         """Clear leader state and fail the pending reads and administrative requests."""
-        self.handover.end(successor)
+        self.transfer.end(successor)
         # The outcome is unknown: the next leader either completes the change or overwrites it.
-        self.changes.answer(Unknown("leadership was lost during the request"))
-        self.rounds.refuse_peers()
-        for request in self.rounds.take():
+        self.changes.reply(Unknown("leadership was lost during the request"))
+        self.rounds.reject_peer_reads()
+        for request in self.rounds.drain():
             self.reply(request, Refused(REASON_NO_LEADER, "leadership was lost"))
         self.rounds.end()
-        self.followers.part()
+        self.followers.clear()
         self.log.matched = self.log.commit
         self.first_index = 0
 
-    def gather_followers(self, now_ns: int) -> None:
+    def update_followers(self, now_ns: int) -> None:
         """Replicate to the members of all tracked configurations.
 
         A node that is being removed gets entries until its removal commits, so that it learns of it.
         """
-        self.followers.gather(now_ns, sorted(self.configurations.everyone() | {self.node}), self.log.last + 1)
+        self.followers.set_followers(
+            now_ns, sorted(self.configurations.everyone() | {self.node}), self.log.last + 1
+        )
 
     def accepts_leader(self, now_ns: int, sender: NodeId, message: Any) -> bool:
         """Accept `sender` as leader of the message's term, which must not be stale.
@@ -294,24 +298,24 @@ class RaftCore(LoggedCore):
         """
         elections = self.elections
         if message.term == elections.term and sender == elections.leader and elections.role is FOLLOWER:
-            elections.heard(now_ns)
-        elif not elections.accepts(now_ns, sender, message.term):
+            elections.on_leader_contact(now_ns)
+        elif not elections.accept_leader(now_ns, sender, message.term):
             self.drop(sender, message, "a second leader in one term")
             return False
         else:
-            self.follow_role(now_ns)
+            self.sync_role(now_ns)
         return True
 
     # -- the log, as a leader (5.3)
 
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
         """Append `payload` to the log. Reject it on a non-leader, during a transfer, or under overload."""
-        successor = self.handover.successor
+        successor = self.transfer.target
         if self.elections.role is not LEADER:
             self.reply(request, Refused(REASON_NOT_LEADER, "not the leader", self.elections.leader))
         elif successor:
             self.reply(request, Refused(REASON_BUSY, "a leadership transfer is in progress", successor))
-        elif detail := self.overburdened(payload):
+        elif detail := self.overload_reason(payload):
             self.reply(request, Refused(REASON_OVERLOADED, detail, self.node))
         else:
             self.reply(request, Accepted(self.append(COMMAND, payload)))
@@ -327,12 +331,12 @@ class RaftCore(LoggedCore):
 
     def end_leader_turn(self, now_ns: int) -> None:
         """Send this turn's read round, then new entries, then the commit index if neither carried it."""
-        self.quiet.end(now_ns)
-        if self.handover.successor:
-            self.handover.pursue()
+        self.quiescence.end(now_ns)
+        if self.transfer.target:
+            self.transfer.advance()
         followers, rounds = self.followers, self.rounds
         followers.pending = False
-        if rounds.wanted and self.may_serve_reads():
+        if rounds.needs_read_round and self.may_serve_reads():
             rounds.begin_reads()
             self.start_round(now_ns)
         followers.replicate(now_ns, self.log.last)
@@ -340,18 +344,18 @@ class RaftCore(LoggedCore):
 
     def on_append_reply(self, now_ns: int, sender: NodeId, message: AppendReply) -> None:
         """Update a follower's progress, or back off if it rejected the Append."""
-        peer = self.follower(now_ns, sender, message, max(message.match, message.rejected))
+        peer = self.responder_progress(now_ns, sender, message, max(message.match, message.rejected))
         if peer is None:
             return
         if message.rejected:
             self.followers.back_track(peer, message.rejected, message.hint_index, message.hint_term)
         elif self.followers.acknowledged(now_ns, peer, message.match):
             self.advance_commit(now_ns)
-            if self.handover.successor:
+            if self.transfer.target:
                 # The transfer target may have caught up now.
                 self.followers.pending = True
 
-    def follower(self, now_ns: int, sender: NodeId, message: Any, index: int) -> Progress | None:
+    def responder_progress(self, now_ns: int, sender: NodeId, message: Any, index: int) -> Progress | None:
         """Return the progress of a response's sender and record the contact, or None to ignore the response.
 
         `index` is the highest log index that the response refers to.
@@ -364,7 +368,7 @@ class RaftCore(LoggedCore):
         elif index > self.log.last:
             self.drop(sender, message, "beyond the log")
         else:
-            peer.heard_ns = now_ns
+            peer.last_contact_ns = now_ns
             return peer
         return None
 
@@ -372,10 +376,10 @@ class RaftCore(LoggedCore):
         """Return the leader's own match index. As for followers, only durable entries count."""
         return self.log.durable
 
-    def agreed_match(self) -> int:
+    def quorum_match(self) -> int:
         """Return the largest index that is durable on a quorum."""
         progress = self.followers.progress.items()
-        return self.configurations.agreed({node: peer.match for node, peer in progress})
+        return self.configurations.quorum_value({node: peer.match for node, peer in progress})
 
     def may_commit(self, index: int) -> bool:
         """Return True if the entry at `index` is of the current term.
@@ -388,18 +392,18 @@ class RaftCore(LoggedCore):
         """Advance the commit index to the quorum's match index, if that is safe."""
         own = self.followers.progress[self.node]
         own.match = max(own.match, self.own_match())
-        index = self.agreed_match()
+        index = self.quorum_match()
         if index > self.log.commit and self.may_commit(index):
             self.commit_to(index)
             self.followers.pending = True
-            if self.leaving:
-                self.follow_change(now_ns)
+            if self.conf_change_pending:
+                self.advance_conf_change(now_ns)
 
     def commit_to(self, index: int) -> None:
         """Commit the log, and any configurations in it, up to `index`."""
         self.log.commit_to(index)
-        if len(self.configurations.held) > 1:
-            self.configurations.committed(index)
+        if len(self.configurations.entries) > 1:
+            self.configurations.commit_to(index)
 
     # -- the log, as a follower (5.3)
 
@@ -420,7 +424,7 @@ class RaftCore(LoggedCore):
             self.disk.send(sender, AppendReply(self.elections.term, 0, previous, *hint))
         else:
             if first := log.take_over(previous, message.entries):
-                self.configurations.follow(log, first)
+                self.configurations.reload_from(log, first)
             log.matched = max(log.matched, previous + len(message.entries))
             self.acknowledgement_due = True
             if message.commit > log.commit:
@@ -440,9 +444,9 @@ class RaftCore(LoggedCore):
             self.acknowledgement_due = False
             if elections.leader and elections.role is FOLLOWER:
                 self.acknowledge(elections.leader, AppendReply(elections.term, self.log.matched))
-        if self.asked.waiting and elections.leader:
-            self.quiet.end(now_ns)
-            self.asked.ask(now_ns, elections.term, elections.leader)
+        if self.read_index.waiting and elections.leader:
+            self.quiescence.end(now_ns)
+            self.read_index.send_batch(now_ns, elections.term, elections.leader)
 
     def acknowledge(self, leader: NodeId, reply: AppendReply) -> None:
         """Send `reply` once the entries that it acknowledges are durable."""
@@ -452,17 +456,17 @@ class RaftCore(LoggedCore):
 
     def tick(self, now_ns: int) -> None:
         """Run the heartbeat timer: check the quorum, start a round, and retransmit lost messages."""
-        self.rounds.due_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
+        self.rounds.deadline_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
         # After two election timeouts a reachable majority has elected another leader. A shorter limit would
         # depose a leader whose followers are only busy.
-        patience_ns = 2 * self.options.election_max_ns
-        if self.rounds.unconfirmed(now_ns, patience_ns) and self.options.check_quorum:
+        timeout_ns = 2 * self.options.election_max_ns
+        if self.rounds.quorum_timed_out(now_ns, timeout_ns) and self.options.check_quorum:
             self.context.note("raft.no_quorum", term=self.elections.term)
             self.elections.become_follower(now_ns, self.elections.term, 0)
             return
-        self.start_round(now_ns, self.quiet.proposed(now_ns))
+        self.start_round(now_ns, self.quiescence.should_propose(now_ns))
         self.followers.retransmit(now_ns, self.log.last)
-        self.handover.tell()
+        self.transfer.send_timeout_now()
 
     def start_round(self, now_ns: int, quiet: bool = False) -> None:
         """Start a heartbeat round and count the leader's own acknowledgement."""
@@ -470,12 +474,12 @@ class RaftCore(LoggedCore):
         self.followers.progress[self.node].round = self.rounds.round
         self.count_round()
         if quiet:
-            self.quiet.agrees(self.node, self.rounds.round)
+            self.quiescence.on_agreement(self.node, self.rounds.round)
 
     def count_round(self) -> None:
         """Confirm the latest heartbeat round that a quorum has acknowledged."""
         progress = self.followers.progress.items()
-        self.rounds.confirm(self.configurations.agreed({node: peer.round for node, peer in progress}))
+        self.rounds.confirm(self.configurations.quorum_value({node: peer.round for node, peer in progress}))
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
         """Reset the election timer, adopt the commit index, and acknowledge the heartbeat round."""
@@ -487,14 +491,14 @@ class RaftCore(LoggedCore):
                 self.follow_commit(message.commit)
             # Round 0 is only a commit notice and needs no reply.
             if message.round:
-                quiet = message.quiet and self.quiet.follow(now_ns, message.commit)
+                quiet = message.quiet and self.quiescence.on_proposal(now_ns, message.commit)
                 self.disk.send(sender, HeartbeatReply(message.term, message.round, self.log.matched, quiet))
 
     def on_heartbeat_reply(self, now_ns: int, sender: NodeId, message: HeartbeatReply) -> None:
         """Count a follower's acknowledgement of a heartbeat round."""
         # A reply to a round that was never started is dropped, by giving it an index beyond the log.
         possible = message.round <= self.rounds.round
-        peer = self.follower(now_ns, sender, message, message.received if possible else NEVER)
+        peer = self.responder_progress(now_ns, sender, message, message.received if possible else NEVER)
         if peer is None:
             return
         peer.received = message.received
@@ -508,16 +512,16 @@ class RaftCore(LoggedCore):
             if message.round > self.rounds.confirmed:
                 self.count_round()
         if message.quiet:
-            self.quiet.agrees(sender, message.round)
+            self.quiescence.on_agreement(sender, message.round)
 
     # -- reads (thesis 6.4)
 
     def read(self, now_ns: int, request: RequestId) -> None:
         """Request an index at which a local read is linearizable (ReadIndex)."""
         if self.elections.role is LEADER:
-            self.rounds.read(request, self.serves_at_once(now_ns))
+            self.rounds.read(request, self.can_read_under_lease(now_ns))
         elif self.elections.leader:
-            self.asked.waiting.append(request)
+            self.read_index.waiting.append(request)
         else:
             self.reply(request, Refused(REASON_NO_LEADER, "no leader is known"))
 
@@ -532,11 +536,11 @@ class RaftCore(LoggedCore):
         """Return True if the read lease is valid, so that no other leader can have been elected."""
         return (
             self.options.lease_reads
-            and self.handover.told_term != self.elections.term
+            and self.transfer.timeout_now_term != self.elections.term
             and now_ns < self.rounds.confirmed_ns + self.options.lease_duration_ns
         )
 
-    def serves_at_once(self, now_ns: int) -> bool:
+    def can_read_under_lease(self, now_ns: int) -> bool:
         """Return True if a read may be served under the lease, without a heartbeat round."""
         return self.has_lease(now_ns) and self.may_serve_reads()
 
@@ -550,17 +554,17 @@ class RaftCore(LoggedCore):
         elif sender not in self.followers.progress:
             self.drop(sender, message, "not a member")
         else:
-            self.rounds.ask(sender, message, self.serves_at_once(now_ns))
+            self.rounds.on_read_index(sender, message, self.can_read_under_lease(now_ns))
 
     def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
         """Complete or reject the in-flight batch of reads. Replies for earlier batches are ignored."""
-        if message.number != self.asked.number or not self.asked.asked:
+        if message.number != self.read_index.number or not self.read_index.inflight:
             return
         if message.refused or message.term < self.elections.term:
-            self.asked.refuse("the leader is gone")
+            self.read_index.reject_all("the leader is gone")
         elif sender == self.elections.leader:
             self.follow_commit(message.index)
-            self.asked.answered(now_ns, message.index)
+            self.read_index.on_reply(now_ns, message.index)
 
     # -- snapshots (7)
 
@@ -588,13 +592,13 @@ class RaftCore(LoggedCore):
         log.matched = max(log.matched, index)
         log.write_base()
         self.configurations.install(index, arrived.members)
-        self.configurations.follow(log, index + 1)
+        self.configurations.reload_from(log, index + 1)
         self.acknowledgement_due = True
 
     def on_snapshot_reply(self, now_ns: int, sender: NodeId, message: SnapshotReply) -> None:
         """Continue a snapshot transfer from the cursor that the follower requests."""
-        if peer := self.follower(now_ns, sender, message, 0):
-            self.followers.snapshot_answered(now_ns, peer, message)
+        if peer := self.responder_progress(now_ns, sender, message, 0):
+            self.followers.on_snapshot_reply(now_ns, peer, message)
 
     def checkpoint(self) -> Sequence[Record]:
         """Return the records that start a new WAL segment: the hard state and the compaction point."""
@@ -604,8 +608,8 @@ class RaftCore(LoggedCore):
 
     def administer(self, now_ns: int, request: RequestId, operation: Any) -> None:
         """Start a membership change or leadership transfer. Only the leader accepts these."""
-        self.quiet.end(now_ns)
-        leader, successor = self.elections.leader, self.handover.successor
+        self.quiescence.end(now_ns)
+        leader, successor = self.elections.leader, self.transfer.target
         if not isinstance(operation, Change | TransferLeadership):
             self.reply(request, Refused(REASON_INVALID, f"raft has no {type(operation).__name__}"))
         elif self.elections.role is not LEADER:
@@ -614,7 +618,7 @@ class RaftCore(LoggedCore):
         elif successor:
             self.reply(request, Refused(REASON_BUSY, "a leadership transfer is in progress", successor))
         elif isinstance(operation, TransferLeadership):
-            self.handover.begin(now_ns, request, operation.node, self.members)
+            self.transfer.begin(now_ns, request, operation.node, self.members)
         elif self.change_in_progress():
             self.reply(request, Refused(REASON_BUSY, "another membership change is in progress", self.node))
         elif (step := self.changes.begin(now_ns, request, operation)) is not None:
@@ -642,34 +646,34 @@ class RaftCore(LoggedCore):
         """Append a configuration entry, which takes effect immediately (thesis 4.1)."""
         self.configurations.append(self.append(MEMBERS, encode_members(members)), members)
         self.history.remember("members", members.voters, members.outgoing, members.learners)
-        self.leaving = True
-        self.gather_followers(now_ns)
+        self.conf_change_pending = True
+        self.update_followers(now_ns)
 
-    def follow_change(self, now_ns: int) -> None:
+    def advance_conf_change(self, now_ns: int) -> None:
         """Once the latest configuration is committed, leave it if it is joint, or else finish the change."""
-        members, commit = self.members, self.configurations.held[-1][0]
+        members, commit = self.members, self.configurations.entries[-1][0]
         if commit > self.log.commit:
             return
         if members.joint:
-            self.append_members(now_ns, left(members))
+            self.append_members(now_ns, leave_joint(members))
             return
-        self.changes.answer(Done(describe(members)))
-        self.leaving = False
+        self.changes.reply(Done(describe(members)))
+        self.conf_change_pending = False
         # Tell the removed nodes that their removal is committed before we stop sending to them.
-        self.rounds.tell_commit(
+        self.rounds.send_commit(
             [peer for peer in self.followers.peers if peer.node not in members.everyone()]
         )
-        self.gather_followers(now_ns)
+        self.update_followers(now_ns)
         if self.node not in members.voters:
-            self.step_aside(now_ns)
+            self.step_down_after_removal(now_ns)
 
-    def step_aside(self, now_ns: int) -> None:
+    def step_down_after_removal(self, now_ns: int) -> None:
         """Step down after this leader's own removal has committed (thesis 4.2.2).
 
         The most up-to-date voter is told to campaign, which saves an election timeout.
         """
-        term, successor = self.elections.term, self.handover.best(now_ns, self.members)
-        self.rounds.tell_commit(self.followers.peers)
+        term, successor = self.elections.term, self.transfer.best_target(now_ns, self.members)
+        self.rounds.send_commit(self.followers.peers)
         if successor is not None:  # Any entries it lacks were sent before this message.
             self.disk.send(successor.node, TimeoutNow(term))
         self.elections.become_follower(now_ns, term, 0)
@@ -711,36 +715,40 @@ class RaftCore(LoggedCore):
             "vote": elections.vote,
             "leader": elections.leader,
             "members": describe(members),
-            "transferee": self.handover.successor,
+            "transferee": self.transfer.target,
             **super().status(),
         }
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of this replica, or return ""."""
         elections, log, rounds = self.elections, self.log, self.rounds
-        parts = elections.flaw() or rounds.flaw() or self.quiet.flaw()
-        if flaw := parts or self.configurations.flaw(log.commit, self.first_index):
+        parts = elections.find_violation() or rounds.find_violation() or self.quiescence.find_violation()
+        if flaw := parts or self.configurations.find_violation(log.commit, self.first_index):
             return flaw
-        if elections.changed or self.standing != elections.standing():
-            return f"unhandled change to {elections.standing()}"
+        if elections.changed or self.soft_state != elections.soft_state():
+            return f"unhandled change to {elections.soft_state()}"
         if 0 < self.incoming.installing <= log.commit:
             return f"snapshot {self.incoming.installing} is installed, but {log.commit} is applied"
         if elections.role is not LEADER:
             if not log.commit <= log.matched:
                 return f"commit {log.commit} <= matched {log.matched}"
-            if rounds.due_ns != NEVER or self.handover.successor or self.followers.peers:
+            if rounds.deadline_ns != NEVER or self.transfer.target or self.followers.peers:
                 return "a non-leader has leader state"
-            return "reads are in flight without a leader" if self.asked.asked and not elections.leader else ""
+            return (
+                "reads are in flight without a leader"
+                if self.read_index.inflight and not elections.leader
+                else ""
+            )
         own = self.followers.progress.get(self.node)
         if own is None or own.match > log.durable:
             return "the leader's own match index exceeds its durable index"
         if not 0 < self.first_index <= log.last or log.last_term != elections.term:
             return f"no entry of its term: first {self.first_index}, last {log.last}"
-        return "a leader has a ReadIndex request in flight" if self.asked.asked else ""
+        return "a leader has a ReadIndex request in flight" if self.read_index.inflight else ""
 
     def deep_check(self) -> None:
         """Check all invariants, including those that need a scan of the log."""
         super().deep_check()
         fresh = Configurations(self.members, Recovered(applied=self.log.commit), self.log)
-        if fresh.held[1:] != self.configurations.held[1:]:
+        if fresh.entries[1:] != self.configurations.entries[1:]:
             raise self.history.broken("the configurations differ from those in the log")

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from comity.protocols.raft.configurations import Configurations
 from comity.protocols.raft.messages import (
-    ANSWERS,
+    RESPONSES,
     Message,
     PreVoteReply,
     RequestPreVote,
@@ -16,7 +16,7 @@ from comity.protocols.raft.messages import (
     VoteReply,
 )
 from comity.protocols.raft.options import RaftOptions
-from comity.protocols.raft.records import Durable, hard_state_record
+from comity.protocols.raft.records import DurableState, hard_state_record
 from comity.replica import NEVER, CoreContext, IllegalTransition, NodeId, Send, within_reach
 from comity.replica.logged import LONG_AGO_NS, DurableLog, IncomingSnapshot
 
@@ -75,7 +75,7 @@ class Elections:
         self,
         context: CoreContext,
         options: RaftOptions,
-        durable: Durable,
+        durable: DurableState,
         log: DurableLog,
         configurations: Configurations,
         incoming: IncomingSnapshot,
@@ -95,42 +95,42 @@ class Elections:
         self.transferring = False
         """Whether a leadership transfer is under way and the new leader is not known yet."""
         self.changed = False
-        self.contact_ns = LONG_AGO_NS
+        self.leader_contact_ns = LONG_AGO_NS
         """The time of the last message from the leader."""
-        self.contact: NodeId = 0
+        self.last_leader: NodeId = 0
         """The leader last heard from, even if the term has advanced since."""
         self.silence_ns = 0
         """The longest recent gap between messages from the leader. Decays by 1/64 per message."""
-        self.vouched = False
+        self.quiesced = False
         """Follower only: whether the group is quiesced, so node liveness stands in for heartbeats."""
         self.timeouts = context.stream("raft.election")
-        self.timeout_ns = self.draw_timeout()
-        self.due_ns = NEVER
+        self.timeout_ns = self.random_timeout()
+        self.deadline_ns = NEVER
         """The election deadline. Heartbeats do not move it; `on_timer` extends it when it expires."""
         self.attempt = 0
         """The number of campaigns since a leader was last known."""
-        self.deferred = False
+        self.yielded = False
         """Whether this replica has delayed its campaign for another since a leader was last known."""
-        self.roused = False
+        self.grace_given = False
         """Whether the timer fired late and the leader was already given one grace period for that."""
         self.votes: dict[NodeId, bool] = {}
-        self.bars_votes_until_ns = LONG_AGO_NS
+        self.no_votes_until_ns = LONG_AGO_NS
 
-    def standing(self) -> SoftState:
+    def soft_state(self) -> SoftState:
         return SoftState(self.role, self.leader, self.term)
 
     # -- timers
 
-    def draw_timeout(self) -> int:
+    def random_timeout(self) -> int:
         """Return a random election timeout. Randomization makes split votes rare (5.2)."""
         return self.timeouts.between(self.options.election_ns, self.options.election_max_ns)
 
-    def heard(self, now_ns: int) -> None:
+    def on_leader_contact(self, now_ns: int) -> None:
         """Record a message from the current leader."""
-        self.silence_ns = max(now_ns - self.contact_ns, self.silence_ns - self.silence_ns // 64)
-        self.contact_ns = now_ns
+        self.silence_ns = max(now_ns - self.leader_contact_ns, self.silence_ns - self.silence_ns // 64)
+        self.leader_contact_ns = now_ns
 
-    def patience_ns(self) -> int:
+    def adaptive_timeout_ns(self) -> int:
         """Return the election timeout, extended if the leader has had long gaps, as on an
         overloaded machine.
         """
@@ -138,8 +138,8 @@ class Elections:
 
     def set_timer(self, now_ns: int) -> None:
         """Restart the election timer with a new random timeout."""
-        self.timeout_ns = self.draw_timeout()
-        self.due_ns = now_ns + self.timeout_ns
+        self.timeout_ns = self.random_timeout()
+        self.deadline_ns = now_ns + self.timeout_ns
 
     def set_campaign_timer(self, now_ns: int) -> None:
         """Schedule another campaign soon, because there is no leader to wait for.
@@ -149,44 +149,44 @@ class Elections:
         """
         doublings = min(max(self.attempt - 1, 0), 20) if self.term or self.log.last else 0
         base = min(self.options.campaign_ns << doublings, self.options.election_ns)
-        self.due_ns = now_ns + self.timeouts.between(base, 2 * base)
+        self.deadline_ns = now_ns + self.timeouts.between(base, 2 * base)
 
     def start(self, now_ns: int, fresh: bool) -> None:
         """Start the election timer. `fresh` means that this replica started with an empty disk."""
         voters = self.configurations.members.voters
         if fresh and voters and self.node == voters[0]:
             # In a new group the lowest voter campaigns early, so that startup takes no election timeout.
-            self.due_ns = now_ns + self.options.bootstrap_ns
+            self.deadline_ns = now_ns + self.options.bootstrap_ns
         else:
             self.set_timer(now_ns)
         if voters == (self.node,) and not self.configurations.changing:
             self.campaign(now_ns)  # A sole voter wins at once.
         elif self.options.lease_reads and not fresh:
             # Before the restart we may have backed a lease, so wait one out (thesis 6.4.1).
-            self.bars_votes_until_ns = now_ns + self.options.election_ns
+            self.no_votes_until_ns = now_ns + self.options.election_ns
 
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         """Handle the election timer: campaign, unless the leader has been heard from in the meantime."""
         if self.role is FOLLOWER:
-            due_ns = max(self.due_ns, self.contact_ns + self.patience_ns())
-            late = now_ns - due_ns > self.options.campaign_ns and not self.roused
+            due_ns = max(self.deadline_ns, self.leader_contact_ns + self.adaptive_timeout_ns())
+            late = now_ns - due_ns > self.options.campaign_ns and not self.grace_given
             if due_ns > now_ns or late:
                 # A late timer means that this process was paused. Heartbeats may be waiting in its sockets,
                 # so allow one grace period to read them.
-                self.roused = late
-                self.due_ns = now_ns + self.options.campaign_ns if late else due_ns
+                self.grace_given = late
+                self.deadline_ns = now_ns + self.options.campaign_ns if late else due_ns
                 return
-        self.roused = False
+        self.grace_given = False
         self.campaign(now_ns)
 
     def leader_lost(self, now_ns: int) -> None:
         """Forget the leader, whose process has exited, and campaign after a short random delay."""
         self.history.remember("leader lost", now_ns, self.leader)
         self.leader, self.changed = 0, True
-        self.contact_ns = LONG_AGO_NS
+        self.leader_contact_ns = LONG_AGO_NS
         if self.may_campaign():
             delay_ns = self.timeouts.between(self.options.hint_min_ns, self.options.hint_max_ns)
-            self.due_ns = min(self.due_ns, now_ns + delay_ns)
+            self.deadline_ns = min(self.deadline_ns, now_ns + delay_ns)
 
     # -- campaigning
 
@@ -234,7 +234,7 @@ class Elections:
         self.history.remember(role.name, now_ns, self.term)
         self.role, self.leader, self.changed = role, leader, True
         if leader:
-            self.attempt, self.deferred, self.transferring = 0, False, False
+            self.attempt, self.yielded, self.transferring = 0, False, False
 
     def become_pre_candidate(self, now_ns: int) -> None:
         """Start a pre-vote, which changes neither term nor vote (thesis 9.6)."""
@@ -264,7 +264,7 @@ class Elections:
 
     def become_leader(self, now_ns: int) -> None:
         self.become(now_ns, LEADER, self.node)
-        self.due_ns = NEVER
+        self.deadline_ns = NEVER
 
     def become_follower(self, now_ns: int, term: int, leader: NodeId, vote: NodeId = 0) -> None:
         """Follow `leader` (0 if unknown) in `term`. If the term is new, record `vote` as our vote in it."""
@@ -290,7 +290,7 @@ class Elections:
         self.disk.write_hard_state(hard_state_record(self.term, self.vote))
         self.written = (self.term, self.vote)
 
-    def accepts(self, now_ns: int, sender: NodeId, term: int) -> bool:
+    def accept_leader(self, now_ns: int, sender: NodeId, term: int) -> bool:
         """Follow `sender` in `term`, which must not be stale. Return False if the term has another leader.
 
         The sender need not be in our configuration, which may be out of date (thesis 4.1).
@@ -299,15 +299,19 @@ class Elections:
             return False
         if term > self.term or self.leader != sender or self.role is not FOLLOWER:
             self.become_follower(now_ns, term, sender)
-        self.contact_ns, self.contact = now_ns, sender
+        self.leader_contact_ns, self.last_leader = now_ns, sender
         return True
 
-    def doubt(self, sender: NodeId, message: Message) -> str:
+    def reject_term_reason(self, sender: NodeId, message: Message) -> str:
         """Return why the higher term in `message` must not be adopted, or "" if it may be."""
         configurations = self.configurations
         # Requests may come from a node that joined in a configuration we have not seen (thesis 4.1).
         # Responses may not: we only send requests to members and to our leader.
-        if isinstance(message, ANSWERS) and sender != self.leader and sender not in configurations.everyone():
+        if (
+            isinstance(message, RESPONSES)
+            and sender != self.leader
+            and sender not in configurations.everyone()
+        ):
             return "an answer of a stranger"
         # Terms never decrease, so one corrupt message could use up the term space for good. A joining node
         # (no voters known) is exempt: it holds no data and has to follow its leader.
@@ -319,24 +323,24 @@ class Elections:
 
     # -- voting
 
-    def hears_leader(self, now_ns: int) -> bool:
+    def has_live_leader(self, now_ns: int) -> bool:
         """Return True if we lead, or heard from the leader within the minimum election timeout."""
         if self.role is LEADER:
             # Without CheckQuorum a partitioned leader never steps down, so leading proves nothing.
             return self.options.check_quorum
-        return self.vouched or now_ns - self.contact_ns < self.options.election_ns
+        return self.quiesced or now_ns - self.leader_contact_ns < self.options.election_ns
 
-    def bars_votes(self, now_ns: int, sender: NodeId) -> bool:
+    def refuses_votes(self, now_ns: int, sender: NodeId) -> bool:
         """Return True if `sender` gets no vote now, however up to date its log is.
 
         Leader stickiness: an election under a live leader disrupts the group (thesis 4.2.3) and could violate
         its read lease (6.4.1).
         """
         # The last leader itself may ask: by campaigning it shows that it has given up its lease.
-        hears_it = self.hears_leader(now_ns) and sender != self.contact
-        return hears_it or now_ns < self.bars_votes_until_ns
+        sticky = self.has_live_leader(now_ns) and sender != self.last_leader
+        return sticky or now_ns < self.no_votes_until_ns
 
-    def up_to_date(self, index: int, term: int) -> bool:
+    def is_up_to_date(self, index: int, term: int) -> bool:
         """Return True if a log that ends at (index, term) is at least as up to date as ours (5.4.1)."""
         return (term, index) >= (self.log.last_term, self.log.last)
 
@@ -344,18 +348,18 @@ class Elections:
         """Tell `sender` whether it would get our vote. Changes neither term nor vote (thesis 9.6)."""
         granted = (
             message.term > self.term
-            and self.up_to_date(message.last_index, message.last_term)
-            and not self.bars_votes(now_ns, sender)
-            and not self.goes_first(sender, message)
+            and self.is_up_to_date(message.last_index, message.last_term)
+            and not self.refuses_votes(now_ns, sender)
+            and not self.wins_tie_break(sender, message)
         )
-        if granted and not self.deferred and self.role is FOLLOWER:
+        if granted and not self.yielded and self.role is FOLLOWER:
             # Delay our own campaign to avoid a split vote. Only once, so that a candidate that keeps failing
             # cannot keep us from campaigning.
-            self.deferred = True
-            self.due_ns = max(self.due_ns, now_ns + self.options.campaign_ns)
+            self.yielded = True
+            self.deadline_ns = max(self.deadline_ns, now_ns + self.options.campaign_ns)
         self.disk.send(sender, PreVoteReply(self.term, message.term, granted))
 
-    def goes_first(self, sender: NodeId, message: RequestPreVote) -> bool:
+    def wins_tie_break(self, sender: NodeId, message: RequestPreVote) -> bool:
         """Return True if we are a pre-candidate with the same term and log as `sender`, and a lower node ID.
 
         This applies only to our first attempt, because we may be unable to win.
@@ -376,14 +380,14 @@ class Elections:
 
     def on_request_vote(self, now_ns: int, sender: NodeId, message: RequestVote) -> None:
         """Handle RequestVote (figure 2)."""
-        barred = not message.transfer and self.bars_votes(now_ns, sender)
+        barred = not message.transfer and self.refuses_votes(now_ns, sender)
         if message.term < self.term or (barred and message.term == self.term):
             self.disk.send(sender, VoteReply(self.term, False))
             return
         if barred:
             # Do not adopt the higher term, which would depose a live leader (thesis 4.2.3).
             return
-        up_to_date = self.up_to_date(message.last_index, message.last_term)
+        up_to_date = self.is_up_to_date(message.last_index, message.last_term)
         if message.term > self.term:
             self.become_follower(now_ns, message.term, 0, vote=sender if up_to_date else 0)
             self.transferring = message.transfer
@@ -395,7 +399,9 @@ class Elections:
         granted = up_to_date and self.vote == sender
         if granted:
             if message.transfer:
-                self.contact_ns = LONG_AGO_NS  # The leader that started the transfer has given up its lease.
+                self.leader_contact_ns = (
+                    LONG_AGO_NS  # The leader that started the transfer has given up its lease.
+                )
             self.set_timer(now_ns)
             self.history.remember("vote", now_ns, self.term, sender)
         self.disk.send_durable(sender, VoteReply(self.term, granted))
@@ -413,16 +419,16 @@ class Elections:
 
     # -- introspection
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of the election state, or return ""."""
         if self.written != (self.term, self.vote):
             return f"term and vote {self.written} were written, not ({self.term}, {self.vote})"
         if self.log.last_term > self.term or (self.term == 0 and self.vote):
             return f"last term {self.log.last_term}, vote {self.vote} in term {self.term}"
-        if (self.role is LEADER) != (self.leader == self.node) or (self.due_ns == NEVER) != (
-            self.role is LEADER or self.vouched
+        if (self.role is LEADER) != (self.leader == self.node) or (self.deadline_ns == NEVER) != (
+            self.role is LEADER or self.quiesced
         ):
-            return f"{self.role.name} follows {self.leader} and campaigns at {self.due_ns}"
+            return f"{self.role.name} follows {self.leader} and campaigns at {self.deadline_ns}"
         counted = self.votes.get(self.node, False)
         if self.role in {CANDIDATE, LEADER} and (
             self.vote != self.node or (counted and not self.disk.hard_state_durable())

@@ -96,10 +96,10 @@ Message = (
     | TimeoutNow
 )
 
-ANSWERS = (VoteReply, PreVoteReply, AppendReply, HeartbeatReply, SnapshotReply, ReadIndexReply)
+RESPONSES = (VoteReply, PreVoteReply, AppendReply, HeartbeatReply, SnapshotReply, ReadIndexReply)
 """The message types that are only sent in response to a request."""
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Message).decode)
 """The MessagePack codec of Raft messages. `decode` raises `msgspec.DecodeError` on invalid input."""
 
-__all__ = ["ANSWERS", "CODEC", "Entry", "Message"]
+__all__ = ["CODEC", "RESPONSES", "Entry", "Message"]

@@ -37,7 +37,7 @@ class Quiescence:
         self.silent = () if context.silent is None else context.silent
         self.configurations, self.elections = configurations, elections
         self.followers, self.rounds, self.log = followers, rounds, followers.log
-        self.on = False
+        self.quiesced = False
         self.agreed: set[NodeId] = set()
         """Leader only: the replicas that agreed to quiesce in the latest round."""
         self.round = 0
@@ -49,54 +49,56 @@ class Quiescence:
 
     # -- as a leader
 
-    def proposed(self, now_ns: int) -> bool:
+    def should_propose(self, now_ns: int) -> bool:
         """Return True if the next heartbeat should propose quiescence. Call once per heartbeat interval.
 
         The group must have been idle for `quiet_ns`, and every live follower must have the whole log.
         """
         log, rounds, options = self.log, self.rounds, self.options
         self.agreed.clear()
-        if rounds.used or log.last != self.last or log.commit < log.last:
-            rounds.used, self.last, self.busy_ns = False, log.last, now_ns
+        if rounds.had_reads or log.last != self.last or log.commit < log.last:
+            rounds.had_reads, self.last, self.busy_ns = False, log.last, now_ns
         idle = (
             self.allowed
             and now_ns - self.busy_ns >= options.quiet_ns
-            and all(peer.match == log.last or not self.needs(peer.node) for peer in self.followers.peers)
+            and all(peer.match == log.last or not self.must_agree(peer.node) for peer in self.followers.peers)
         )
         self.round = rounds.round + 1 if idle else 0
         return idle
 
-    def agrees(self, node: NodeId, number: int) -> None:
+    def on_agreement(self, node: NodeId, number: int) -> None:
         """Record that `node` quiesced in round `number`. The leader quiesces once all live followers have."""
         rounds = self.rounds
-        if self.on or number != self.round:
+        if self.quiesced or number != self.round:
             return
         self.agreed.add(node)
         peers = self.followers.peers
         if rounds.confirmed == number and all(
-            peer.node in self.agreed or not self.needs(peer.node) for peer in peers
+            peer.node in self.agreed or not self.must_agree(peer.node) for peer in peers
         ):
-            self.on = True
-            rounds.due_ns = rounds.commit_due_ns = NEVER  # The round carried the final commit index.
+            self.quiesced = True
+            rounds.deadline_ns = rounds.commit_deadline_ns = (
+                NEVER  # The round carried the final commit index.
+            )
 
-    def needs(self, node: NodeId) -> bool:
+    def must_agree(self, node: NodeId) -> bool:
         """Return True if `node` is live, so that it must agree before the leader quiesces."""
         return node not in self.silent
 
     # -- as a follower
 
-    def follow(self, now_ns: int, commit: int) -> bool:
+    def on_proposal(self, now_ns: int, commit: int) -> bool:
         """Quiesce if our log ends at the leader's `commit` and is committed. Return True if quiesced."""
         if commit == self.log.commit == self.log.last:
-            self.on = self.elections.vouched = True
-            self.elections.due_ns = NEVER
-        elif self.on:
+            self.quiesced = self.elections.quiesced = True
+            self.elections.deadline_ns = NEVER
+        elif self.quiesced:
             self.end(now_ns)
-        return self.on
+        return self.quiesced
 
     # -- waking up
 
-    def heard(self, now_ns: int, sender: NodeId, message: Message) -> None:
+    def on_message(self, now_ns: int, sender: NodeId, message: Message) -> None:
         """Wake a quiesced replica on an incoming message.
 
         The exceptions are the quiescing heartbeats of this term, their replies, and vote requests that a
@@ -109,30 +111,30 @@ class Quiescence:
         elif not isinstance(message, RequestPreVote | RequestVote) or elections.role is LEADER:
             self.end(now_ns)
         elif sender == elections.leader:
-            self.end(now_ns, vouched=False)  # A leader that campaigns has stepped down.
+            self.end(now_ns, leader_alive=False)  # A leader that campaigns has stepped down.
         elif isinstance(message, RequestVote) and message.transfer:
             self.end(now_ns)
 
-    def end(self, now_ns: int, vouched: bool = True) -> None:
+    def end(self, now_ns: int, leader_alive: bool = True) -> None:
         """Leave quiescence and restart the timers. `leader_alive` is False if the leader may be gone."""
         self.round = 0
-        if not self.on:
+        if not self.quiesced:
             return
         elections = self.elections
-        self.on = elections.vouched = False
+        self.quiesced = elections.quiesced = False
         if elections.role is LEADER:
             self.busy_ns = now_ns
-            self.rounds.due_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
+            self.rounds.deadline_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
             # These followers were silent by agreement, so their silence must not count as a failure.
             for peer in self.followers.peers:
                 if peer.node in self.agreed and peer.node not in self.silent:
-                    peer.heard_ns = now_ns
-        elif vouched:
-            elections.contact_ns = now_ns
+                    peer.last_contact_ns = now_ns
+        elif leader_alive:
+            elections.leader_contact_ns = now_ns
             elections.set_timer(now_ns)
         else:
             # Campaign no earlier than an awake follower would: the leader may hold a lease (thesis 6.4.1).
-            elections.set_campaign_timer(max(now_ns, elections.contact_ns + self.options.election_ns))
+            elections.set_campaign_timer(max(now_ns, elections.leader_contact_ns + self.options.election_ns))
 
     def node_changed(self, now_ns: int, node: NodeId) -> None:
         """Wake up if the change in the liveness of `node` requires action from this replica.
@@ -142,7 +144,7 @@ class Quiescence:
         silent, elections = self.silent, self.elections
         if elections.role is not LEADER:
             if node == elections.leader and node in silent:
-                self.end(now_ns, vouched=False)
+                self.end(now_ns, leader_alive=False)
         elif node not in silent:
             if node not in self.agreed:
                 # The node was down when the group quiesced and may need to catch up.
@@ -151,12 +153,12 @@ class Quiescence:
             # The quorum is lost. Run the timers again, so that CheckQuorum makes us step down.
             self.end(now_ns)
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of quiescence, or return ""."""
         elections, log = self.elections, self.log
-        timer_ns = self.rounds.due_ns if elections.role is LEADER else elections.due_ns
-        if self.on != (timer_ns == NEVER):
-            return f"quiet {self.on}, but the timer is due at {timer_ns}"
-        if self.on and (not elections.leader or log.commit < log.last):
+        timer_ns = self.rounds.deadline_ns if elections.role is LEADER else elections.deadline_ns
+        if self.quiesced != (timer_ns == NEVER):
+            return f"quiet {self.quiesced}, but the timer is due at {timer_ns}"
+        if self.quiesced and (not elections.leader or log.commit < log.last):
             return f"quiet under {elections.leader or 'nobody'}, with {log.commit} of {log.last} committed"
         return ""

@@ -25,7 +25,7 @@ def hard_state_record(term: int, vote: int) -> Record:
     return Record(0, _encode(HardState(term, vote)))
 
 
-class Durable(msgspec.Struct):
+class DurableState(msgspec.Struct):
     """A replica's durable state: term, vote and log, consistent with its state machine."""
 
     term: int
@@ -35,7 +35,7 @@ class Durable(msgspec.Struct):
     """The term found in the WAL. If `term` differs, it must be written before any other record."""
 
 
-def recover(recovered: Recovered) -> Durable:
+def recover(recovered: Recovered) -> DurableState:
     """Replay the WAL and reconcile the log with the durable state machine. Raises `UnusableRecord`."""
     hard_state, replay = HardState(0, 0), LogRecovery()
     for body in replay.read(recovered, decode, "raft"):
@@ -43,5 +43,5 @@ def recover(recovered: Recovered) -> Durable:
     term, last_term = hard_state.term, max(replay.log.last_term, recovered.applied_term)
     if last_term > term:
         # Nothing was ever sent in a term that is not durable, so no vote in it can have counted.
-        return Durable(last_term, 0, replay, term)
-    return Durable(term, hard_state.vote, replay, term)
+        return DurableState(last_term, 0, replay, term)
+    return DurableState(term, hard_state.vote, replay, term)

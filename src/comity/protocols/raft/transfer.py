@@ -24,78 +24,78 @@ class LeadershipTransfer:
     TimeoutNow.
     """
 
-    def __init__(self, followers: Replicator, patience_ns: int) -> None:
+    def __init__(self, followers: Replicator, timeout_ns: int) -> None:
         self.followers = followers
-        self.patience_ns = patience_ns
-        self.successor: NodeId = 0
+        self.timeout_ns = timeout_ns
+        self.target: NodeId = 0
         """The target of the transfer, or 0 if none is in progress."""
         self.request: RequestId | None = None
-        self.told = False
+        self.timeout_now_sent = False
         """Whether TimeoutNow was sent to the target."""
-        self.told_term = 0
+        self.timeout_now_term = 0
         """The last term in which TimeoutNow was sent. The read lease is void for the rest of that term,
         because the message may arrive at any time and its election ignores stickiness (thesis 6.4.1).
         """
-        self.due_ns = NEVER
+        self.deadline_ns = NEVER
         """The time at which the transfer is aborted."""
 
-    def best(self, now_ns: int, members: Members) -> Progress | None:
+    def best_target(self, now_ns: int, members: Members) -> Progress | None:
         """Return the most up-to-date voter among those heard from recently, or None."""
         alive = [
             peer
             for peer in self.followers.peers
-            if peer.node in members.voters and now_ns - peer.heard_ns < self.patience_ns
+            if peer.node in members.voters and now_ns - peer.last_contact_ns < self.timeout_ns
         ]
         return max(alive, key=lambda peer: peer.match, default=None)
 
     def begin(self, now_ns: int, request: RequestId, node: NodeId, members: Members) -> None:
         """Start a transfer to `node`, or to the most up-to-date voter if `node` is 0."""
         own = self.followers.node
-        if node == 0 and (best := self.best(now_ns, members)) is not None:
+        if node == 0 and (best := self.best_target(now_ns, members)) is not None:
             node = best.node
         self.request = request
         if node == own:
-            self.answer(Done(node))
+            self.reply(Done(node))
         elif node not in members.voters:
             detail = (
                 f"node {node} is not a voter" if node else "there is no other voter to transfer leadership to"
             )
-            self.answer(Refused(REASON_INVALID, detail, own))
+            self.reply(Refused(REASON_INVALID, detail, own))
         else:
             self.followers.log.disk.history.remember("transfer", now_ns, node)
-            self.successor, self.told = node, False
-            self.due_ns = now_ns + self.patience_ns
+            self.target, self.timeout_now_sent = node, False
+            self.deadline_ns = now_ns + self.timeout_ns
             self.followers.pending = True
 
-    def answer(self, outcome: Outcome) -> None:
+    def reply(self, outcome: Outcome) -> None:
         """Reply to the pending transfer request, if there is one."""
         if self.request is not None:
             self.followers.log.disk.effects.reply.append(Reply(self.request, outcome))
             self.request = None
 
-    def pursue(self) -> None:
+    def advance(self) -> None:
         """Send TimeoutNow once the target has the whole log."""
-        peer = self.followers.progress.get(self.successor)
-        if peer is not None and not self.told and peer.match == self.followers.log.last:
-            self.told, self.told_term = True, self.followers.term
-            self.tell()
+        peer = self.followers.progress.get(self.target)
+        if peer is not None and not self.timeout_now_sent and peer.match == self.followers.log.last:
+            self.timeout_now_sent, self.timeout_now_term = True, self.followers.term
+            self.send_timeout_now()
 
-    def tell(self) -> None:
+    def send_timeout_now(self) -> None:
         """Send or resend TimeoutNow if the target has caught up. The message may be lost."""
-        if self.told:
-            self.followers.log.disk.send(self.successor, TimeoutNow(self.followers.term))
+        if self.timeout_now_sent:
+            self.followers.log.disk.send(self.target, TimeoutNow(self.followers.term))
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """Abort the transfer and resume as leader."""
-        if self.told:
-            self.answer(Unknown(f"node {self.successor} was asked to start an election but has not done so"))
+        if self.timeout_now_sent:
+            self.reply(Unknown(f"node {self.target} was asked to start an election but has not done so"))
         else:
-            detail = f"node {self.successor} did not catch up"
-            self.answer(Refused(REASON_BUSY, detail, self.followers.node))
+            detail = f"node {self.target} did not catch up"
+            self.reply(Refused(REASON_BUSY, detail, self.followers.node))
         self.end()
 
     def end(self, leader: NodeId = 0) -> None:
         """Clear the transfer and answer its request. `leader` is the node that deposed us, or 0."""
-        done = self.successor and self.successor == leader
-        self.answer(Done(leader) if done else Unknown("leadership was lost during the request"))
-        self.successor, self.told, self.due_ns = 0, False, NEVER
+        done = self.target and self.target == leader
+        self.reply(Done(leader) if done else Unknown("leadership was lost during the request"))
+        self.target, self.timeout_now_sent, self.deadline_ns = 0, False, NEVER

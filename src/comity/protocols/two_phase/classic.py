@@ -50,7 +50,7 @@ class Coordinator:
         """Return the Prepare messages of phase 1."""
         return [(participant, Prepare(self.participants)) for participant in self.participants]
 
-    def voted(self, participant: int, yes: bool) -> bool | None:
+    def on_vote(self, participant: int, yes: bool) -> bool | None:
         """Record a vote, and return the decision to log now, or None if there is none to log."""
         if self.committed is not None or participant not in self.participants:
             return None
@@ -64,11 +64,11 @@ class Coordinator:
         self.committed = committed
         return [(participant, Outcome(committed)) for participant in self.participants]
 
-    def started_again(self) -> list[tuple[int, Message]]:
+    def on_restart(self) -> list[tuple[int, Message]]:
         """Announce the recovered decision after a crash, presuming abort if none was logged."""
         return self.decided(bool(self.committed))
 
-    def asked(self) -> list[Message]:
+    def on_inquiry(self) -> list[Message]:
         """Answer an Inquiry with the outcome, or with nothing if it is undecided."""
         return [] if self.committed is None else [Outcome(self.committed)]
 
@@ -97,11 +97,11 @@ class Participant:
             self.committed = False
         return Vote(self.voted)
 
-    def told(self, committed: bool) -> None:
+    def on_outcome(self, committed: bool) -> None:
         """Record the outcome received from the coordinator or another participant."""
         self.committed = committed
 
-    def asked(self) -> list[Message]:
+    def on_inquiry(self) -> list[Message]:
         """Answer an Inquiry: abort if we have not voted, and stay silent if we are in doubt too."""
         if self.voted is None:
             self.voted = self.committed = False

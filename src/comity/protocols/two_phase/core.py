@@ -13,10 +13,10 @@ from comity.protocols.two_phase.messages import Decided, Name, Request, Step
 from comity.replica import NEVER
 
 MILLISECOND_NS = 1_000_000
-AGAIN_NS = 20 * MILLISECOND_NS
+RETRY_NS = 20 * MILLISECOND_NS
 """The initial retry delay of a failed request. It doubles with each failure."""
-MOST_AGAIN_NS = 500 * MILLISECOND_NS
-QUIET_NS = 500 * MILLISECOND_NS
+MAX_RETRY_NS = 500 * MILLISECOND_NS
+FLOOR_INTERVAL_NS = 500 * MILLISECOND_NS
 """The interval at which participants are sent the floor, if no other request has carried it."""
 
 
@@ -24,15 +24,15 @@ class TxnState:
     """The state of one transaction at the node that coordinates or resolves it."""
 
     __slots__ = (
-        "again_ns",
+        "acknowledged",
         "committed",
         "in_turn",
         "own",
         "participants",
+        "retry_at_ns",
+        "retry_delay_ns",
         "step",
-        "told",
         "votes",
-        "waits",
     )
 
     def __init__(self, participants: Sequence[int], *, own: bool, in_turn: bool = False) -> None:
@@ -45,16 +45,16 @@ class TxnState:
         self.votes: dict[int, bool] = {}
         self.committed: bool | None = None
         """The outcome, or None while it is undecided."""
-        self.told: set[int] = set()
+        self.acknowledged: set[int] = set()
         """The participants that have acknowledged the current step."""
-        self.waits: dict[int, int] = {}
+        self.retry_at_ns: dict[int, int] = {}
         """The retry time for each participant whose request failed."""
-        self.again_ns = AGAIN_NS
+        self.retry_delay_ns = RETRY_NS
 
     @property
     def missing(self) -> list[int]:
         """The participants that have not responded to the current step."""
-        answered: Iterable[int] = self.votes if self.committed is None else self.told
+        answered: Iterable[int] = self.votes if self.committed is None else self.acknowledged
         return [participant for participant in self.participants if participant not in answered]
 
 
@@ -64,16 +64,16 @@ class CommitProtocol:
     def __init__(self, node: int, incarnation: int) -> None:
         self.node = node
         self.incarnation = incarnation
-        self.affairs: dict[Name, TxnState] = {}
+        self.transactions: dict[Name, TxnState] = {}
         self.requests: list[Request] = []
         self.decided: list[Decided] = []
         self._number = 0
         self._live: dict[int, None] = {}
         """The numbers of this node's unfinished transactions, in ascending order."""
-        self._owed: dict[int, int] = {}
+        self._floor_sent: dict[int, int] = {}
         """The last floor sent to each participant."""
-        self._owed_ns = NEVER
-        self._again_ns = NEVER
+        self._floor_deadline_ns = NEVER
+        self._retry_deadline_ns = NEVER
         """A lower bound on the time of the next retry."""
 
     # -- starting and resolving transactions
@@ -92,34 +92,34 @@ class CommitProtocol:
 
     def resolve(self, name: Name, participants: Sequence[int], committed: bool | None = None) -> None:
         """Take over an in-doubt transaction: find its outcome, unless given, and tell all participants."""
-        if name in self.affairs:
+        if name in self.transactions:
             return
         txn = TxnState(participants, own=False)
         self._start(name, txn)
         if committed is not None:
             self._decide(name, txn, committed)
 
-    def give_up(self, name: Name) -> None:
+    def time_out(self, name: Name) -> None:
         """Time out the prepare phase, forcing the participants that have not voted to vote no."""
-        txn = self.affairs.get(name)
+        txn = self.transactions.get(name)
         if txn is not None and txn.committed is None and txn.step is Step.PREPARE:
             txn.step, txn.in_turn = Step.ASK, False
-            txn.waits.clear()
+            txn.retry_at_ns.clear()
             self._ask(name, txn)
 
     def _start(self, name: Name, txn: TxnState) -> None:
-        self.affairs[name] = txn
+        self.transactions[name] = txn
         self._ask(name, txn)
 
     # -- responses from participants
 
-    def voted(self, name: Name, participant: int, *, yes: bool) -> None:
+    def on_vote(self, name: Name, participant: int, *, yes: bool) -> None:
         """Record a participant's final vote, and decide once the outcome is certain."""
-        txn = self.affairs.get(name)
+        txn = self.transactions.get(name)
         if txn is None or txn.committed is not None or participant in txn.votes:
             return
         txn.votes[participant] = yes
-        txn.waits.pop(participant, None)
+        txn.retry_at_ns.pop(participant, None)
         if not yes:
             self._decide(name, txn, committed=False)
         elif len(txn.votes) == len(txn.participants):
@@ -127,19 +127,19 @@ class CommitProtocol:
         elif txn.in_turn:
             self._ask(name, txn)
 
-    def knows(self, name: Name, committed: bool) -> None:
+    def on_outcome(self, name: Name, committed: bool) -> None:
         """Adopt an outcome that a participant has already learned from another node."""
-        txn = self.affairs.get(name)
+        txn = self.transactions.get(name)
         if txn is not None and txn.committed is None:
             self._decide(name, txn, committed)
 
-    def did(self, now_ns: int, name: Name, participant: int, step: Step) -> None:
+    def on_ack(self, now_ns: int, name: Name, participant: int, step: Step) -> None:
         """Record that a participant completed the DECIDE or FORGET `step`, and advance once all have."""
-        txn = self.affairs.get(name)
+        txn = self.transactions.get(name)
         if txn is None or txn.step is not step:
             return
-        txn.told.add(participant)
-        txn.waits.pop(participant, None)
+        txn.acknowledged.add(participant)
+        txn.retry_at_ns.pop(participant, None)
         if txn.missing:
             return
         # Our own transactions need no FORGET round, because a later floor covers them.
@@ -147,42 +147,44 @@ class CommitProtocol:
             self._end(now_ns, name, txn)
         else:
             txn.step = Step.FORGET
-            txn.told.clear()
+            txn.acknowledged.clear()
             self._ask(name, txn)
 
-    def failed(self, now_ns: int, name: Name, participant: int) -> None:
+    def on_failure(self, now_ns: int, name: Name, participant: int) -> None:
         """Schedule a retry, with exponential backoff, of a participant's failed request."""
-        txn = self.affairs.get(name)
+        txn = self.transactions.get(name)
         if txn is not None and participant in txn.missing:
-            txn.waits[participant] = now_ns + txn.again_ns
-            self._again_ns = min(self._again_ns, now_ns + txn.again_ns)
-            txn.again_ns = min(2 * txn.again_ns, MOST_AGAIN_NS)
+            txn.retry_at_ns[participant] = now_ns + txn.retry_delay_ns
+            self._retry_deadline_ns = min(self._retry_deadline_ns, now_ns + txn.retry_delay_ns)
+            txn.retry_delay_ns = min(2 * txn.retry_delay_ns, MAX_RETRY_NS)
 
     # -- time
 
     @property
-    def due_ns(self) -> int:
+    def deadline_ns(self) -> int:
         """The time at which `on_timer` should next be called."""
-        return min(self._owed_ns, self._again_ns)
+        return min(self._floor_deadline_ns, self._retry_deadline_ns)
 
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         """Resend the requests that are due, and send the floor to participants that lack it."""
-        if now_ns >= self._again_ns:
-            for name, txn in self.affairs.items():
-                due = [participant for participant, at_ns in txn.waits.items() if at_ns <= now_ns]
+        if now_ns >= self._retry_deadline_ns:
+            for name, txn in self.transactions.items():
+                due = [participant for participant, at_ns in txn.retry_at_ns.items() if at_ns <= now_ns]
                 for participant in due:
-                    del txn.waits[participant]
+                    del txn.retry_at_ns[participant]
                     self.requests.append(self._request(name, txn, participant))
-            waits = [min(txn.waits.values()) for txn in self.affairs.values() if txn.waits]
-            self._again_ns = min(waits, default=NEVER)
-        if now_ns >= self._owed_ns:
+            waits = [min(txn.retry_at_ns.values()) for txn in self.transactions.values() if txn.retry_at_ns]
+            self._retry_deadline_ns = min(waits, default=NEVER)
+        if now_ns >= self._floor_deadline_ns:
             floor = self.floor
             name = (self.node, self.incarnation, floor)
-            self._owed = {participant: told for participant, told in self._owed.items() if told < floor}
-            for participant in self._owed:
-                self._owed[participant] = floor
+            self._floor_sent = {
+                participant: told for participant, told in self._floor_sent.items() if told < floor
+            }
+            for participant in self._floor_sent:
+                self._floor_sent[participant] = floor
                 self.requests.append(Request(name, participant, Step.FORGET, floor=floor))
-            self._owed_ns = now_ns + QUIET_NS if self._owed else NEVER
+            self._floor_deadline_ns = now_ns + FLOOR_INTERVAL_NS if self._floor_sent else NEVER
 
     # -- internals
 
@@ -194,7 +196,7 @@ class CommitProtocol:
     def _request(self, name: Name, txn: TxnState, participant: int) -> Request:
         floor = 0
         if txn.own:
-            floor = self._owed[participant] = self.floor
+            floor = self._floor_sent[participant] = self.floor
         return Request(name, participant, txn.step, bool(txn.committed), floor)
 
     def _ask(self, name: Name, txn: TxnState) -> None:
@@ -203,19 +205,19 @@ class CommitProtocol:
 
     def _decide(self, name: Name, txn: TxnState, committed: bool) -> None:
         txn.committed, txn.step = committed, Step.DECIDE
-        txn.waits.clear()
+        txn.retry_at_ns.clear()
         self.decided.append(Decided(name, committed))
         self._ask(name, txn)
 
     def _end(self, now_ns: int, name: Name, txn: TxnState) -> None:
-        del self.affairs[name]
+        del self.transactions[name]
         if txn.own:
             del self._live[name[2]]
-            self._owed_ns = min(self._owed_ns, now_ns + QUIET_NS)
+            self._floor_deadline_ns = min(self._floor_deadline_ns, now_ns + FLOOR_INTERVAL_NS)
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of the transaction states, or return ""."""
-        for name, txn in self.affairs.items():
+        for name, txn in self.transactions.items():
             yes = [participant for participant, vote in txn.votes.items() if vote]
             if txn.committed and txn.votes and not all(txn.votes.values()):
                 return f"transaction {name} is committed by {yes}, and not by all of {txn.participants}"

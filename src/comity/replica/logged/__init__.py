@@ -38,7 +38,7 @@ from comity.replica.logged.recovery import (
     entry_records,
 )
 from comity.replica.logged.replicator import Replicator
-from comity.replica.logged.snapshots import Arriving, IncomingSnapshot, Transfer
+from comity.replica.logged.snapshots import IncomingSnapshot, PartialSnapshot, Transfer
 
 __all__ = [
     "COMMAND",
@@ -53,7 +53,6 @@ __all__ = [
     "REPLICATE",
     "SNAPSHOT",
     "Appended",
-    "Arriving",
     "Base",
     "DebugTrail",
     "DurabilityTracker",
@@ -68,6 +67,7 @@ __all__ = [
     "LoggedCore",
     "Message",
     "Natural",
+    "PartialSnapshot",
     "Progress",
     "ProgressState",
     "ReadIndexClient",

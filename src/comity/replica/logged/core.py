@@ -62,18 +62,18 @@ class LoggedCore(Core):
         event = f"{self.protocol.replace('-', '_')}.dropped"
         self.context.note(event, sender=sender, message_type=type(message).__name__, reason=reason)
 
-    def overburdened(self, payload: bytes) -> str:
+    def overload_reason(self, payload: bytes) -> str:
         """Return why `payload` must be rejected for backpressure, or "" if it fits.
 
         With nothing uncommitted, a proposal of any size fits.
         """
         waiting = self.log.uncommitted_bytes
-        much = waiting and waiting + len(payload) > self.options.max_uncommitted_bytes
-        return f"{waiting} bytes are waiting to be committed" if much else ""
+        over_limit = waiting and waiting + len(payload) > self.options.max_uncommitted_bytes
+        return f"{waiting} bytes are waiting to be committed" if over_limit else ""
 
     def awaited(self, now_ns: int, peer: NodeId) -> None:
         """Note that clients of `peer` are waiting for a commit."""
-        self.followers.awaited(now_ns, peer)
+        self.followers.on_clients_waiting(now_ns, peer)
 
     # -- the WAL
 
@@ -85,13 +85,13 @@ class LoggedCore(Core):
         """Drop entries up to `index`, but keep `keep_log_bytes`, and up to `max_log_bytes` for followers."""
         if not self.incoming.installing:
             options = self.options
-            held = self.followers.needed(now_ns)
+            held = self.followers.retain_after(now_ns)
             self.log.shorten(index, held, options.keep_log_bytes, options.max_log_bytes)
 
     def compact_unneeded(self, now_ns: int, index: int) -> None:
         """Like `compact`, but keep only the entries that a live follower lacks."""
         if not self.incoming.installing:
-            self.log.shorten(index, self.followers.needed(now_ns), 0, self.options.max_log_bytes)
+            self.log.shorten(index, self.followers.retain_after(now_ns), 0, self.options.max_log_bytes)
 
     def compact_all(self, index: int) -> None:
         """Drop every entry up to `index`. Followers that lack one get a snapshot."""
@@ -112,17 +112,17 @@ class LoggedCore(Core):
 
     def snapshot_refused(self, now_ns: int) -> None:
         """Abandon the incoming snapshot after the host rejected a chunk."""
-        self.incoming.refused(now_ns)
+        self.incoming.on_rejected(now_ns)
 
     # -- introspection
 
     @abc.abstractmethod
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated protocol-specific invariant, or return ""."""
 
     def check(self) -> None:
         """Check the invariants that need no scan of the log."""
-        if flaw := self.log.flaw() or self.followers.flaw() or self.flaw():
+        if flaw := self.log.flaw() or self.followers.find_violation() or self.find_violation():
             raise self.history.broken(flaw)
 
     def deep_check(self) -> None:

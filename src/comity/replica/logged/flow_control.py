@@ -9,30 +9,30 @@ from __future__ import annotations
 
 from comity.replica.core import NEVER
 
-LEAST_BYTES, MOST_BYTES = 64 << 10, 8 << 20
-PORTIONS = 16
+MIN_WINDOW_BYTES, MAX_WINDOW_BYTES = 64 << 10, 8 << 20
+BACKLOG_DIVISOR = 16
 """Each Append may carry at least 1/16 of the backlog, so that even a slow follower catches up."""
-CALM_NS = 10_000_000
+TARGET_DELAY_NS = 10_000_000
 """The tolerated round-trip time above the minimum observed."""
 
 
 class CatchUpWindow:
     """The adaptive size limit of the catch-up Appends to one follower."""
 
-    __slots__ = ("bytes", "quickest_ns")
+    __slots__ = ("bytes", "min_rtt_ns")
 
     def __init__(self) -> None:
-        self.bytes = LEAST_BYTES
-        self.quickest_ns = NEVER
+        self.bytes = MIN_WINDOW_BYTES
+        self.min_rtt_ns = NEVER
 
-    def portion(self, missing: int) -> int:
+    def next_size(self, missing: int) -> int:
         """Return the byte limit of the next Append to a follower that lacks about `missing` bytes."""
-        return max(self.bytes, missing // PORTIONS)
+        return max(self.bytes, missing // BACKLOG_DIVISOR)
 
-    def answered(self, took_ns: int) -> None:
+    def on_ack(self, rtt_ns: int) -> None:
         """Double the window after a prompt acknowledgement, or halve it after a delayed one."""
-        self.quickest_ns = min(self.quickest_ns, took_ns)
-        if took_ns - self.quickest_ns <= CALM_NS:
-            self.bytes = min(2 * self.bytes, MOST_BYTES)
+        self.min_rtt_ns = min(self.min_rtt_ns, rtt_ns)
+        if rtt_ns - self.min_rtt_ns <= TARGET_DELAY_NS:
+            self.bytes = min(2 * self.bytes, MAX_WINDOW_BYTES)
         else:
-            self.bytes = max(LEAST_BYTES, self.bytes // 2)
+            self.bytes = max(MIN_WINDOW_BYTES, self.bytes // 2)

@@ -9,7 +9,7 @@ from comity.replica.effects import REASON_NO_LEADER, NodeId, ReadAt, Refused, Re
 from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.messages import ReadIndex
 
-READ_WAIT_NS = 5_000_000_000
+MAX_READ_TIMEOUT_NS = 5_000_000_000
 """The maximum timeout of one ReadIndex batch. It matches the default client deadline; the host retries reads
 that are still wanted.
 """
@@ -21,77 +21,77 @@ class ReadIndexClient:
     def __init__(
         self,
         disk: DurabilityTracker,
-        question: Callable[..., ReadIndex],
+        request_type: Callable[..., ReadIndex],
         number: int,
         retry_ns: int,
-        least_wait_ns: int,
+        min_timeout_ns: int,
     ) -> None:
         self.disk = disk
-        self.question = question
+        self.request_type = request_type
         self.number = number
         """The ID of the latest batch. It starts at a random value, so that a late reply to a request from
         before a restart is not mistaken for a current one.
         """
-        self.first_retry_ns, self.least_wait_ns = retry_ns, least_wait_ns
+        self.first_retry_ns, self.min_timeout_ns = retry_ns, min_timeout_ns
         self.waiting: list[RequestId] = []
-        self.asked: list[RequestId] = []
+        self.inflight: list[RequestId] = []
         """The reads covered by the ReadIndex request in flight."""
-        self.asked_ns = 0
+        self.sent_ns = 0
         """The time at which that request was first sent."""
         self.interval_ns = 0
         self.retry_ns = self.expiry_ns = NEVER
         """The times at which the request is resent, and at which its reads are rejected."""
-        self.patience_ns = least_wait_ns
+        self.timeout_ns = min_timeout_ns
         """The current adaptive timeout of a batch."""
 
-    def ask(self, now_ns: int, term: int, leader: NodeId) -> None:
+    def send_batch(self, now_ns: int, term: int, leader: NodeId) -> None:
         """Send a ReadIndex for the waiting reads, unless one is already in flight."""
-        if self.waiting and not self.asked:
-            self.asked, self.waiting = self.waiting, []
+        if self.waiting and not self.inflight:
+            self.inflight, self.waiting = self.waiting, []
             self.number += 1
-            self.asked_ns, self.interval_ns = now_ns, self.first_retry_ns
-            self.expiry_ns = now_ns + self.patience_ns
+            self.sent_ns, self.interval_ns = now_ns, self.first_retry_ns
+            self.expiry_ns = now_ns + self.timeout_ns
             self._send(now_ns, term, leader)
 
     def _send(self, now_ns: int, term: int, leader: NodeId) -> None:
         self.retry_ns = min(now_ns + self.interval_ns, self.expiry_ns)
-        self.disk.send(leader, self.question(term, self.number))
+        self.disk.send(leader, self.request_type(term, self.number))
 
-    def wake(self, now_ns: int, term: int, leader: NodeId) -> None:
+    def on_timer(self, now_ns: int, term: int, leader: NodeId) -> None:
         """Resend the request with exponential backoff, or reject its reads once it has timed out.
 
         A resend keeps the batch ID, so a reply to any copy counts. The host retries rejected reads.
         """
         if now_ns >= self.expiry_ns:
             # The leader may just be far away, so give the next batch more time.
-            self.wait_for(2 * self.patience_ns)
-            self.refuse("the leader is not responding")
+            self.set_timeout(2 * self.timeout_ns)
+            self.reject_all("the leader is not responding")
         elif now_ns >= self.retry_ns:
             self.interval_ns *= 2
             self._send(now_ns, term, leader)
 
-    def wait_for(self, wait_ns: int) -> None:
+    def set_timeout(self, wait_ns: int) -> None:
         """Set the batch timeout, clamped to its limits.
 
         Safety does not depend on it: replies are matched by batch ID, and elections detect a dead leader.
         """
-        self.patience_ns = max(self.least_wait_ns, min(wait_ns, READ_WAIT_NS))
+        self.timeout_ns = max(self.min_timeout_ns, min(wait_ns, MAX_READ_TIMEOUT_NS))
 
-    def answered(self, now_ns: int, index: int) -> None:
+    def on_reply(self, now_ns: int, index: int) -> None:
         """Complete the in-flight reads at the read index that the leader returned."""
-        self.wait_for(2 * (now_ns - self.asked_ns))
+        self.set_timeout(2 * (now_ns - self.sent_ns))
         outcome = ReadAt(index)
-        for request in self.asked:
+        for request in self.inflight:
             self.disk.effects.reply.append(Reply(request, outcome))
-        self.asked, self.retry_ns, self.expiry_ns = [], NEVER, NEVER
+        self.inflight, self.retry_ns, self.expiry_ns = [], NEVER, NEVER
 
-    def take(self) -> list[RequestId]:
+    def drain(self) -> list[RequestId]:
         """Remove and return all in-flight and waiting reads."""
-        taken = [*self.asked, *self.waiting]
-        self.asked, self.waiting, self.retry_ns, self.expiry_ns = [], [], NEVER, NEVER
+        taken = [*self.inflight, *self.waiting]
+        self.inflight, self.waiting, self.retry_ns, self.expiry_ns = [], [], NEVER, NEVER
         return taken
 
-    def refuse(self, detail: str) -> None:
+    def reject_all(self, detail: str) -> None:
         """Reject all in-flight and waiting reads for lack of a leader."""
-        for request in self.take():
+        for request in self.drain():
             self.disk.effects.reply.append(Reply(request, Refused(REASON_NO_LEADER, detail)))

@@ -44,16 +44,16 @@ class HeartbeatRounds:
         self.interval_ns = followers.options.heartbeat_ns
         self.notify_ns = notify_ns
         """The maximum delay of a commit notice."""
-        self.due_ns = self.commit_due_ns = NEVER
+        self.deadline_ns = self.commit_deadline_ns = NEVER
         """The deadlines of the next heartbeat and of the next commit notice."""
         self.waiting: list[RequestId] = []
         """Reads of this node that wait for the next round."""
         self.peers_waiting: dict[NodeId, int] = {}
         """For each follower, the ID of its ReadIndex batch that waits for the next round."""
-        self.used = False
+        self.had_reads = False
         """Whether a read has arrived since quiescence last cleared this flag."""
         self.begin(0)
-        self.due_ns = NEVER
+        self.deadline_ns = NEVER
 
     def begin(self, now_ns: int) -> None:
         """Reset the rounds and start the heartbeat timer, on becoming leader."""
@@ -69,9 +69,9 @@ class HeartbeatRounds:
         """The round that will confirm `reads` and `peer_reads` (0 for none), and their read index."""
         self.reads: list[RequestId] = []
         self.peer_reads: dict[NodeId, int] = {}
-        self.due_ns = next_on_grid(now_ns, self.interval_ns)
+        self.deadline_ns = next_on_grid(now_ns, self.interval_ns)
 
-    def refuse_peers(self) -> None:
+    def reject_peer_reads(self) -> None:
         """Reject the followers' pending ReadIndex requests, on losing leadership.
 
         The rejections carry the old term, which is already durable, so they need not wait for an fsync.
@@ -80,7 +80,7 @@ class HeartbeatRounds:
             refusal = self.reply(self.followers.term, number, 0, refused=True)
             self.disk.effects.send.append(Send(node, refusal))
 
-    def take(self) -> list[RequestId]:
+    def drain(self) -> list[RequestId]:
         """Remove and return all pending local reads, and forget those of followers."""
         taken, self.waiting = [*self.reads, *self.waiting], []
         self.reads, self.peer_reads, self.peers_waiting, self.read_round = [], {}, {}, 0
@@ -88,7 +88,7 @@ class HeartbeatRounds:
 
     def end(self) -> None:
         """Stop the timers, on losing leadership."""
-        self.due_ns = self.commit_due_ns = NEVER
+        self.deadline_ns = self.commit_deadline_ns = NEVER
 
     # -- rounds
 
@@ -96,7 +96,7 @@ class HeartbeatRounds:
         """Start a round by sending a heartbeat to every follower. `more` holds protocol-specific fields."""
         self.round += 1
         self.sent.append(now_ns)
-        self.tell_commit(self.followers.peers, self.round, *more)
+        self.send_commit(self.followers.peers, self.round, *more)
 
     def sent_ns(self, number: int) -> int:
         """Return the send time of round `number`, or `LONG_AGO_NS` if it is no longer recorded."""
@@ -110,19 +110,19 @@ class HeartbeatRounds:
             if 0 < self.read_round <= number:
                 self.answer_reads()
 
-    def unconfirmed(self, now_ns: int, patience_ns: int) -> bool:
+    def quorum_timed_out(self, now_ns: int, timeout_ns: int) -> bool:
         """Return True if no round sent within `timeout_ns` was confirmed (6.2). Call on each heartbeat."""
-        if now_ns - self.ticked_ns > patience_ns // 2:
+        if now_ns - self.ticked_ns > timeout_ns // 2:
             # This process was paused, and acknowledgements may be waiting in its sockets.
-            self.counted_ns = max(self.counted_ns, now_ns - patience_ns // 2)
+            self.counted_ns = max(self.counted_ns, now_ns - timeout_ns // 2)
         self.ticked_ns = now_ns
-        if now_ns >= self.counted_ns + patience_ns:
+        if now_ns >= self.counted_ns + timeout_ns:
             self.counted_ns = self.confirmed_ns
-        return now_ns >= self.counted_ns + patience_ns
+        return now_ns >= self.counted_ns + timeout_ns
 
     # -- commits
 
-    def tell_commit(self, peers: tuple[Progress, ...] | list[Progress], number: int = 0, *more: Any) -> None:
+    def send_commit(self, peers: tuple[Progress, ...] | list[Progress], number: int = 0, *more: Any) -> None:
         """Send `peers` a heartbeat with the commit index. A nonzero round `number` requests a reply."""
         commit = self.log.commit
         message = self.heartbeat(self.followers.term, commit, number, *more)
@@ -137,30 +137,30 @@ class HeartbeatRounds:
         """
         commit, peers = self.log.commit, self.followers.peers
         behind = [peer for peer in peers if peer.commit_sent < commit and peer.state is REPLICATE]
-        told = behind
-        if not eager and now_ns < self.commit_due_ns:
-            told = [peer for peer in behind if peer.awaited_ns > now_ns]
-        if told:
-            self.tell_commit(told)
-        if len(told) < len(behind):
-            self.commit_due_ns = min(self.commit_due_ns, now_ns + self.notify_ns)
+        notified = behind
+        if not eager and now_ns < self.commit_deadline_ns:
+            notified = [peer for peer in behind if peer.eager_commit_until_ns > now_ns]
+        if notified:
+            self.send_commit(notified)
+        if len(notified) < len(behind):
+            self.commit_deadline_ns = min(self.commit_deadline_ns, now_ns + self.notify_ns)
         else:
-            self.commit_due_ns = NEVER
+            self.commit_deadline_ns = NEVER
 
     # -- reads
 
     def read(self, request: RequestId, at_once: bool) -> None:
         """Answer a local read at the commit index if `at_once` is set, or queue it for the next round."""
-        self.used = True
+        self.had_reads = True
         if at_once:
             self.disk.effects.reply.append(Reply(request, ReadAt(self.log.commit)))
         else:
             self.waiting.append(request)
             self.followers.pending = True
 
-    def ask(self, node: NodeId, message: ReadIndex, at_once: bool) -> None:
+    def on_read_index(self, node: NodeId, message: ReadIndex, at_once: bool) -> None:
         """Answer a follower's ReadIndex if `at_once` is set, or queue it for the next round."""
-        self.used = True
+        self.had_reads = True
         if at_once:
             self.disk.send(node, self.reply(self.followers.term, message.number, self.log.commit))
         elif self.peer_reads.get(node) != message.number:
@@ -168,7 +168,7 @@ class HeartbeatRounds:
             self.followers.pending = True
 
     @property
-    def wanted(self) -> bool:
+    def needs_read_round(self) -> bool:
         """Whether reads are waiting and no read round is in flight."""
         return not self.read_round and bool(self.waiting or self.peers_waiting)
 
@@ -189,7 +189,7 @@ class HeartbeatRounds:
         self.reads, self.peer_reads, self.read_round = [], {}, 0
         self.followers.pending = True
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of the round numbers, or return ""."""
         if not self.confirmed <= self.round or self.read_round > self.round:
             return f"round {self.round}, confirmed {self.confirmed}, reads in {self.read_round}"

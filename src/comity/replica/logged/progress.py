@@ -29,7 +29,7 @@ REPLICATE = ProgressState.REPLICATE
 SNAPSHOT = ProgressState.SNAPSHOT
 
 
-PATIENCE_NS_PER_MIB = 60_000_000
+TIMEOUT_NS_PER_MIB = 60_000_000
 """The extra retransmission timeout per MiB in flight. Resending too early only adds delay."""
 
 
@@ -37,15 +37,15 @@ class Progress:
     """The replication progress of one follower, or of the leader itself."""
 
     __slots__ = (
-        "awaited_ns",
+        "catch_up_window",
         "commit_sent",
-        "heard_ns",
+        "eager_commit_until_ns",
         "inflight",
         "inflight_bytes",
+        "last_contact_ns",
         "match",
         "next",
         "node",
-        "pace",
         "paused",
         "probe_bytes",
         "received",
@@ -63,7 +63,7 @@ class Progress:
         self.next = next_index
         """The index of the next entry to send."""
         self.state = PROBE
-        self.heard_ns = now_ns
+        self.last_contact_ns = now_ns
         """The time of the follower's last message."""
         self.received = 0
         """The index that the follower last reported as received, durable or not."""
@@ -78,13 +78,13 @@ class Progress:
         """Whether a probe is in flight. Only set in PROBE."""
         self.probe_bytes = 0
         """The size of the probe in flight."""
-        self.pace = CatchUpWindow()
+        self.catch_up_window = CatchUpWindow()
         self.transfer: Transfer | None = None
         self.round = 0
         """The latest heartbeat round that the follower acknowledged."""
         self.commit_sent = 0
         """The highest commit index sent to the follower."""
-        self.awaited_ns = 0
+        self.eager_commit_until_ns = 0
         """The time until which the follower gets commit notices at once, because its clients are waiting."""
 
     def _enter(self, state: ProgressState) -> None:
@@ -140,17 +140,17 @@ class Progress:
     def overdue(self, now_ns: int, retry_ns: int) -> bool:
         """Return True if the Appends in flight have timed out. `retry_ns` is the timeout of a small one."""
         size_bytes = self.probe_bytes if self.paused else self.inflight_bytes
-        wait_ns = retry_ns + (size_bytes >> 20) * PATIENCE_NS_PER_MIB
+        wait_ns = retry_ns + (size_bytes >> 20) * TIMEOUT_NS_PER_MIB
         return (self.paused or bool(self.inflight)) and now_ns - self.sent_ns >= wait_ns
 
     @property
-    def needs(self) -> int:
+    def retain_after(self) -> int:
         """The index after which entries must be retained for this follower."""
         if self.transfer is not None and self.transfer.index > self.match:
             return self.transfer.index
         return self.match
 
-    def flaw(self, last: int) -> str:
+    def find_violation(self, last: int) -> str:
         """Describe a violated invariant, or return "". `last` is the leader's last log index."""
         if not self.match < self.next <= last + 1:
             return f"match {self.match} < next {self.next} <= last {last} + 1"

@@ -11,10 +11,10 @@ from comity.replica.logged.messages import Append, InstallSnapshot, SnapshotRepl
 from comity.replica.logged.options import LogOptions
 from comity.replica.logged.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 
-AWAITED_NS = 1_000_000_000
+EAGER_COMMIT_NS = 1_000_000_000
 """How long a follower gets immediate commit notices after it last forwarded a request."""
 
-Built = tuple[Append, int, int]
+BuiltAppend = tuple[Append, int, int]
 """An Append, the index of its last entry, and the bytes of its entries."""
 
 
@@ -50,14 +50,14 @@ class Replicator:
         self.pending = False
         """Whether the end of this turn may have something to send."""
 
-    def gather(self, now_ns: int, nodes: Iterable[NodeId], next_index: int) -> None:
+    def set_followers(self, now_ns: int, nodes: Iterable[NodeId], next_index: int) -> None:
         """Set the nodes to replicate to. New ones are probed starting at `next_index`."""
         known = self.progress
         self.progress = {node: known.get(node) or Progress(node, next_index, now_ns) for node in nodes}
         self.peers = tuple(peer for node, peer in self.progress.items() if node != self.node)
         self.pending = True
 
-    def part(self) -> None:
+    def clear(self) -> None:
         """Stop replicating and forget all followers."""
         self.progress, self.peers, self.pending = {}, (), False
 
@@ -69,7 +69,7 @@ class Replicator:
         Followers at the same index share one message object, which is encoded only once.
         """
         options = self.options
-        built: dict[int, Built] = {}
+        built: dict[int, BuiltAppend] = {}
         for peer in self.peers:
             if peer.state is PROBE:
                 if not peer.paused and peer.next <= last + 1:
@@ -85,7 +85,7 @@ class Replicator:
                 ):
                     self.send_append(now_ns, peer, last, built)
 
-    def send_append(self, now_ns: int, peer: Progress, last: int, built: dict[int, Built]) -> None:
+    def send_append(self, now_ns: int, peer: Progress, last: int, built: dict[int, BuiltAppend]) -> None:
         """Send one Append, or start a snapshot if the next entry has been compacted."""
         first, log = peer.next, self.log
         ready = built.get(first)
@@ -93,11 +93,11 @@ class Replicator:
             if first <= log.base:
                 self.begin_snapshot(now_ns, peer)
                 return
-            most = self.options.max_append_bytes
+            max_bytes = self.options.max_append_bytes
             if first <= log.commit:
                 missing = log.size_bytes * (last + 1 - first) // (last - log.base)
-                most = min(most, peer.pace.portion(missing))
-            entries, size_bytes = log.slice(first, last, most)
+                max_bytes = min(max_bytes, peer.catch_up_window.next_size(missing))
+            entries, size_bytes = log.slice(first, last, max_bytes)
             message = self.append(self.term, first - 1, log.term(first - 1), log.commit, entries)
             ready = built[first] = (message, first - 1 + len(entries), size_bytes)
         self.disk.send(peer.node, ready[0])
@@ -106,14 +106,14 @@ class Replicator:
 
     def acknowledged(self, now_ns: int, peer: Progress, match: int) -> bool:
         """Handle a follower's acknowledgement up to `match`. Return True if its match index advanced."""
-        news = peer.acknowledged(match)
+        advanced = peer.acknowledged(match)
         if peer.state is not REPLICATE:
             self.leave_probe(now_ns, peer)
         elif peer.next <= self.log.last:
             self.pending = True
-            if news and not peer.inflight:
-                peer.pace.answered(now_ns - peer.sent_ns)
-        return news
+            if advanced and not peer.inflight:
+                peer.catch_up_window.on_ack(now_ns - peer.sent_ns)
+        return advanced
 
     def leave_probe(self, now_ns: int, peer: Progress) -> None:
         """Switch to pipelining if the probe found a match or the snapshot was installed."""
@@ -150,7 +150,7 @@ class Replicator:
         """Resend timed-out Appends and snapshot chunks to live followers. Call on each heartbeat."""
         options = self.options
         for peer in self.peers:
-            if now_ns - peer.heard_ns >= self.silent_ns:
+            if now_ns - peer.last_contact_ns >= self.silent_ns:
                 continue
             if peer.transfer is not None:
                 if peer.transfer.overdue(now_ns):
@@ -160,16 +160,16 @@ class Replicator:
                 peer.become_probe(min(max(known, peer.received + 1), last + 1))
                 self.pending = True
 
-    def needed(self, now_ns: int) -> int:
+    def retain_after(self, now_ns: int) -> int:
         """Return the index after which live followers still need entries."""
         silent_ns = self.silent_ns
-        needs = [peer.needs for peer in self.peers if now_ns - peer.heard_ns < silent_ns]
+        needs = [peer.retain_after for peer in self.peers if now_ns - peer.last_contact_ns < silent_ns]
         return min(needs, default=self.log.commit)
 
-    def awaited(self, now_ns: int, node: NodeId) -> None:
+    def on_clients_waiting(self, now_ns: int, node: NodeId) -> None:
         """Send `node` immediate commit notices for a while, because its clients are waiting."""
         if (peer := self.progress.get(node)) is not None:
-            peer.awaited_ns = now_ns + AWAITED_NS
+            peer.eager_commit_until_ns = now_ns + EAGER_COMMIT_NS
 
     # -- snapshots
 
@@ -189,7 +189,7 @@ class Replicator:
             members = chunk.members or self.members
             place = (self.term, chunk.index, chunk.term, members)
             self.disk.send(peer.node, self.install(*place, chunk.cursor, chunk.next_cursor, chunk.data))
-        elif (request := transfer.ask(now_ns, peer.node, pressing)) is not None:
+        elif (request := transfer.next_read(now_ns, peer.node, pressing)) is not None:
             self.disk.effects.snapshot.append(request)
 
     def snapshot_chunk(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
@@ -198,22 +198,22 @@ class Replicator:
         """
         peer = self.progress.get(request.peer)
         if peer is not None and (transfer := peer.transfer) is not None:
-            news = transfer.read(now_ns, request, chunk, self.log.base)
+            news = transfer.on_chunk_read(now_ns, request, chunk, self.log.base)
             if news or transfer.chunk is None:
                 self.send_chunk(now_ns, peer)
 
-    def snapshot_answered(self, now_ns: int, peer: Progress, message: SnapshotReply) -> None:
+    def on_snapshot_reply(self, now_ns: int, peer: Progress, message: SnapshotReply) -> None:
         """Continue a snapshot transfer from the cursor that the follower requests."""
-        peer.heard_ns = now_ns
-        if peer.transfer is not None and peer.transfer.answered(message.index, message.cursor):
+        peer.last_contact_ns = now_ns
+        if peer.transfer is not None and peer.transfer.on_reply(message.index, message.cursor):
             self.send_chunk(now_ns, peer)
 
     # -- introspection
 
-    def flaw(self) -> str:
+    def find_violation(self) -> str:
         """Describe a violated invariant of any follower's progress, or return ""."""
         for peer in self.peers:
-            if flaw := peer.flaw(self.log.last):
+            if flaw := peer.find_violation(self.log.last):
                 return f"follower {peer.node}: {flaw}"
             if peer.commit_sent > self.log.commit:
                 return f"follower {peer.node} was sent commit {peer.commit_sent}, above {self.log.commit}"

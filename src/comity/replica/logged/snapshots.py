@@ -14,11 +14,11 @@ from comity.replica.effects import NodeId, SnapshotChunk, SnapshotRead, Snapshot
 from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.messages import InstallSnapshot, SnapshotReply
 
-BACK_OFF = 8
-STAGING_CHUNKS = 64
+MAX_BACKOFF_FACTOR = 8
+MAX_STAGING_CHUNKS = 64
 """The limit on received chunks that wait for the disk. At the limit, no further chunk is requested."""
 
-REFUSED_NS = 10_000_000_000
+REJECTED_PAUSE_NS = 10_000_000_000
 """How long chunks are ignored after the host rejected one, since the next would probably fail too."""
 
 
@@ -30,10 +30,10 @@ class Transfer:
     had no snapshot. The next retry is due `retry_ns` after `sent_ns`.
     """
 
-    __slots__ = ("chunk", "cursor", "held", "index", "least_retry_ns", "reading", "retry_ns", "sent_ns")
+    __slots__ = ("chunk", "cursor", "index", "min_retry_ns", "paused", "reading", "retry_ns", "sent_ns")
 
     def __init__(self, retry_ns: int) -> None:
-        self.least_retry_ns = retry_ns
+        self.min_retry_ns = retry_ns
         self.sent_ns = 0
         self.begin()
 
@@ -43,18 +43,20 @@ class Transfer:
         self.chunk: SnapshotChunk | None = None
         self.cursor = b""
         self.reading = False
-        self.held = False
-        self.retry_ns = self.least_retry_ns
+        self.paused = False
+        self.retry_ns = self.min_retry_ns
 
-    def ask(self, now_ns: int, peer: NodeId, pressing: bool) -> SnapshotRead | None:
+    def next_read(self, now_ns: int, peer: NodeId, pressing: bool) -> SnapshotRead | None:
         """Return the next read request for the host, or None if paused or a chunk is already under way."""
-        if self.chunk is not None or self.reading or self.held:
+        if self.chunk is not None or self.reading or self.paused:
             return None
         self.reading = True
         self.sent_ns = now_ns
         return SnapshotRead(peer, self.index, self.cursor, pressing)
 
-    def read(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None, base: int) -> bool:
+    def on_chunk_read(
+        self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None, base: int
+    ) -> bool:
         """Handle the result of a chunk read. Return True if there is now a chunk to send.
 
         The transfer restarts if the snapshot is gone or older than the log's `base`. If the host has no
@@ -66,14 +68,14 @@ class Transfer:
         if chunk is None or chunk.index < base or self.index not in {0, chunk.index}:
             none_yet = self.index == 0
             self.begin()
-            self.held = none_yet
+            self.paused = none_yet
             self.sent_ns = now_ns
             return False
         self.index = chunk.index
         self.chunk = chunk
         return True
 
-    def answered(self, index: int, cursor: bytes) -> bool:
+    def on_reply(self, index: int, cursor: bytes) -> bool:
         """Handle the receiver's reply. Return True if it requests a different chunk from the one in
         flight.
         """
@@ -81,7 +83,7 @@ class Transfer:
             return False
         self.cursor = cursor
         self.chunk = None
-        self.retry_ns = self.least_retry_ns
+        self.retry_ns = self.min_retry_ns
         return True
 
     def overdue(self, now_ns: int) -> bool:
@@ -89,12 +91,12 @@ class Transfer:
         if now_ns - self.sent_ns < self.retry_ns or self.reading:
             return False
         if self.chunk is not None:
-            self.retry_ns = min(2 * self.retry_ns, BACK_OFF * self.least_retry_ns)
-        self.held = False
+            self.retry_ns = min(2 * self.retry_ns, MAX_BACKOFF_FACTOR * self.min_retry_ns)
+        self.paused = False
         return True
 
 
-class Arriving(msgspec.Struct):
+class PartialSnapshot(msgspec.Struct):
     """The position of a partly received snapshot and the cursor of its next chunk.
 
     Cursors are specific to a sender, so chunks sent in different terms are never mixed.
@@ -114,7 +116,7 @@ class IncomingSnapshot:
     def __init__(self, disk: DurabilityTracker, reply: Callable[..., SnapshotReply]) -> None:
         self.disk = disk
         self.reply = reply
-        self.arriving: Arriving | None = None
+        self.partial: PartialSnapshot | None = None
         self.staging = 0
         """The number of chunks handed to the host and not yet staged."""
         self.installing = 0
@@ -123,17 +125,17 @@ class IncomingSnapshot:
 
     def ready(self, now_ns: int) -> bool:
         """Return True if another chunk can be accepted."""
-        return self.staging < STAGING_CHUNKS and now_ns >= self.pause_until_ns
+        return self.staging < MAX_STAGING_CHUNKS and now_ns >= self.pause_until_ns
 
     def stage(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
         """Stage a chunk if it is the next one or starts a new snapshot, and request the next one needed."""
         if self.installing or not self.ready(now_ns):
             return
-        arriving = self.arriving
+        arriving = self.partial
         if arriving is None or (arriving.source, arriving.index) != (message.term, message.index):
-            arriving = Arriving(message.term, message.index, message.last_term, message.members)
+            arriving = PartialSnapshot(message.term, message.index, message.last_term, message.members)
         if message.cursor == arriving.cursor:
-            self.arriving = arriving
+            self.partial = arriving
             arriving.cursor = message.next_cursor
             self.staging += 1
             if not message.next_cursor:
@@ -144,30 +146,30 @@ class IncomingSnapshot:
         if self.ready(now_ns):
             self.disk.send(sender, self.reply(message.term, message.index, arriving.cursor))
 
-    def install(self, arriving: Arriving, last: SnapshotChunk) -> None:
+    def install(self, arriving: PartialSnapshot, last: SnapshotChunk) -> None:
         """Ask the host to stage the last chunk and replace the state machine."""
         self.disk.effects.snapshot.append(SnapshotWrite(last))
 
     def staged(self, term: int, sender: NodeId) -> None:
         """Count a staged chunk. If backpressure had paused the current leader's transfer, resume it."""
-        full = self.staging == STAGING_CHUNKS
+        full = self.staging == MAX_STAGING_CHUNKS
         self.staging -= 1
-        arriving = self.arriving
+        arriving = self.partial
         if full and sender and arriving is not None and arriving.source == term:
             self.disk.send(sender, self.reply(term, arriving.index, arriving.cursor))
 
-    def refused(self, now_ns: int) -> None:
+    def on_rejected(self, now_ns: int) -> None:
         """Discard the snapshot after the host rejected a chunk, and pause before accepting another."""
         self.staging -= 1
-        self.arriving = None
+        self.partial = None
         self.installing = 0
-        self.pause_until_ns = now_ns + REFUSED_NS
+        self.pause_until_ns = now_ns + REJECTED_PAUSE_NS
 
-    def installed(self, index: int) -> Arriving:
+    def installed(self, index: int) -> PartialSnapshot:
         """Finish the installation of the snapshot at `index` and return its metadata."""
-        arriving = self.arriving
+        arriving = self.partial
         if arriving is None or index != self.installing:
             raise self.disk.history.broken(f"snapshot {index} installed, {self.installing} expected")
         self.staging -= 1
-        self.arriving, self.installing = None, 0
+        self.partial, self.installing = None, 0
         return arriving

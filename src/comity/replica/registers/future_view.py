@@ -10,7 +10,7 @@ from typing import Any
 
 from comity.replica.effects import NodeId
 
-MOST = 32
+MAX_BUFFERED_MESSAGES = 32
 """The buffer's capacity. Views spread within milliseconds, and senders retry any overflow."""
 
 
@@ -18,7 +18,7 @@ class FutureViewBuffer:
     """A bounded buffer of the most recent messages from future views."""
 
     def __init__(self) -> None:
-        self._kept: deque[tuple[NodeId, Any]] = deque(maxlen=MOST)
+        self._kept: deque[tuple[NodeId, Any]] = deque(maxlen=MAX_BUFFERED_MESSAGES)
 
     def keep(self, sender: NodeId, message: Any) -> None:
         """Buffer a message whose epoch is later than the current view's."""

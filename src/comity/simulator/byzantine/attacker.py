@@ -143,7 +143,7 @@ class ProtocolAttacker(FaultyNode):
 
     def _forged_certificates(self, vote: Vote) -> list[Any]:
         """Return a forged certificate, built from duplicated, mislabelled or replayed signatures."""
-        block, ledger = encode(Block(self.stream.below(1000), [])), self.core.ledger
+        block, ledger = encode(Block(self.stream.below(1000), [])), self.core.block_store
         like = replace(vote, step=PRECOMMIT, block=digest_of(block))
         own = [(each.node, each.signature) for each in self._votes(like)]
         borrowed = [(node, own[0][1]) for node in ledger.charter.replicas]

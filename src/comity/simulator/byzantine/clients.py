@@ -86,7 +86,7 @@ class SimulatedBftClient(SimulatedClient):
         self.world.after(RETRY_NS, self._broadcast, order, until_ns)
 
     def _on_reply(self, line: ReplicaConnection, data: bytes) -> None:
-        if self.order and (believed := self.bft_client.hear(data)) is not None:
+        if self.order and (believed := self.bft_client.on_reply(data)) is not None:
             self._end(b"".join(believed.replies or [UNKNOWN]))
         line.send(self.order)
 

@@ -87,7 +87,7 @@ class ByzantineSimulation(Simulation):
                 charter, version=charter.version + 1, clients={**charter.clients, "new": bytes(32)}
             )
             data = msgspec.json.encode(following.signed(secret_of("operator")))
-            process.stimulus(process.life, log.core.ask, AMENDMENT, data)
+            process.stimulus(process.life, log.core.submit_signed, AMENDMENT, data)
 
     def _usurp(self, fault: Fault) -> None:
         """Make a Byzantine node lead the metadata group, and repeat its attack until an honest node is
@@ -114,7 +114,7 @@ class ByzantineSimulation(Simulation):
     def _convergence_blocker(self) -> str | None:
         logs = self._logs()
         for node, log in logs.items():
-            if accused := log.core.ledger.double_votes.keys() - set(self.case.liars):
+            if accused := log.core.block_store.double_votes.keys() - set(self.case.liars):
                 raise ViolationFound(
                     "double-vote", f"honest node {min(accused)} signed conflicting votes", node
                 )

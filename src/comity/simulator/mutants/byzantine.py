@@ -12,7 +12,7 @@ from comity.protocols.byzantine import ByzantineCore, block_store, mempool, mess
 from comity.protocols.byzantine.charter import Charter
 from comity.protocols.byzantine.client import BftClient
 from comity.protocols.byzantine.height import Height
-from comity.protocols.byzantine.messages import Vote, is_genuine
+from comity.protocols.byzantine.messages import Vote, has_valid_signature
 from comity.protocols.byzantine.state_transfer import StateTransferClient
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
 from comity.simulator.mutants.plans import Plan, often, world
@@ -27,7 +27,7 @@ ABSENCES = world(Settings(), often("crash", 1500, 1500))
 
 
 def count_repeated(self: Height, votes: list[Vote]) -> bool:
-    return len(votes) >= self.quorum and all(is_genuine(self.charter, vote) for vote in votes)
+    return len(votes) >= self.quorum and all(has_valid_signature(self.charter, vote) for vote in votes)
 
 
 def enter_unlocked(self: Height, round_: int) -> None:
@@ -36,7 +36,7 @@ def enter_unlocked(self: Height, round_: int) -> None:
 
 
 def deliver_from_base(self: ByzantineCore, now_ns: int) -> None:
-    self.delivered = self.ledger.base.height
+    self.delivered = self.block_store.base.height
     _start(self, now_ns)
 
 
@@ -80,13 +80,13 @@ CHARTER = "only the operator's signature can change a charter"
 # fmt: off
 MUTANTS = (
     mutant("votes-before-durable", "sends votes before they are durable", ONCE,
-           (ByzantineCore, "announce", ByzantineCore.broadcast), "delay", CRASHES),
+           (ByzantineCore, "broadcast_durable", ByzantineCore.broadcast), "delay", CRASHES),
     mutant("forgets-votes", "ignores its stored votes and lock on restart", ONCE,
            (block_store.BlockStore, "resume", always(None)), "delay", CRASHES),
     mutant("counts-twice", "counts duplicate votes from one replica", QUORUMS,
            (Height, "is_quorum", count_repeated), "forge"),
     mutant("small-quorum", "treats f+1 votes as a quorum", QUORUMS,
-           (Charter, "quorum", property(lambda charter: charter.liars + 1)), "equivocate"),
+           (Charter, "quorum", property(lambda charter: charter.max_faulty + 1)), "equivocate"),
     mutant("forgets-lock", "drops its lock in the next round", "locks persist (Tendermint, lines 23 and 29)",
            (Height, "enter", enter_unlocked), "flatter equivocate", LOSSY),
     mutant("forwards-nothing", "does not forward the prevotes that caused its lock",
@@ -100,17 +100,17 @@ MUTANTS = (
     mutant("signs-no-keyspace", "signs votes without their keyspace", BOUND,
            (Vote, "digest", lambda vote, identity: _digest(vote, b"")), "forge"),
     mutant("checks-no-signature", "does not verify the signatures in a certificate", BOUND,
-           (Charter, "witnessed", always(True)), "forge"),
+           (Charter, "verify_replica", always(True)), "forge"),
     mutant("takes-any-request", "votes for requests that no client has signed", VALID,
-           (mempool.Mempool, "is_sound", always(True)), "forge"),
+           (mempool.Mempool, "is_valid", always(True)), "forge"),
     mutant("takes-any-time", "votes for a block with a future timestamp", VALID,
            (ByzantineCore, "is_valid", valid_at_any_time), "forge"),
     mutant("answers-not-compared", "a client counts replies without comparing them", WITNESSES,
-           (BftClient, "witnesses", lambda asking, digest: len(asking.said)), "answer"),
+           (BftClient, "count_matching", lambda asking, digest: len(asking.reply_digests)), "answer"),
     mutant("answers-to-anything", "a client counts replies to an earlier request", WITNESSES,
-           (BftClient, "is_about_this", always(True)), "answer"),
+           (BftClient, "matches_request", always(True)), "answer"),
     mutant("snapshot-from-one", "installs a snapshot that only one replica offers", WITNESSES,
-           (StateTransferClient, "are_enough", always(True)), "snapshot", ABSENCES),
+           (StateTransferClient, "includes_honest", always(True)), "snapshot", ABSENCES),
     mutant("chunks-not-compared", "does not verify snapshot chunks against the signed hashes", WITNESSES,
            (StateTransferClient, "is_next", always(True)), "snapshot", ABSENCES),
     mutant("amended-by-anybody", "accepts a charter amendment signed by a replica", CHARTER,

@@ -38,7 +38,7 @@ def caught_up_to_local_commit(self: ChainCore, now_ns: int, peer: Progress) -> b
 
 def only_the_tail(self: Chain) -> tuple[NodeId, ...]:
     """Confirm the view with the tail only, instead of with all members."""
-    return () if self.place.is_tail else (self.place.tail,)
+    return () if self.position.is_tail else (self.position.tail,)
 
 
 def count_from_receipt(self: Leases, sender: NodeId, message: Heartbeat) -> None:
@@ -51,7 +51,7 @@ def count_from_receipt(self: Leases, sender: NodeId, message: Heartbeat) -> None
 
 def commit_without_match(self: ChainCore) -> None:
     """Commit up to the announced index without checking that the local log matches."""
-    index = min(self.commit_told, self.log.durable)
+    index = min(self.reported_commit, self.log.durable)
     if index > self.log.commit and not self.incoming.installing:
         self.log.matched = max(self.log.matched, index)
         self.commit_to(index)
@@ -123,7 +123,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="chain-forwards-before-fsync",
         wrong="a replica forwards entries before they are durable",
         rule="each log is a prefix of its predecessor's, even after a crash (van Renesse 2004, 3.1)",
-        replacements=((ChainCore, "passes_on", lambda core: core.log.matched),),
+        replacements=((ChainCore, "forward_limit", lambda core: core.log.matched),),
         plan=plans.bounces,
     ),
     mutant(
@@ -168,14 +168,14 @@ MUTANTS: tuple[Mutant, ...] = (
         name="chain-tail-too-soon",
         wrong="a new tail serves reads before it knows the commit index",
         rule="a new tail first commits the entries it holds (van Renesse 2004, 3.1)",
-        replacements=((ChainCore, "knows_commit", lambda core: core.chain.place.is_tail),),
+        replacements=((ChainCore, "knows_commit", lambda core: core.chain.position.is_tail),),
         plan=plans.false_suspicions,
     ),
     mutant(
         name="chain-serves-when-cut-out",
         wrong="a replica that was removed from the chain keeps serving reads",
         rule="reads are served only in the current view (CRAQ 2.3)",
-        replacements=((ChainCore, "in_force", lambda core, now_ns: core.chain.place.in_chain),),
+        replacements=((ChainCore, "has_lease", lambda core, now_ns: core.chain.position.in_chain),),
         plan=world(quick(options={"reads": "confirm"}), EXPULSIONS),
     ),
     mutant(
@@ -210,7 +210,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="chain-lease-from-receipt",
         wrong="a lease starts when the grant arrives, not when it was requested",
         rule="a lease starts when its heartbeat was sent",
-        replacements=((Leases, "take_promise", count_from_receipt),),
+        replacements=((Leases, "accept_grant", count_from_receipt),),
         plan=delayed_lease_grants,
         duration_ms=6_000,
         per_second=200,
@@ -219,7 +219,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="chain-forgets-promises",
         wrong="a replica forgets the leases it granted when it crashes",
         rule="a restarted replica waits as if it had just granted a lease",
-        replacements=((Leases, "fence_of_start", always(LONG_AGO_NS)),),
+        replacements=((Leases, "fence_after_restart", always(LONG_AGO_NS)),),
         plan=grantor_restarts,
         duration_ms=6_000,
         per_second=150,

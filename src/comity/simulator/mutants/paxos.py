@@ -10,12 +10,12 @@ from functools import partial
 from comity.protocols.paxos import Acceptor, PaxosCore
 from comity.protocols.paxos.acceptor_table import AcceptorTable
 from comity.protocols.paxos.ballots import Ballot
-from comity.protocols.paxos.common import Common
+from comity.protocols.paxos.common import SharedState
 from comity.protocols.paxos.outbox import Outbox
 from comity.protocols.paxos.proposer import Proposer
 from comity.protocols.paxos.proposer_table import ProposerTable
 from comity.protocols.paxos.quorums import QuorumConfig, majority
-from comity.protocols.paxos.reading import Reading, Reads
+from comity.protocols.paxos.reading import QuorumRead, Reads
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import MS, bad_links, often, world
@@ -37,10 +37,10 @@ def base_of_first(self: ProposerTable, proposer: Proposer) -> bytes | None:
     return next(iter(proposer.promises.values()))[1]
 
 
-def read_the_highest(self: Reads, reading: Reading) -> tuple[Ballot, bytes | None] | None:
+def read_the_highest(self: Reads, reading: QuorumRead) -> tuple[Ballot, bytes | None] | None:
     """Return the value with the highest ballot in a quorum, even if it is not chosen."""
     named = reading.values
-    return max(named.values(), key=lambda value: value[0]) if self.electorate.has_quorum(named) else None
+    return max(named.values(), key=lambda value: value[0]) if self.quorums.has_quorum(named) else None
 
 
 power_cuts = world(
@@ -75,7 +75,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-answers-before-sync",
         wrong="an acceptor replies before its promise or accept is durable",
         rule="an acceptor remembers its replies across crashes (Paxos Made Simple, 2.5)",
-        replacements=((Outbox, "answer_lane", lambda mail: mail.effects.send),),
+        replacements=((Outbox, "response_effects", lambda mail: mail.effects.send),),
         plan=power_cuts,
         trial="paxos",
         per_second=150,
@@ -84,7 +84,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-own-answer-before-sync",
         wrong="a proposer counts its own acceptor before the accept is durable",
         rule="a value is chosen once a majority has durably accepted it (Paxos Made Simple, 2.2, 2.5)",
-        replacements=((Outbox, "own_count", always(True)),),
+        replacements=((Outbox, "local_state_durable", always(True)),),
         plan=plans.unsynced_write_loss,
         per_second=150,
     ),
@@ -92,7 +92,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-reuses-ballots",
         wrong="a proposer reuses ballots after a restart",
         rule="a ballot is used once (Paxos Made Simple, 2.5; CASPaxos, 2.1)",
-        replacements=((Common, "first_counter", always(0)),),
+        replacements=((SharedState, "first_counter", always(0)),),
         plan=plans.storm,
         per_second=200,
         unaudited=None,
@@ -225,7 +225,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-keeps-old-registers",
         wrong="a rejoining replica keeps its state from an earlier membership",
         rule="a joining replica takes part only after it has caught up (CASPaxos, 2.3)",
-        replacements=((PaxosCore, "enters", always(False)),),
+        replacements=((PaxosCore, "is_joining", always(False)),),
         plan=rejoins,
         trial="paxos-removals",
         nodes=4,

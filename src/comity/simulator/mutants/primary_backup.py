@@ -12,7 +12,7 @@ from comity.protocols.primary_backup.joining import Joining
 from comity.protocols.primary_backup.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 from comity.protocols.primary_backup.options import LEASE
 from comity.protocols.primary_backup.records import hard_state_record
-from comity.protocols.primary_backup.terms import reign_of
+from comity.protocols.primary_backup.terms import make_term
 from comity.protocols.primary_backup.view_state import ViewState
 from comity.replica import NodeId, SeededRng, View
 from comity.replica.logged import LONG_AGO_NS
@@ -37,7 +37,7 @@ _admits, _write = PrimaryBackupCore.admits, ViewState.write
 
 def acknowledge_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, message: Any) -> bool:
     """Acknowledge entries from the primary of an older epoch, without storing them."""
-    if self.adopted.fences(message.term) and isinstance(message, Append):
+    if self.view_state.fences(message.term) and isinstance(message, Append):
         self.disk.send(sender, AppendReply(message.term, message.previous_index + len(message.entries)))
         return False
     return _admits(self, now_ns, sender, message)
@@ -45,7 +45,7 @@ def acknowledge_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId,
 
 def confirm_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, message: Any) -> bool:
     """Confirm the heartbeat rounds of the primary of an older epoch."""
-    if self.adopted.fences(message.term) and isinstance(message, Heartbeat):
+    if self.view_state.fences(message.term) and isinstance(message, Heartbeat):
         if message.round:
             self.disk.send(sender, HeartbeatReply(message.term, message.round, 0))
         return False
@@ -54,7 +54,7 @@ def confirm_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, mes
 
 def match_of_majority(self: PrimaryBackupCore) -> int:
     """Commit at the median match index instead of the minimum."""
-    matches = sorted([self.own_match(), *(peer.match for peer in self.joining.deciding)], reverse=True)
+    matches = sorted([self.own_match(), *(peer.match for peer in self.joining.required)], reverse=True)
     return matches[len(matches) // 2]
 
 
@@ -65,7 +65,7 @@ def write_first_nodes(self: ViewState) -> None:
     and without such entries nothing was committed in it, since every member must acknowledge.
     """
     _write(self)
-    self.disk.effects.write[-1] = hard_state_record(self.reign, View(self.epoch, (1, 2, 3)), ())
+    self.disk.effects.write[-1] = hard_state_record(self.term, View(self.epoch, (1, 2, 3)), ())
 
 
 def has_whole_lease(self: PrimaryBackupCore, now_ns: int) -> bool:
@@ -164,21 +164,21 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-commits-alone",
         wrong="a synchronous primary acknowledges a write before its backups have it",
         rule="the write quorum is all members (Vertical Paxos, 2009)",
-        replacements=((PrimaryBackupCore, "agreed_match", PrimaryBackupCore.own_match),),
+        replacements=((PrimaryBackupCore, "quorum_match", PrimaryBackupCore.own_match),),
         plan=plans.false_suspicions,
     ),
     mutant(
         name="primary-backup-commits-with-majority",
         wrong="a synchronous primary acknowledges a write once a majority has it",
         rule="the write quorum is all members, so any can be promoted (Vertical Paxos, 2009)",
-        replacements=((PrimaryBackupCore, "agreed_match", match_of_majority),),
+        replacements=((PrimaryBackupCore, "quorum_match", match_of_majority),),
         plan=plans.false_suspicions,
     ),
     mutant(
         name="primary-backup-starts-not-numbered",
         wrong="a restarted primary reuses the entry numbers of its epoch",
         rule="each ballot belongs to one run of one primary (Vertical Paxos, 2009)",
-        replacements=((ViewState, "next_reign", lambda adopted: reign_of(adopted.epoch, 1)),),
+        replacements=((ViewState, "next_term", lambda adopted: make_term(adopted.epoch, 1)),),
         plan=plans.bounces,
     ),
     mutant(
@@ -200,7 +200,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-reads-unconfirmed",
         wrong="a primary serves reads without checking whether it was deposed",
         rule="a read needs a round of all members, or a lease (PacificA, 2008)",
-        replacements=((PrimaryBackupCore, "serves_at_once", lambda core, now_ns: core.may_serve_reads()),),
+        replacements=((PrimaryBackupCore, "can_read_locally", lambda core, now_ns: core.may_serve_reads()),),
         plan=world(quick(options={"reads": "confirm"}), EXPULSIONS),
         duration_ms=5_000,
         per_second=150,
@@ -227,7 +227,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-joiner-declared-early",
         wrong="a joining node is reported as caught up while it lacks committed entries",
         rule="state is transferred before a configuration is complete (Vertical Paxos, 2009)",
-        replacements=((Joining, "is_level", always(True)),),
+        replacements=((Joining, "is_caught_up", always(True)),),
         plan=laggards,
         per_second=150,
     ),
@@ -235,7 +235,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-joiner-not-counted",
         wrong="commits do not wait for a joining node that was declared caught up",
         rule="every promotable replica holds all committed entries (Vertical Paxos, 2009)",
-        replacements=((Joining, "counting", lambda joining: set(joining.adopted.view.nodes)),),
+        replacements=((Joining, "counting", lambda joining: set(joining.view_state.view.nodes)),),
         plan=abandoned,
         duration_ms=5_000,
         per_second=200,
@@ -271,7 +271,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a backup commits entries without checking that its log matches",
         rule="an entry is committed only when all members hold it (Vertical Paxos, 2009)",
         replacements=(
-            (PrimaryBackupCore, "follow_limit", lambda core: min(core.told_commit, core.log.last)),
+            (PrimaryBackupCore, "follow_limit", lambda core: min(core.reported_commit, core.log.last)),
         ),
         plan=plans.lossy_false_suspicions,
     ),

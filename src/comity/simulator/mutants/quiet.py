@@ -16,7 +16,7 @@ from comity.simulator.settings import Fault, Settings
 
 mutant = partial(Mutant, unaudited=RaftCore, nodes=3, duration_ms=8_000, per_second=12, trial="raft-quiet")
 
-_end, _serves_at_once = Quiescence.end, RaftCore.serves_at_once
+_end, _serves_at_once = Quiescence.end, RaftCore.can_read_under_lease
 
 
 def wake_leaders_alone(self: Quiescence, now_ns: int, vouched: bool = True) -> None:
@@ -27,8 +27,8 @@ def wake_leaders_alone(self: Quiescence, now_ns: int, vouched: bool = True) -> N
 
 def forget_the_round(self: Quiescence, now_ns: int, vouched: bool = True) -> None:
     """Make a follower forget its last leader contact when the leader's node becomes unreachable."""
-    if self.on and not vouched:
-        self.elections.contact_ns = LONG_AGO_NS
+    if self.quiesced and not vouched:
+        self.elections.leader_contact_ns = LONG_AGO_NS
     _end(self, now_ns, vouched)
 
 
@@ -75,7 +75,11 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a quiesced leader serves reads without a heartbeat round",
         rule="quiescence is not a lease (Raft thesis 6.4)",
         replacements=(
-            (RaftCore, "serves_at_once", lambda core, now_ns: core.quiet.on or _serves_at_once(core, now_ns)),
+            (
+                RaftCore,
+                "can_read_under_lease",
+                lambda core, now_ns: core.quiescence.quiesced or _serves_at_once(core, now_ns),
+            ),
         ),
         plan=paused_and_isolated,
     ),
@@ -90,7 +94,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quiet-leaves-behind",
         wrong="a leader quiesces while a live follower lacks entries",
         rule="a leader quiesces only when all live followers have caught up",
-        replacements=((Quiescence, "needs", always(False)),),
+        replacements=((Quiescence, "must_agree", always(False)),),
         plan=brief_isolation,
     ),
 )

@@ -45,7 +45,7 @@ def acknowledge_at_once(self: RaftCore, leader: NodeId, reply: AppendReply) -> N
 def has_whole_lease(self: RaftCore, now_ns: int) -> bool:
     """Use the full election timeout as the lease, with no margin for clock drift."""
     lasts = now_ns < self.rounds.confirmed_ns + self.options.election_ns
-    return self.options.lease_reads and self.handover.told_term != self.elections.term and lasts
+    return self.options.lease_reads and self.transfer.timeout_now_term != self.elections.term and lasts
 
 
 def start_with_all_committed(self: RaftCore, now_ns: int) -> None:
@@ -169,7 +169,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="deposed-leader-reads",
         wrong="a leader serves reads without confirming its leadership",
         rule="a read needs a heartbeat round or a lease (Raft thesis 6.4)",
-        replacements=((RaftCore, "serves_at_once", lambda core, now_ns: core.may_serve_reads()),),
+        replacements=((RaftCore, "can_read_under_lease", lambda core, now_ns: core.may_serve_reads()),),
         plan=world(Settings(options={"check_quorum": False}), LEADERS_CUT_OFF),
     ),
     Mutant(
@@ -195,7 +195,7 @@ MUTANTS: tuple[Mutant, ...] = (
         replacements=(
             (Elections, "other_voters", everyone_else),
             (Members, "quorum", any_quorum),
-            (Configurations, "agreed", agreed_by_any),
+            (Configurations, "quorum_value", agreed_by_any),
         ),
         plan=removals_and_rejoins,
     ),
@@ -217,14 +217,14 @@ MUTANTS: tuple[Mutant, ...] = (
         name="votes-for-anybody",
         wrong="a node votes for a candidate that lacks committed entries",
         rule="a candidate's log must be at least as up to date as the voter's (Raft paper 5.4.1)",
-        replacements=((Elections, "up_to_date", always(True)),),
+        replacements=((Elections, "is_up_to_date", always(True)),),
         plan=split_leaders,
     ),
     Mutant(
         name="commits-alone",
         wrong="a leader commits entries that only it holds",
         rule="a majority holds every committed entry (Raft paper 5.3)",
-        replacements=((RaftCore, "agreed_match", lambda core: core.log.durable),),
+        replacements=((RaftCore, "quorum_match", lambda core: core.log.durable),),
         plan=split_leaders,
     ),
     Mutant(

@@ -60,7 +60,7 @@ def encode_without_votes(self: TxnTable) -> bytes:
 
 def voted_by_most(self: CommitProtocol, name: Name, participant: int, *, yes: bool) -> None:
     """Commit an abandoned transaction without waiting for its last vote."""
-    affair = self.affairs.get(name)
+    affair = self.transactions.get(name)
     if affair is None or affair.committed is not None:
         return
     affair.votes[participant] = yes
@@ -77,7 +77,7 @@ def reject_only_known(self: TxnTable, name: Name) -> bool:
 
 def abort_after_timeout(self: CommitProtocol, name: Name, affair: TxnState, committed: bool) -> None:
     """Abort a transaction whose votes arrived late, even if all of them were yes."""
-    _decide(self, name, affair, committed and affair.again_ns <= 20_000_000)
+    _decide(self, name, affair, committed and affair.retry_delay_ns <= 20_000_000)
 
 
 CRASHES = world(Settings(jitter_us=1000), often("crash crash-leader isolate pause", 500, 50, 400))
@@ -133,7 +133,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "vote-missing",
         "recovery commits an abandoned transaction although one vote is missing",
         "a transaction commits only if every participant votes yes (Gray & Lamport 2006)",
-        (CommitProtocol, "voted", voted_by_most),
+        (CommitProtocol, "on_vote", voted_by_most),
     ),
     _mutant(
         "late-vote",

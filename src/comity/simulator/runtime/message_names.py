@@ -42,7 +42,7 @@ def status_of(core: Any) -> Mapping[str, Any]:
     """Return a core's status without affecting the run. Paxos would otherwise cache an RTT estimate."""
     if type(core) is not PaxosCore:
         return dict(core.status())
-    pace = core.common.pace
+    pace = core.common.rtt
     known, status = pace.known, core.status()
     pace.known = known
     return status

@@ -423,7 +423,7 @@ def test_a_dirty_read_asks_the_tail_once_for_all_of_a_turn() -> None:
     world.run(10 * MS)
     assert outcomes == [ReadAt(3)] * 3
     assert asked == world.messages["ReadIndex"] == 1
-    assert (world[1].questions.dirty, world[1].questions.clean) == (3, 0)
+    assert (world[1].queries.dirty, world[1].queries.clean) == (3, 0)
     assert world[1].log.commit == 3, "the answer is a commit notice too"
 
 
@@ -469,12 +469,12 @@ def test_who_comes_back_waits_as_if_it_had_promised_just_before() -> None:
 
 def test_a_lease_rests_on_the_promise_of_every_other_node() -> None:
     world = world_of()
-    assert world[1].leases.held(world.clock(world.nodes[1]))
+    assert world[1].leases.is_valid(world.clock(world.nodes[1]))
     world.cut = {(2, 3)}
     world.run(2 * SECOND)
-    assert not world[3].leases.held(world.clock(world.nodes[3]))
-    assert not world[2].leases.held(world.clock(world.nodes[2])), "its heartbeats are not echoed"
-    assert world[1].leases.held(world.clock(world.nodes[1]))
+    assert not world[3].leases.is_valid(world.clock(world.nodes[3]))
+    assert not world[2].leases.is_valid(world.clock(world.nodes[2])), "its heartbeats are not echoed"
+    assert world[1].leases.is_valid(world.clock(world.nodes[1]))
 
 
 def test_without_a_lease_everyone_is_asked_once_for_a_batch() -> None:
@@ -518,7 +518,7 @@ def test_a_restarted_tail_answers_only_with_all_that_it_ever_committed() -> None
     world.run(SECOND)
     world.crash(3)
     world.restart(3)
-    assert world[3].floor == 10
+    assert world[3].min_commit == 10
     assert world[3].log.commit in {0, 10}
     outcome = world.ask(1)
     world.run(SECOND)

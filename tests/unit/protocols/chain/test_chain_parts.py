@@ -7,7 +7,7 @@ import pytest
 
 from comity.protocols.chain import ChainOptions
 from comity.protocols.chain.messages import CODEC, Append, Echo, Heartbeat, Message, ReadIndexReply
-from comity.protocols.chain.position import Role, place_of
+from comity.protocols.chain.position import Role, position_of
 from comity.protocols.chain.records import (
     counted_record,
     decode,
@@ -20,7 +20,7 @@ from comity.replica.logged import Entry, Log, base_record, entry_record, size_of
 
 def test_places_in_a_view() -> None:
     view = View(3, (4, 2, 7), (9, 1))
-    assert [place_of(node, view).role for node in (4, 2, 7, 9, 1, 5)] == [
+    assert [position_of(node, view).role for node in (4, 2, 7, 9, 1, 5)] == [
         Role.HEAD,
         Role.MIDDLE,
         Role.TAIL,
@@ -28,15 +28,15 @@ def test_places_in_a_view() -> None:
         Role.JOINING,
         Role.OUT,
     ]
-    assert (place_of(4, view).predecessor, place_of(4, view).successors) == (0, (2,))
-    assert (place_of(2, view).predecessor, place_of(2, view).successors) == (4, (7,))
-    assert (place_of(7, view).predecessor, place_of(7, view).successors) == (2, (9, 1))
-    assert (place_of(9, view).predecessor, place_of(9, view).successors) == (7, ())
-    assert place_of(7, view).others == (4, 2, 9, 1)
-    assert place_of(5, view).head == 4
-    alone = place_of(4, View(1, (4,)))
+    assert (position_of(4, view).predecessor, position_of(4, view).successors) == (0, (2,))
+    assert (position_of(2, view).predecessor, position_of(2, view).successors) == (4, (7,))
+    assert (position_of(7, view).predecessor, position_of(7, view).successors) == (2, (9, 1))
+    assert (position_of(9, view).predecessor, position_of(9, view).successors) == (7, ())
+    assert position_of(7, view).others == (4, 2, 9, 1)
+    assert position_of(5, view).head == 4
+    alone = position_of(4, View(1, (4,)))
     assert (alone.role, alone.is_head, alone.is_tail, alone.in_chain) == (Role.ALONE, True, True, True)
-    assert place_of(4, View(1, ())).role is Role.OUT
+    assert position_of(4, View(1, ())).role is Role.OUT
 
 
 def test_a_promise_outlasts_the_lease_by_the_worst_two_clocks() -> None:

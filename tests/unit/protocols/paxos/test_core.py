@@ -525,7 +525,7 @@ def test_keys_move_a_few_at_a_time() -> None:
     def settled() -> bool:
         nonlocal most
         for number in cluster.up():
-            move = cluster[number].mover.move
+            move = cluster[number].reconfigurer.move
             most = max(most, len(move.inflight) if move is not None else 0)
         return cluster.has_settled()
 

@@ -93,9 +93,9 @@ def test_the_next_ballot_needs_no_prepare_only_where_a_quorum_promised_it() -> N
 def test_a_proposer_gives_up_when_the_rest_is_no_quorum() -> None:
     proposer = Proposer((7, 1), majority_of(3))
     proposer.refuse(1)
-    assert not proposer.hopeless((1, 2, 3))
+    assert not proposer.cannot_reach_quorum((1, 2, 3))
     proposer.refuse(3)
-    assert proposer.hopeless((1, 2, 3))
+    assert proposer.cannot_reach_quorum((1, 2, 3))
 
 
 # -- the learner

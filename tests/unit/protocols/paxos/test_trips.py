@@ -6,8 +6,8 @@ from tests.unit.protocols.paxos.cluster import MS, Cluster, Faults
 from tests.unit.protocols.paxos.semantics import command, result
 
 from comity.protocols.paxos import PaxosOptions
-from comity.protocols.paxos.learner import Watcher
-from comity.protocols.paxos.rtt import LONGEST_NS, RttEstimate, RttTable, until_quorum
+from comity.protocols.paxos.learner import PollingLearner
+from comity.protocols.paxos.rtt import MAX_SAMPLE_NS, RttEstimate, RttTable, until_quorum
 from comity.replica import Answered, Outcome
 
 
@@ -25,7 +25,7 @@ def test_the_estimate_is_that_of_tcp() -> None:
 def test_impossible_times_are_no_observations() -> None:
     trips = RttTable()
     trips.add(2, -1)
-    trips.add(2, LONGEST_NS + 1)
+    trips.add(2, MAX_SAMPLE_NS + 1)
     assert trips.timeout_ns(2) == 0
 
 
@@ -36,7 +36,7 @@ def test_a_quorum_takes_as_long_as_its_furthest_member_needs() -> None:
 
 
 def test_a_watcher_adds_up_what_was_named_at_different_times() -> None:
-    watcher = Watcher(lambda nodes: len(nodes) >= 2)
+    watcher = PollingLearner(lambda nodes: len(nodes) >= 2)
     assert not watcher.learn(1, (5, 1))
     assert not watcher.learn(1, (7, 1))
     assert watcher.learn(2, (5, 1))
@@ -54,6 +54,6 @@ def test_far_apart_several_proposers_of_one_key_all_get_through() -> None:
     got = sorted(result(each.reply) for each in outcomes if isinstance(each, Answered))
     assert got == list(range(1, 31))
     core = cluster[1]
-    assert 280 * MS < core.common.pace.of_quorum()[0] < 340 * MS
-    assert core.common.pace.patience_ns() > 280 * MS
+    assert 280 * MS < core.common.rtt.estimate()[0] < 340 * MS
+    assert core.common.rtt.retry_timeout_ns() > 280 * MS
     assert max(core.proposers.backoff_ns(9) for _ in range(20)) > PaxosOptions().backoff_max_ns

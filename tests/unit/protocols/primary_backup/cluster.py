@@ -34,7 +34,7 @@ class Group(logs.Cluster[PrimaryBackupCore]):
     def leads(self, node: Node) -> bool:
         """Whether it is the primary of the view in force."""
         core: PrimaryBackupCore = node.core
-        return node.alive and core.role is PRIMARY and core.adopted.view.epoch == self.latest.epoch
+        return node.alive and core.role is PRIMARY and core.view_state.view.epoch == self.latest.epoch
 
     def primary(self) -> int:
         """The node that leads the current view, 0 where it does not yet."""

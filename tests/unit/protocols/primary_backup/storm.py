@@ -181,15 +181,15 @@ class Storm:
             # The bound is for one failure at a time: not before it holds again in the view in force.
             first = world.primary()
             if not first or (
-                len(candidates) > 1 and world[first].losses.too_much(world[first].losses.secured)
+                len(candidates) > 1 and world[first].losses.exceeds_limit(world[first].losses.secured)
             ):
                 return
         if best:
             # Whoever is ahead leads, and those left out are behind those that stay.
             settled = [
                 world.nodes[number].alive
-                and world[number].adopted.view.epoch == world.latest.epoch
-                and (number == before or world[number].incoming.known())
+                and world[number].view_state.view.epoch == world.latest.epoch
+                and (number == before or world[number].incoming.applied_matches_primary())
                 for number in candidates
             ]
             if not all(settled):

@@ -29,7 +29,7 @@ from comity.protocols.primary_backup.records import (
     replaced_record,
     replacing_record,
 )
-from comity.protocols.primary_backup.terms import MAX_EPOCH, epoch_of, reign_of, start_of
+from comity.protocols.primary_backup.terms import MAX_EPOCH, epoch_of, make_term, start_of
 from comity.protocols.primary_backup.view_state import BACKUP, JOINING, OUTSIDE, PRIMARY
 from comity.replica import (
     NEVER,
@@ -46,7 +46,7 @@ from comity.replica import (
 )
 from comity.replica.logged import Entry, base_record, entry_record
 
-ONE = reign_of(1, 1)
+ONE = make_term(1, 1)
 
 
 def world(**options: Any) -> Group:
@@ -92,7 +92,7 @@ def test_the_first_node_leads_the_others_follow_and_the_rest_serve_nothing() -> 
 def test_older_views_are_ignored_and_views_may_be_skipped() -> None:
     made = world()
     made.give_view(2, View(7, (2, 3)))
-    assert (made[2].role, made[2].adopted.view.epoch) == (PRIMARY, 7)
+    assert (made[2].role, made[2].view_state.view.epoch) == (PRIMARY, 7)
     made.give_view(2, View(6, (3, 2)))
     assert made[2].role is PRIMARY
 
@@ -112,7 +112,7 @@ def test_a_primary_that_comes_back_in_its_epoch_starts_another_reign() -> None:
     made = world()
     made.crash(1)
     made.restart(1)
-    assert (epoch_of(made[1].adopted.reign), start_of(made[1].adopted.reign)) == (1, 2)
+    assert (epoch_of(made[1].view_state.term), start_of(made[1].view_state.term)) == (1, 2)
     assert wrote(made, 1)
     early = Append(ONE, 1, ONE, 0, [Entry(ONE, 0, b"a=9")])
     made.receive(2, 1, early)
@@ -128,7 +128,7 @@ def test_an_older_epoch_is_refused_and_told_so() -> None:
     made.receive(2, 1, Append(ONE, 1, ONE, 1, [Entry(ONE, 0, b"a=9")]))
     made.run(5 * MS)
     answers = [CODEC.decode(data) for _, sender, peer, data in made.trace if (sender, peer) == (2, 1)]
-    assert Fenced(made[2].adopted.reign) in answers
+    assert Fenced(made[2].view_state.term) in answers
     assert made[2].log.last == 2, "its own first entry, and nothing of the old primary"
 
 
@@ -161,7 +161,7 @@ NUMBERS: tuple[Any, ...] = (
 def test_no_number_of_a_backup_keeps_a_group_from_committing(message: Any) -> None:
     numbers = [name for name in message.__struct_fields__ if type(getattr(message, name)) is int]
     for name in numbers:
-        for number in (reign_of(2, 1), reign_of(MAX_EPOCH, 1), (1 << 63) - 1):
+        for number in (make_term(2, 1), make_term(MAX_EPOCH, 1), (1 << 63) - 1):
             made = world()
             lie = msgspec.structs.replace(message, **{name: number})
             for receiver in (1, 2):
@@ -173,9 +173,9 @@ def test_no_number_of_a_backup_keeps_a_group_from_committing(message: Any) -> No
 @pytest.mark.parametrize("epoch", [2, MAX_EPOCH])
 def test_a_later_epoch_that_is_none_silences_a_primary_for_a_moment(epoch: int) -> None:
     made = world()
-    made.receive(1, 4, Fenced(reign_of(epoch, 1)))
+    made.receive(1, 4, Fenced(make_term(epoch, 1)))
     assert made[1].leader == 1, "who is not in the view is not believed"
-    made.receive(1, 2, Fenced(reign_of(epoch, 1)))
+    made.receive(1, 2, Fenced(make_term(epoch, 1)))
     assert made[1].leader == 0
     made.run(made.options.silent_ns + 2 * made.options.heartbeat_ns)
     assert made[1].leader == 1
@@ -427,14 +427,14 @@ def test_a_deposed_async_primary_gives_up_what_it_applied_alone_and_takes_the_ne
 
 
 def durable_log(*terms: int) -> list[Record]:
-    head = hard_state_record(reign_of(9, 1), View(9, (1, 2)), ())
+    head = hard_state_record(make_term(9, 1), View(9, (1, 2)), ())
     return [head, *(entry_record(index, Entry(term, 0, b"x")) for index, term in enumerate(terms, 1))]
 
 
 def test_a_log_is_read_back_with_its_view_and_what_counts_in_it() -> None:
-    records = [*durable_log(5, 5, 6), hard_state_record(reign_of(9, 2), View(9, (1, 2), (3,)), (3,))]
+    records = [*durable_log(5, 5, 6), hard_state_record(make_term(9, 2), View(9, (1, 2), (3,)), (3,))]
     found = recover(Recovered(records=records, applied=1, applied_term=5))
-    assert (found.reign, found.view, found.counted) == (reign_of(9, 2), View(9, (1, 2), (3,)), (3,))
+    assert (found.reign, found.view, found.counted) == (make_term(9, 2), View(9, (1, 2), (3,)), (3,))
     assert (found.replay.log.base, found.replay.log.last, found.replay.log.last_term) == (0, 3, 6)
 
 
@@ -470,7 +470,7 @@ def test_records_of_another_kind_are_refused() -> None:
         HeartbeatReply(ONE, 10_000, 0),
         InstallSnapshot(ONE, 0, 0, b"", b"", b"", b""),
         Heartbeat(ONE, 1, 1),
-        Present(reign_of(1, 0), 10_000, 10_000),
+        Present(make_term(1, 0), 10_000, 10_000),
         Fenced(ONE),
         SnapshotReply(ONE, 3, b"q"),
         ReadIndex(ONE, 7),

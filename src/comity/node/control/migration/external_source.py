@@ -92,13 +92,13 @@ class EngineSource(Source):
 
     def _call(self, call: Callable[[Engine], Result], then: Callable[[Result], None]) -> None:
         def done(result: Result) -> None:
-            self._free_ns, self.served.core.trouble = 0, ""
+            self._free_ns, self.served.core.last_error = 0, ""
             then(result)
             self.on_ready(0)
 
         def failed(error: EngineError) -> None:
             self._free_ns = self.context.now_ns + AGAIN_NS
-            self.served.core.trouble = str(error)
+            self.served.core.last_error = str(error)
             if isinstance(error, Rejected):
                 self.impossible = f"external backend: {error}"
             elif isinstance(error, Fenced):

@@ -37,11 +37,11 @@ class ExpirySweeper:
 
     def _rest(self, error: EngineError | None = None) -> None:
         if error is not None and not isinstance(error, Fenced):
-            self.core.trouble = str(error)
+            self.core.last_error = str(error)
         self.due_ns = self.context.now_ns + SWEEP_NS
 
     def _page(self, rows: list[Row]) -> None:
-        self.core.trouble = ""
+        self.core.last_error = ""
         expired = list(filter(self.core.expired, rows))
         rest_ns = SWEEP_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
         hurries = 10 * len(expired) >= len(rows) and bool(rows or self._start != VALUES)
@@ -96,8 +96,8 @@ class ExternalWatch:
             self._lose()
         else:
             keys = [place[PLACE_BYTES:] for place in places if place.startswith(VALUES)]
-            self._news.append((self.context.now_ns, keys + self.core.fading))
-            self.core.fading = []
+            self._news.append((self.context.now_ns, keys + self.core.expiring))
+            self.core.expiring = []
 
     def _failed(self, error: EngineError) -> None:
         self._asking, self.due_ns = False, self.context.now_ns + SECOND_NS
@@ -105,7 +105,7 @@ class ExternalWatch:
 
     def _lose(self) -> None:
         self._news.clear()
-        self.core.fading.clear()
+        self.core.expiring.clear()
         if self.sure:
             self.sure = False
             self.context.changes.invalidate_all()

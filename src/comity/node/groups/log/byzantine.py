@@ -112,7 +112,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         if now_ns >= self._told_time_ns + SECOND_NS and not self.core.pool:
             self._told_time_ns = now_ns
             if (self.machine.next_expiry_ms() or NEVER) <= self.context.wall_ms:
-                self.core.ask(BARRIER, b"")
+                self.core.submit_signed(BARRIER, b"")
 
     def apply(self, now_ns: int, most: int) -> bool:
         """Apply what is decided; take a checkpoint once the engine is as of its height."""
@@ -166,7 +166,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
 
     def _read(self, request: SnapshotRead) -> None:
         found: list[SnapshotChunkData | None] = [None]
-        most, kept = self.core.options.chunk_bytes, set(self.core.lender.checkpoints)
+        most, kept = self.core.options.chunk_bytes, set(self.core.transfer_server.checkpoints)
 
         def run() -> None:
             found[0] = self.machine.checkpoint_chunk(request.cursor, request.snapshot, most, kept)
@@ -186,7 +186,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         reached = len(charter.replicas.keys() & {*self.peers.up, self.context.node})
         if self.core.votes and reached < charter.quorum:
             return f"needs {charter.quorum} replicas, but only {reached} can be reached"
-        return "is installing a snapshot" if self.core.borrower.believed is not None else ""
+        return "is installing a snapshot" if self.core.transfer_client.trusted_offer is not None else ""
 
 
 def contents_of(payload: bytes) -> tuple[int, list[Batch], list[Request]]:

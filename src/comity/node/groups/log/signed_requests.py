@@ -13,7 +13,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, OVERLOADED
 from comity.protocols.byzantine import ByzantineCore, signatures
-from comity.protocols.byzantine.client import ORDERED, SignedReply, SignedRequest
+from comity.protocols.byzantine.client import SIGNED_REQUEST, SignedReply, SignedRequest
 from comity.protocols.byzantine.messages import BLOCK_REQUESTS, Request, read
 from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Batch
@@ -26,7 +26,7 @@ FORGED = b"-NOPERM this order is not signed by a client of the charter in force:
 
 def batch_of(request: Request) -> Batch | None:
     """An order as the state machine takes it; None where it is none."""
-    order: SignedRequest | None = read(ORDERED, request.payload)
+    order: SignedRequest | None = read(SIGNED_REQUEST, request.payload)
     if order is None:
         return None
     session = int.from_bytes(signatures.digest_of(request.key, request.nonce), "big") % FIRST_SESSION_ORIGIN
