@@ -68,9 +68,9 @@ async def _measure(directory: Path) -> dict[str, dict[str, float]]:
         for node in nodes:
             await node.open()
         for node in nodes:
-            await node.serving()
+            await node.wait_until_ready()
         await asyncio.sleep(SETTLE_S)
-        (leader,) = (node for node in nodes if node.shell.host.control.leads)
+        (leader,) = (node for node in nodes if node.driver.host.control.leads)
         results = {}
         for name, workload in WORKLOADS.items():
             clients = [

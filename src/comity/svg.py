@@ -61,23 +61,23 @@ def _escaped(words: str) -> str:
     return escape(_NOT_XML.sub("\ufffd", words))
 
 
-def _told(words: str) -> list[Markup]:
-    return [element("title", words)] if words else []
+def _tooltip(tooltip: str) -> list[Markup]:
+    return [element("title", tooltip)] if tooltip else []
 
 
-def rect(x: float, y: float, width: float, height: float, told: str = "", **style: str | float) -> Markup:
+def rect(x: float, y: float, width: float, height: float, tooltip: str = "", **style: str | float) -> Markup:
     """Return a rectangle with an optional tooltip."""
-    return element("rect", *_told(told), x=x, y=y, width=width, height=height, **style)
+    return element("rect", *_tooltip(tooltip), x=x, y=y, width=width, height=height, **style)
 
 
-def circle(x: float, y: float, radius: float, told: str = "", **style: str | float) -> Markup:
+def circle(x: float, y: float, radius: float, tooltip: str = "", **style: str | float) -> Markup:
     """Return a circle with an optional tooltip."""
-    return element("circle", *_told(told), cx=x, cy=y, r=radius, **style)
+    return element("circle", *_tooltip(tooltip), cx=x, cy=y, r=radius, **style)
 
 
-def path(d: str, told: str = "", **style: str | float) -> Markup:
+def path(d: str, tooltip: str = "", **style: str | float) -> Markup:
     """Return a path with an optional tooltip."""
-    return element("path", *_told(told), d=d, **style)
+    return element("path", *_tooltip(tooltip), d=d, **style)
 
 
 def text(x: float, y: float, words: str, kind: str = "", anchor: str = "", **style: str | float) -> Markup:
@@ -99,7 +99,7 @@ def document(
     sheet = STYLE + style
     lines = [
         element("title", title),
-        f"<style>{sheet}\n{_in_the_dark(sheet, {**DARK, **dark})}</style>",
+        f"<style>{sheet}\n{_dark_mode_rules(sheet, {**DARK, **dark})}</style>",
         rect(0.5, 0.5, width - 1, height - 1, rx=10, fill="#fff", stroke="#dee2e6"),
         *parts,
     ]
@@ -109,7 +109,7 @@ def document(
     return element("svg", inside, xmlns="http://www.w3.org/2000/svg", viewBox=view, **size, role="img") + "\n"
 
 
-def _in_the_dark(sheet: str, dark: Mapping[str, str]) -> str:
+def _dark_mode_rules(sheet: str, dark: Mapping[str, str]) -> str:
     """Return the dark-mode CSS: every rule with a mapped colour, and rules for grey fills and strokes."""
 
     def darkened(rule: str) -> str:

@@ -23,7 +23,7 @@ from comity.formats.handshake import (
     prove,
 )
 from comity.formats.versions import SUPPORTED
-from comity.keyspaces.catalogue import FIRST_NUMBER
+from comity.keyspaces.catalogue import FIRST_GROUP_ID
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD, Forward, encode
 from comity.protocols.primary_backup import messages as primary_backup
 from comity.protocols.primary_backup.terms import MAX_EPOCH, make_term
@@ -84,7 +84,7 @@ def test_no_number_of_a_member_stops_a_keyspace_or_silences_another_node(tmp_pat
             ):
                 liar.says(0, KIND_CORE, raft.CODEC.encode(message))
             fenced = primary_backup.Fenced(make_term(MAX_EPOCH, 1))
-            liar.says(FIRST_NUMBER, KIND_CORE, primary_backup.CODEC.encode(fenced))
+            liar.says(FIRST_GROUP_ID, KIND_CORE, primary_backup.CODEC.encode(fenced))
             for other in honest:
                 batch = encode_batch(other.number, FAR, 1, 0, 2, [[b"SET", b"k", b"a lie"]])
                 liar.says(0, KIND_FORWARD, encode(Forward([batch])))

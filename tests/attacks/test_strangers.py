@@ -82,12 +82,12 @@ def test_a_forged_term_beyond_reach_leaves_the_leader_where_it_is(nodes: Nodes, 
 
 
 def test_a_forged_fence_silences_no_primary(nodes: Nodes) -> None:
-    from comity.keyspaces.catalogue import FIRST_NUMBER
+    from comity.keyspaces.catalogue import FIRST_GROUP_ID
     from comity.protocols.primary_backup.messages import Fenced
 
     assert nodes.all[0].call("KEYSPACE", "CREATE", "p", "REPLICATION", "primary-backup") == b"OK"
     until("the keyspace", lambda: nodes.all[0].call("SET", "p:k", "1") == b"OK")
-    forge(nodes, FIRST_NUMBER, Fenced(FAR), "primary-backup")
+    forge(nodes, FIRST_GROUP_ID, Fenced(FAR), "primary-backup")
     talk = nodes.all[0].talk()
     for _ in range(20):
         assert talk("SET", "p:k", "2") == b"OK"

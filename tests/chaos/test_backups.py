@@ -25,7 +25,7 @@ from tests.support.waiting import until
 
 import comity
 from comity.backup.archive import Archive
-from comity.backup.errors import when
+from comity.backup.errors import format_time
 from comity.backup.format import WHOLE
 from comity.backup.targets import target_at
 from comity.chaos.cluster import Cluster
@@ -147,7 +147,9 @@ def backed_up(spool: Path, *options: str) -> Iterator[Cluster]:
 
 def restored(at_ms: int, history: list[Write], data: Path) -> dict[str, Any]:
     """What `comity restore` has said, once the cluster that it made was found to be of one instant then."""
-    said: dict[str, Any] = json.loads(typed("restore", PLACE, "--at", when(at_ms), "--data", data, "--json"))
+    said: dict[str, Any] = json.loads(
+        typed("restore", PLACE, "--at", format_time(at_ms), "--data", data, "--json")
+    )
     with comity.open(str(data / "node-1")) as store:
         keys = store.execute("KEYS", "*")
         values = store.execute_many([("GET", key) for key in keys])

@@ -116,7 +116,9 @@ class Clients:
 @pytest.mark.soak
 def test_a_cluster_changes_to_tls_renews_its_certificates_and_goes_back(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
-    kept, password = pki_dir.begin(tmp_path / "secrets", "comity", {node: ["127.0.0.1"] for node in NODES})
+    kept, password = pki_dir.create_pki_directory(
+        tmp_path / "secrets", "comity", {node: ["127.0.0.1"] for node in NODES}
+    )
     for node in NODES:
         users = tmp_path / f"secrets/node-{node}" / tls.USERS
         closed, opened = "user default off resetpass -@all", "user default on nopass ~* &* +@all"

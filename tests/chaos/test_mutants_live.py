@@ -23,22 +23,22 @@ pytestmark = pytest.mark.soak
 
 SOON_S = 30.0
 BUGGY = """
-from comity.server.links import Link
+from comity.server.peer_client import PeerLink
 from comity.simulator.mutants import mutant_named
 from comity.simulator.mutants.mutation import inserted
 
-write = Link.write
+write = PeerLink.write
 
 
 def write_late(self, frame):
-    if 1 not in (self.own.node, self.peer):
+    if 1 not in (self.auth.node, self.peer):
         write(self, frame)
     elif not os.path.exists({cut!r}):
         parts = [bytes(part) for part in frame]
-        self.own.shell.loop.call_later({late_s}, lambda: self.current and write(self, parts))
+        self.auth.driver.loop.call_later({late_s}, lambda: self.current and write(self, parts))
 
 
-Link.write = write_late
+PeerLink.write = write_late
 if NODE == 1:
     bug = inserted(mutant_named({name!r}))
     bug.__enter__()

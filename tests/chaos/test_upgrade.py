@@ -80,8 +80,8 @@ def test_an_embedded_store_goes_on_to_the_newest_format_by_itself(earlier: Path)
         cluster.start()
         node.stop()
         with comity.open(str(node.data)) as store:
-            assert store.node.shell is not None
-            assert store.node.shell.host.context.format == SUPPORTED.newest
+            assert store.node.driver is not None
+            assert store.node.driver.host.context.format == SUPPORTED.newest
 
 
 @pytest.mark.parametrize("source", ["nothing.whl", "no-such-revision"])

@@ -39,12 +39,12 @@ OUTCOME = re.compile(r"^(PASSED|FAILED|ERROR) (tests/.*?)(?: - .*)?$", re.MULTIL
 def pytest_configure() -> None:
     """As a plugin: the clients that the fixtures make are comity's."""
     for module, own, pool, kinds in (
-        (redis, comity.Client, connections.ConnectionPool, connections.TRAVELLING),
+        (redis, comity.Client, connections.ConnectionPool, connections.FAILOVER_CLASSES),
         (
             redis.asyncio,
             comity.AsyncClient,
             async_connections.AsyncConnectionPool,
-            async_connections.TRAVELLING,
+            async_connections.FAILOVER_CLASSES,
         ),
     ):
         vars(module)["Redis"] = _adopting(own, pool, kinds, module.ConnectionPool)
@@ -54,7 +54,7 @@ def _adopting(own: Any, pool: Any, kinds: Any, plain: Any) -> type:
     def begin(self: Any, *args: Any, **given: Any) -> None:
         like: Any = given.get("connection_pool")
         if like.__class__ == plain and like.connection_class in kinds:
-            given["connection_pool"] = pool(like, Options.take(dict(like.connection_kwargs)))
+            given["connection_pool"] = pool(like, Options.extract(dict(like.connection_kwargs)))
         own.__init__(self, *args, **given)
 
     return type("Redis", (own,), {"__init__": begin})

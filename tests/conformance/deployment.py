@@ -148,7 +148,7 @@ class Deployment:
                 set(each.nodes) != set(each.view.everyone()) or each.view.joining or each.view.outgoing
                 for each in catalogue.keyspaces.values()
             )
-            busy = catalogue.wishes or catalogue.moves or moving
+            busy = catalogue.desired or catalogue.migrations or moving
             return catalogue.has(NAME) and not busy
 
         self.wait(lambda: all(settled(host.control) for host in self.cluster.hosts.values()), words, 60_000)

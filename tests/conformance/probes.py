@@ -10,7 +10,7 @@ from __future__ import annotations
 from tests.conformance.deployment import NAME
 from tests.support.backup_cluster import BackedUp, parsed
 
-from comity.backup.restore_online import renamed
+from comity.backup.restore_online import restore_commands
 
 TTL_MS = 500
 
@@ -204,10 +204,10 @@ def backup(db):
     taker = BackedUp(db.cluster)
     db("SET @saved-late b")
     image = taker.image(taker.moment())
-    if NAME in image.foreign:
+    if NAME in image.external:
         assert "`comity backup` hold no copy" in " ".join(map(str.strip, db(f"KEYSPACE EXPLAIN {NAME}")))
         raise IneffectiveError("EXPLAIN says that backups leave the keyspace out")
-    for commands in renamed(image, NAME, "restored"):
+    for commands in restore_commands(image, NAME, "restored"):
         for command in commands:
             taker.do(*command)
     assert db("MGET restored:saved-early restored:saved-late") == ["a", "b"]

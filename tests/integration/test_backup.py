@@ -12,7 +12,7 @@ from tests.support.real_nodes import RespConnection
 from tests.support.waiting import until
 
 import comity
-from comity.backup.errors import when
+from comity.backup.errors import format_time
 from comity.chaos.cluster import Cluster
 
 VALUES = {
@@ -64,7 +64,7 @@ def test_every_kind_of_keyspace_and_value_comes_back_from_a_backup_and_from_a_su
         wanted = looked_at(talk)
         assert "recovery points start at" in typed("backup", "start", *place, *url, "--spool", tmp_path)
         try:
-            before = when(json.loads(typed("backup", "status", *url, "--json"))["newest_ms"])
+            before = format_time(json.loads(typed("backup", "status", *url, "--json"))["newest_ms"])
             talk("SET", "later", "1")
             token = talk("COMITY.SESSION")
         finally:

@@ -14,7 +14,7 @@ import pytest
 from tests.support.local_cluster import free_base
 from tests.support.waiting import until
 
-from comity.server.datadir import user_of
+from comity.server.datadir import lock_holder
 
 PROJECT = Path(__file__).parents[2]
 
@@ -50,7 +50,7 @@ def test_nothing_stays_behind(end: str, environment: Path, tmp_path: Path) -> No
     said = b""
     while b"ready " not in said:
         said += os.read(terminal, 4096)
-    node = user_of(str(data / "node-1"))
+    node = lock_holder(str(data / "node-1"))
     assert node
     ENDS[end](make, terminal)
     if end != "a closed terminal":

@@ -18,7 +18,7 @@ from tests.support.real_nodes import running_cluster
 from tests.support.waiting import until
 
 from comity.ops.local.data_dir import places_in, runner_of
-from comity.server.datadir import user_of
+from comity.server.datadir import lock_holder
 
 KINDS = {
     "orders": "REPLICATION raft SHARDS 2",
@@ -49,11 +49,11 @@ def detached(data: Path, *flags: str) -> Iterator[int]:
     finally:
         comity("down", "--data", data)
     assert not runner_of(data)
-    assert not any(user_of(str(each)) for each in places_in(data).values())
+    assert not any(lock_holder(str(each)) for each in places_in(data).values())
 
 
 def damage(directory: Path) -> tuple[str, bytes]:
-    until("the end of the node", lambda: not user_of(str(directory)))
+    until("the end of the node", lambda: not lock_holder(str(directory)))
     segment = min(directory.glob("wal/*"))
     content = bytearray(segment.read_bytes())
     content[40] ^= 1

@@ -13,7 +13,7 @@ from tests.support.memory_cluster import Cluster
 from comity.backup.archive import Archive, newest
 from comity.backup.capture import BackupCapture
 from comity.backup.errors import TargetError
-from comity.backup.format import WHOLE, Name, Pack, Packer
+from comity.backup.format import WHOLE, Pack, Packer, PackName
 from comity.backup.image import Image
 from comity.backup.replay import replay
 from comity.node import Host
@@ -59,7 +59,7 @@ def parsed(data: bytes) -> list[Any]:
 class BackedUp:
     """Is the `Nodes` of its taker, too. unreached: nodes that work, and that it cannot ask."""
 
-    trouble = ""
+    last_error = ""
 
     def __init__(self, cluster: Cluster, key: bytes = b"") -> None:
         self.cluster = cluster
@@ -75,13 +75,13 @@ class BackedUp:
         cluster.run(100)
         self.taker = BackupCapture(self, list(map(str, cluster.hosts)), Packer("run", self._write), Progress)
 
-    def _write(self, name: Name, pack: Pack) -> None:
+    def _write(self, name: PackName, pack: Pack) -> None:
         self.shelf.put(str(name), self.archive.encode(str(name), pack))
 
-    def reach(self, addresses: Collection[str]) -> list[str]:
+    def connect_to(self, addresses: Collection[str]) -> list[str]:
         return [str(node) for node in sorted(self.cluster.hosts.keys() - self.unreached)]
 
-    def ask(self, requests: Mapping[str, Request], kind: Any, within_s: float = 1.0) -> dict[str, Any]:
+    def request(self, requests: Mapping[str, Request], kind: Any, within_s: float = 1.0) -> dict[str, Any]:
         found = {}
         for address, request in self._draw.sample(list(requests.items()), len(requests)):
             self.between()
@@ -103,7 +103,7 @@ class BackedUp:
     def now_s(self) -> float:
         return self.cluster.now_ns / 1e9
 
-    def rest(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
         self.cluster.run(round(1000 * seconds))
 
     def do(self, *command: bytes | str | int) -> Any:
@@ -115,24 +115,24 @@ class BackedUp:
     def once(self) -> bool:
         """Whether that gave a whole moment."""
         self.cluster.run(110)
-        taken = self.taker.take() and not self.taker.trouble
+        taken = self.taker.capture() and not self.taker.last_error
         for _ in range(50):
             self.taker.step()
         return taken
 
-    def moment(self) -> Name:
+    def moment(self) -> PackName:
         """The next whole one."""
-        assert any(self.once() for _ in range(60)), self.taker.trouble
+        assert any(self.once() for _ in range(60)), self.taker.last_error
         name = newest(self.archive.listing(), NEVER, WHOLE)
         assert name is not None
         return name
 
-    def image(self, name: Name) -> Image:
+    def image(self, name: PackName) -> Image:
         return replay(self.archive, self.archive.listing(), name, MemoryEngine())
 
 
 def held(image: Image) -> dict[bytes, Any]:
     """All keys, each of which comes once."""
-    pairs = [(key, cell[0]) for name in image.placed for _, key, cell in image.cells(name)]
+    pairs = [(key, cell[0]) for name in image.shard_maps for _, key, cell in image.cells(name)]
     assert len(pairs) == len(dict(pairs))
     return dict(pairs)

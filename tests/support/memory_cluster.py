@@ -8,7 +8,7 @@ from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.creation import KeyspaceSpec
 from comity.node import Host, HostConfig, Job, KeyspaceConfig, NodeLimits, Turn, WriteAheadLog
 from comity.node.runtime.turn import EngineCall
-from comity.placement import NOWHERE, Machine
+from comity.placement import UNLABELLED, Machine
 from comity.protocols import load
 from comity.replica import Member
 from comity.simulator.runtime.external_backend import SimulatedEngine, execute_call
@@ -107,7 +107,7 @@ class Cluster:
         """What a node tells of itself."""
         if self.zones:
             return Machine({"zone": self.zones[node - 1]})
-        return Machine(cluster=f"host{node}:7") if self.clustered else NOWHERE
+        return Machine(cluster=f"host{node}:7") if self.clustered else UNLABELLED
 
     def kill(self, node: int) -> None:
         """A crash: what was written to the journal stays, what the engine had not synced goes."""

@@ -40,10 +40,10 @@ def told(addresses: str) -> tuple[bool, list[dict[str, Any]]]:
         shell = SimpleNamespace(
             loop=loop,
             note=lambda event, **fields: notes.append(fields),
-            tell=lambda stimulus, *given: stimulus(*given),
+            deliver=lambda stimulus, *given: stimulus(*given),
         )
         teller = notifier.AlertNotifier("shop", cast("HostLoop", shell))
-        teller.tell(addresses, json.dumps(MESSAGE).encode(), done.set_result)
+        teller.notify(addresses, json.dumps(MESSAGE).encode(), done.set_result)
         return await asyncio.wait_for(done, 20)
 
     return asyncio.run(main()), notes

@@ -17,7 +17,7 @@ from comity.node import DriverHooks, Host, HostConfig, WriteAheadLog
 from comity.node.runtime.alert_rules import RULES
 from comity.node.status.alert_manager import LEADERLESS
 from comity.node.status.cluster import Resources
-from comity.observe.metrics import described
+from comity.observe.metrics import describe_metrics
 from comity.protocols import load
 from comity.replica import Member
 from comity.store.engines.memory import MemoryEngine
@@ -82,7 +82,7 @@ def metrics() -> str:
     host = Host(config, WriteAheadLog.recover([]), MemoryEngine(), load(), 1, hooks=hooks)
     rows = [
         f"| `{name}` | {kind} | {', '.join(f'`{label}`' for label in labels)} | {text} |"
-        for name, kind, labels, text in described(host)
+        for name, kind, labels, text in describe_metrics(host)
     ]
     before, _, rest = METRICS.read_text().partition(ABOVE)
     return before + ABOVE + "\n".join(rows) + "\n" + BELOW + rest.partition(BELOW)[2]

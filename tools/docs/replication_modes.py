@@ -14,8 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from comity.keyspaces.explain import explain, span
-from comity.keyspaces.options import LEVELS, checked_options, chosen_level, usual_replicas
+from comity.keyspaces.explain import explain, format_range
+from comity.keyspaces.options import LEVELS, checked_options, chosen_level, default_replicas
 from comity.protocols import load
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -52,7 +52,7 @@ def explained(kind: str) -> dict[str, Any]:
     name, words = KINDS[kind]
     protocol = load()[name]
     options = checked_options(protocol, words)
-    replicas = usual_replicas(protocol)
+    replicas = default_replicas(protocol)
     return explain("", protocol, options, chosen_level(protocol, options, replicas, None), replicas)
 
 
@@ -79,7 +79,7 @@ def promises() -> str:
             found["pacelc"],
             f"{here['read_quorum']}, {here['write_quorum']}",
             str(found["crash_faults"]),
-            f"{span(here['read_round_trips'])}, {span(here['write_round_trips'])}",
+            f"{format_range(here['read_round_trips'])}, {format_range(here['write_round_trips'])}",
             *sides,
             bound if loss["possible"] else "no",
         )
@@ -105,7 +105,7 @@ def levels() -> str:
             if level not in found["at"]:
                 return "–"
             here = found["at"][level]
-            return f"{span(here['read_round_trips'])}, {SERVED[here['minority']['reads']]}"
+            return f"{format_range(here['read_round_trips'])}, {SERVED[here['minority']['reads']]}"
 
         return tuple(cell(level) for level in LEVELS)
 

@@ -18,11 +18,11 @@ from typing import TypeVar
 import msgspec
 from xxhash import xxh3_128
 
-from comity.backup.errors import BackupError, DamageError, when
-from comity.backup.format import DATA, WHOLE, Name, Pack, name_of
+from comity.backup.errors import BackupError, DamageError, format_time
+from comity.backup.format import DATA, WHOLE, Pack, PackName, parse_pack_name
 from comity.backup.targets import Target
 from comity.formats.versions import SUPPORTED
-from comity.security.ciphers import KEY_BYTES, START_BYTES, Cipher, WrongKeyError
+from comity.security.ciphers import KEY_BYTES, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -30,15 +30,15 @@ else:
     from backports import zstd
 
 LABEL = "label"
-PLAIN, SEALED = b"comity back-up 1 plain", b"comity back-up 1 sealed"
+PLAIN, ENCRYPTED = b"comity back-up 1 plain", b"comity back-up 1 sealed"
 CHECKSUM_BYTES = 16
-MOST_BYTES = 1 << 30
+MAX_BODY_BYTES = 1 << 30
 """The limit on a decompressed body. A pack may end with the largest entry or value that a node accepts."""
-AHEAD = 8
+PREFETCH_PACKS = 8
 GAP_MS = 5000
 """Recovery points that are at least this far apart are reported as having a gap between them."""
 
-Kept = TypeVar("Kept")
+T = TypeVar("T")
 
 
 def _checksum(name: str, data: bytes | memoryview) -> bytes:
@@ -52,10 +52,10 @@ def is_intact(name: str, data: bytes) -> bool:
     return _checksum(name, memoryview(data)[:-CHECKSUM_BYTES]) == data[-CHECKSUM_BYTES:]
 
 
-def passing_cipher() -> Cipher:
+def ephemeral_cipher() -> Cipher:
     """Return a cipher with random keys, for temporary data that only this process reads."""
     draw = secrets.token_bytes
-    return Cipher({1: draw(KEY_BYTES)}, draw(2 * KEY_BYTES), draw(START_BYTES))
+    return Cipher({1: draw(KEY_BYTES)}, draw(2 * KEY_BYTES), draw(NONCE_PREFIX_BYTES))
 
 
 class Archive:
@@ -65,32 +65,36 @@ class Archive:
         self.target = target
         self.url = target.url
         own = blake2b(key=key, person=b"comity back-up").digest()
-        self._cipher = Cipher({1: own[:KEY_BYTES]}, own, secrets.token_bytes(START_BYTES)) if key else None
+        self._cipher = (
+            Cipher({1: own[:KEY_BYTES]}, own, secrets.token_bytes(NONCE_PREFIX_BYTES)) if key else None
+        )
 
     def encode(self, name: str, value: object) -> bytes:
         """Serialize, compress, encrypt and checksum `value` as the object `name`."""
         body = zstd.compress(msgspec.msgpack.encode(value), 1)
-        data = b"\n".join((SEALED, self._cipher.seal(body, name.encode())) if self._cipher else (PLAIN, body))
+        data = b"\n".join(
+            (ENCRYPTED, self._cipher.encrypt(body, name.encode())) if self._cipher else (PLAIN, body)
+        )
         return data + _checksum(name, data)
 
-    def _read(self, name: str, kind: type[Kept]) -> Kept | None:
+    def _read(self, name: str, kind: type[T]) -> T | None:
         data, place = self.target.get(name), f"{self.url}/{name}"
         if data is None:
             return None
         if not is_intact(name, data):
             raise DamageError(f"{place} is corrupt: checksum mismatch")
         form, _, body = data[:-CHECKSUM_BYTES].partition(b"\n")
-        if form != (SEALED if self._cipher else PLAIN):
+        if form != (ENCRYPTED if self._cipher else PLAIN):
             reasons = {
-                SEALED: "is encrypted; pass its key with --encryption-key",
+                ENCRYPTED: "is encrypted; pass its key with --encryption-key",
                 PLAIN: (
                     "is not encrypted, but a key was given; omit --encryption-key if you trust this backup"
                 ),
             }
             raise BackupError(f"{place} {reasons.get(form, 'was written by a newer version of comity')}")
         try:
-            body = self._cipher.open(body, name.encode()) if self._cipher else body
-            return msgspec.msgpack.decode(zstd.ZstdDecompressor().decompress(body, MOST_BYTES), type=kind)
+            body = self._cipher.decrypt(body, name.encode()) if self._cipher else body
+            return msgspec.msgpack.decode(zstd.ZstdDecompressor().decompress(body, MAX_BODY_BYTES), type=kind)
         except WrongKeyError:
             raise BackupError(f"{place} was encrypted with another key, or was tampered with") from None
         except (zstd.ZstdError, msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -105,15 +109,15 @@ class Archive:
             )
         self.target.put(LABEL, self.encode(LABEL, cluster))
 
-    def listing(self) -> dict[Name, int]:
+    def listing(self) -> dict[PackName, int]:
         """Return the names of all packs, in order, with their sizes."""
         label = self._read(LABEL, str)
-        found = {name: size for text, size in self.target.sizes().items() if (name := name_of(text))}
+        found = {name: size for text, size in self.target.sizes().items() if (name := parse_pack_name(text))}
         if label is None and not found:
             raise BackupError(f"no backup found at {self.url}; start one with `comity backup start`")
         return dict(sorted(found.items()))
 
-    def pack(self, name: Name) -> Pack:
+    def pack(self, name: PackName) -> Pack:
         """Fetch and decode one pack."""
         pack = self._read(str(name), Pack)
         if pack is None:
@@ -122,17 +126,17 @@ class Archive:
             raise BackupError(objection)
         return pack
 
-    def packs(self, names: Sequence[Name]) -> Iterator[Pack]:
+    def packs(self, names: Sequence[PackName]) -> Iterator[Pack]:
         """Yield the packs in order, prefetching in parallel."""
-        with ThreadPoolExecutor(AHEAD) as pool:
+        with ThreadPoolExecutor(PREFETCH_PACKS) as pool:
             coming: deque[Future[Pack]] = deque()
             for name in names:
                 coming.append(pool.submit(self.pack, name))
-                if len(coming) >= AHEAD:
+                if len(coming) >= PREFETCH_PACKS:
                     yield coming.popleft().result()
             yield from (each.result() for each in coming)
 
-    def check(self, names: Sequence[Name], advance: Callable[[int, int], None]) -> None:
+    def check(self, names: Sequence[PackName], advance: Callable[[int, int], None]) -> None:
         """Read every listed pack, and fail if one is corrupt or a pack number is missing."""
         for before, name in pairwise(names):
             if before.run == name.run and before.number + 1 != name.number:
@@ -140,7 +144,7 @@ class Archive:
         for done, _ in enumerate(self.packs(names), 1):
             advance(done, len(names))
 
-    def needed(self, names: Iterable[Name], moment: Name, first: int) -> list[Name]:
+    def packs_needed(self, names: Iterable[PackName], moment: PackName, first: int) -> list[PackName]:
         """Return the packs from number `first` up to a recovery point. Fails if one is missing."""
         known = {name.number: name for name in names if name.run == moment.run}
         for number in range(first, moment.number):
@@ -148,19 +152,19 @@ class Archive:
                 old = " or past the retention period" if number < min(known) else ""
                 raise DamageError(
                     f"{self.url}/{moment.run}-{number:010d}-* is missing{old}, and recovery point "
-                    f"{when(moment.at_ms)} needs it; `comity backup status {self.url}` lists the "
+                    f"{format_time(moment.at_ms)} needs it; `comity backup status {self.url}` lists the "
                     "available recovery points"
                 )
         return [*(known[number] for number in range(first, moment.number)), moment]
 
 
-def newest(names: Iterable[Name], at_ms: int, *kinds: str) -> Name | None:
+def newest(names: Iterable[PackName], at_ms: int, *kinds: str) -> PackName | None:
     """Return the latest recovery point of these kinds at or before `at_ms`."""
     fitting = (name for name in names if name.kind in kinds and name.at_ms <= at_ms)
     return max(fitting, key=lambda name: name.at_ms, default=None)
 
 
-def spans(names: Iterable[Name]) -> list[tuple[int, int]]:
+def restorable_spans(names: Iterable[PackName]) -> list[tuple[int, int]]:
     """Return the time ranges that complete recovery points cover, judging by the sorted pack names."""
     found: list[tuple[int, int]] = []
     last, unbroken = ("", 0), 0
@@ -174,7 +178,7 @@ def spans(names: Iterable[Name]) -> list[tuple[int, int]]:
     return found
 
 
-def expired(names: Sequence[Name], horizon_ms: int, run: str) -> list[Name]:
+def expired(names: Sequence[PackName], horizon_ms: int, run: str) -> list[PackName]:
     """Return the packs that no recovery point since `horizon_ms` needs. `run` is the current backup run."""
     oldest = newest(names, horizon_ms, WHOLE)
     firsts: dict[str, int] = {}

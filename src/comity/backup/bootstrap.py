@@ -18,10 +18,10 @@ from msgspec.structs import replace
 
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
-from comity.backup.replay import Advance
+from comity.backup.replay import ProgressCallback
 from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue as definition
-from comity.keyspaces.catalogue import Catalogue, DesiredState, decided, with_groups
+from comity.keyspaces.catalogue import Catalogue, DesiredState, with_decision, with_groups
 from comity.keyspaces.options import is_lattice
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
@@ -43,30 +43,34 @@ INDEXES_PER_S = 1 << 12
 """An upper bound on a log's average growth rate. A log that starts at this rate times the Unix time is ahead
 of every older log.
 """
-AT_ONCE, AT_ONCE_BYTES = 1000, 512 << 10
-PATIENCE_NS = 600 * 10**9
+BATCH_COMMANDS, BATCH_BYTES = 1000, 512 << 10
+REQUEST_TIMEOUT_NS = 600 * 10**9
 
 
-def successor(image: Image, node: int, version: int) -> Catalogue:
+def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
     """Return the new cluster's catalogue, with every group on one node and no migrations.
 
     Groups keep their desired replica counts and grow as members are added. Plugin protocols are replaced by
     Raft, because their source may be missing and they may not support membership changes.
     """
     old, alone, known = image.catalogue, (node,), load()
-    placed = {name: each for name, each in old.placed().items() if image.engines or name not in image.foreign}
+    placed = {
+        name: each
+        for name, each in old.shard_maps().items()
+        if image.adopt_external or name not in image.external
+    }
     used = {number for shards in placed.values() for number in shards.groups}
     shift = (
         old.numbers
         + SKIPPED_GROUPS
-        - (min(used - {0}, default=definition.FIRST_NUMBER) - definition.FIRST_NUMBER)
+        - (min(used - {0}, default=definition.FIRST_GROUP_ID) - definition.FIRST_GROUP_ID)
     )
     groups = {
         name: replace(
             group if group.replication in known else replace(group, replication="raft", options={}),
             number=group.number + shift,
             nodes=alone,
-            founders=alone,
+            initial_nodes=alone,
             view=View(1, alone),
             altered=0,
             floor=(),
@@ -83,49 +87,49 @@ def successor(image: Image, node: int, version: int) -> Catalogue:
         settings={name: value for name, value in old.settings.items() if name not in (OF, RUN)},
         libraries=old.libraries,
         users=old.users,
-        guarded=bool(old.users),
+        acl_enforced=bool(old.users),
         shards={
             name: replace(shards, groups=tuple(number and number + shift for number in shards.groups))
             for name, shards in placed.items()
         },
-        kept=old.kept,
-        asked=old.asked,
+        dropped_with_keys=old.dropped_with_keys,
+        requested_shards=old.requested_shards,
     )
     for name in [group.name for number, group in image.groups.items() if number and group.fixed]:
         wanted = DesiredState(replication="raft", level=LINEARIZABLE, replicas=1)
         catalogue, numbers = with_groups(catalogue, name, wanted, [alone])
-        shards = {**catalogue.shards, name: replace(image.placed[name], groups=numbers)}
-        catalogue = definition.changed(replace(catalogue, shards=shards), name, replicas=3)
+        shards = {**catalogue.shards, name: replace(image.shard_maps[name], groups=numbers)}
+        catalogue = definition.with_group_fields(replace(catalogue, shards=shards), name, replicas=3)
     return catalogue
 
 
-def found(
-    image: Image, settings: ServerConfig, record: list[Line], advance: Advance = lambda *_: None
+def bootstrap_cluster(
+    image: Image, settings: ServerConfig, record: list[Line], advance: ProgressCallback = lambda *_: None
 ) -> dict[str, int]:
     """Restore an image into the new data directory in `settings`. Return the key count of each keyspace.
 
     `record` describes the restore for the audit log. Raises `BackupError`, `StartError` and `OSError`.
     """
-    settings = replace(settings, admin="", bounds={"request_deadline_ns": PATIENCE_NS})
-    return uvloop.run(_found(image, settings, record, advance))
+    settings = replace(settings, admin="", bounds={"request_deadline_ns": REQUEST_TIMEOUT_NS})
+    return uvloop.run(_bootstrap(image, settings, record, advance))
 
 
-async def _found(
-    image: Image, settings: ServerConfig, record: list[Line], advance: Advance
+async def _bootstrap(
+    image: Image, settings: ServerConfig, record: list[Line], advance: ProgressCallback
 ) -> dict[str, int]:
     node = Node(settings, lambda *_, **__: None)
     try:
-        _begin(node, image, record)
+        _write_initial_state(node, image, record)
     finally:
         await node.close()
     node = Node(settings, lambda *_, **__: None)
     try:
         shell = await node.open(listen=False)
-        await node.serving()
-        counts, total = dict.fromkeys(image.placed, 0), sum(map(image.count, image.placed))
-        for name in image.placed:
-            for keys, commands in _portions(image, name):
-                await _bring(shell, shell.host.directory.of_key(commands[0][1]), commands)
+        await node.wait_until_ready()
+        counts, total = dict.fromkeys(image.shard_maps, 0), sum(map(image.count, image.shard_maps))
+        for name in image.shard_maps:
+            for keys, commands in _batches(image, name):
+                await _load_batch(shell, shell.host.directory.of_key(commands[0][1]), commands)
                 counts[name] += keys
                 advance(sum(counts.values()), total)
         await node.stop()
@@ -134,11 +138,13 @@ async def _found(
     return counts
 
 
-def _begin(node: Node, image: Image, record: list[Line]) -> None:
+def _write_initial_state(node: Node, image: Image, record: list[Line]) -> None:
     """Write the metadata group's initial state, the cluster key and the first audit records."""
-    host, control = node.read(), image.machines[0]
+    host, control = node.open_offline(), image.machines[0]
     index = max(int(time.time()) * INDEXES_PER_S, control.applied + (1 << 32))
-    catalogue = decided(successor(image, node.settings.node, index), record[0].at_ms, record[0].what)
+    catalogue = with_decision(
+        restored_catalogue(image, node.settings.node, index), record[0].at_ms, record[0].what
+    )
     meta = replace(
         EMPTY,
         version=SUPPORTED.newest,
@@ -150,21 +156,21 @@ def _begin(node: Node, image: Image, record: list[Line]) -> None:
     host.jobs.engine.write([(layout.meta_key(0), encode_meta(meta))])
     host.jobs.engine.sync()
     secret = ClusterKeyFile()
-    secret.keep_in(node.settings.data)
+    secret.use_directory(node.settings.data)
     secret.write(catalogue.cluster_key)
     audit = AuditLog(str(Path(node.settings.data, "audit")), cipher=node.cipher())
     audit.append(record)
     audit.close()
 
 
-def _portions(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[bytes]]]]:
+def _batches(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[bytes]]]]:
     """Yield batches of restore commands for one group each, as (number of new keys, commands)."""
     commands: list[list[bytes]] = []
     keys, size, last = 0, 0, None
     for machine, key, cell in image.cells(keyspace):
         keys += 1
         for args in copy_commands(key, cell):
-            if commands and (machine is not last or len(commands) >= AT_ONCE or size >= AT_ONCE_BYTES):
+            if commands and (machine is not last or len(commands) >= BATCH_COMMANDS or size >= BATCH_BYTES):
                 yield keys, commands
                 commands, keys, size = [], 0, 0
             commands.append(args)
@@ -173,7 +179,7 @@ def _portions(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[byte
         yield keys, commands
 
 
-async def _bring(shell: AsyncioDriver, served: GroupHandle, commands: list[list[bytes]]) -> None:
+async def _load_batch(shell: AsyncioDriver, served: GroupHandle, commands: list[list[bytes]]) -> None:
     if is_lattice(served.protocol):
         commands = [each for args in commands for each in as_element_commands(args)]
     replies: list[bytes] = []
@@ -184,7 +190,7 @@ async def _bring(shell: AsyncioDriver, served: GroupHandle, commands: list[list[
         if len(replies) >= len(commands):
             answered.set()
 
-    refusal = shell.tell(submit, served, commands, told, new_session(served.context))
+    refusal = shell.deliver(submit, served, commands, told, new_session(served.context))
     while not (refusal or answered.is_set()):
         refusal = (shell.fatal or shell.host.disk.reason).encode()
         with suppress(TimeoutError):

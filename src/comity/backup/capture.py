@@ -11,8 +11,8 @@ from collections.abc import Callable, Collection
 from comity.backup.format import GroupManifest, Packer, RestorePoint
 from comity.backup.gaps import cut_off_replicas, warning_for
 from comity.backup.keyed_copy import RegisterCopy
-from comity.backup.log_copy import LogCopy, instant
-from comity.backup.node_client import Nodes, alike
+from comity.backup.log_copy import LogCopy, barrier_position
+from comity.backup.node_client import Nodes, same_request
 from comity.node.runtime.backup_messages import (
     Fetch,
     Fetched,
@@ -26,15 +26,15 @@ from comity.node.runtime.backup_messages import (
     ResumeWrites,
 )
 
-GREETING_S = 0.3
-HOLD_S = 0.035
+POLL_TIMEOUT_S = 0.3
+BARRIER_TIMEOUT_S = 0.035
 """Nodes that have not reached the barrier by then are left out. The others resume after 50 ms regardless."""
-PAUSE_S, PAUSES = 0.01, 50
+PAUSE_S, MAX_PAUSES = 0.01, 50
 """The pause between polls for entries that are not committed yet, and the maximum number of pauses."""
-REGISTERS_S = 2.0
-PARTIAL_S = 3.0
+KEYED_COPY_TIMEOUT_S = 2.0
+PARTIAL_AFTER_S = 3.0
 """After this long without a complete recovery point, points with lagging groups are stored too."""
-SAMPLES = 4
+MAX_SAMPLES = 4
 
 
 class BackupCapture:
@@ -49,12 +49,12 @@ class BackupCapture:
         self.nodes, self.seeds, self.packer, self.progress = nodes, seeds, packer, progress
         self.dismissed = False
         """Whether the nodes that last responded are configured for another backup run, or for none."""
-        self.trouble = ""
+        self.last_error = ""
         """Why the last recovery point was incomplete."""
         self.warning = ""
         """Why the last recovery point may miss acknowledged writes of a leaderless keyspace."""
-        self._whole_s = nodes.now_s()
-        self._news = 0
+        self._last_complete_s = nodes.now_s()
+        self._next_version = 0
         """The lowest catalogue version for which nodes should send their list of groups."""
         self._addresses: dict[int, str] = {}
         self._known: dict[str, int] = {}
@@ -67,7 +67,7 @@ class BackupCapture:
     def _copies(self) -> dict[int, LogCopy | RegisterCopy]:
         return {**self._logs, **self._registers}
 
-    def greet(self) -> dict[str, Greeting]:
+    def poll_nodes(self) -> dict[str, Greeting]:
         """Report progress to all nodes. Return the replies of those that take part in this run, by
         address.
         """
@@ -77,23 +77,23 @@ class BackupCapture:
             *(at for node, at in self._addresses.items() if at and node not in seeded),
         }
         fetched = {number: log.position[1] for number, log in self._logs.items()}
-        request = GetCatalogue(self.packer.run, self._news, fetched, self.progress())
-        told: dict[str, Greeting] = self.nodes.ask(
-            alike(self.nodes.reach(addresses), request), Greeting, GREETING_S
+        request = GetCatalogue(self.packer.run, self._next_version, fetched, self.progress())
+        told: dict[str, Greeting] = self.nodes.request(
+            same_request(self.nodes.connect_to(addresses), request), Greeting, POLL_TIMEOUT_S
         )
         self._known |= {at: each.node for at, each in told.items()}
         ours = {at: each for at, each in told.items() if each.run == self.packer.run}
         self.dismissed = not ours if told else self.dismissed
         return ours
 
-    def _adopt(self, told: Collection[Greeting]) -> None:
+    def _update_groups(self, told: Collection[Greeting]) -> None:
         newest = max(told, key=lambda each: (each.version, each.groups is not None))
         self._addresses = newest.addresses
         if newest.groups is None:
             return
         known = [self._groups, *(each.groups or {} for each in told)]  # Not every node has each charter.
         fixed = {number: group for groups in known for number, group in groups.items() if group.fixed}
-        self._news, self._groups = newest.version + 1, fixed | newest.groups
+        self._next_version, self._groups = newest.version + 1, fixed | newest.groups
         self._logs = {
             number: self._logs.get(number) or LogCopy(number, self.nodes, self.packer)
             for number, group in self._groups.items()
@@ -105,21 +105,23 @@ class BackupCapture:
             if group.holders
         }
 
-    def take(self) -> bool:
+    def capture(self) -> bool:
         """Try to capture a recovery point. Return False if the next attempt should follow soon."""
-        nodes, present = self.nodes, self.greet()
+        nodes, present = self.nodes, self.poll_nodes()
         if not present:
-            self.trouble = f"no node is available ({nodes.trouble})"
-            return nodes.now_s() > self._whole_s + PARTIAL_S
-        self._adopt(present.values())
+            self.last_error = f"no node is available ({nodes.last_error})"
+            return nodes.now_s() > self._last_complete_s + PARTIAL_AFTER_S
+        self._update_groups(present.values())
         since_ms = nodes.wall_ms()
         standings = self._barrier(present)
         cut_ms = nodes.wall_ms() + 1
         for number, log in self._logs.items():
             of_group = {at: told[number] for at, told in standings.items() if number in told}
             by_node = {present[at].node: standing for at, standing in of_group.items()}
-            log.aim(instant(self._groups[number], by_node, alone=len(self._logs) == 1), of_group)
-        until_s = nodes.now_s() + REGISTERS_S
+            log.set_target(
+                barrier_position(self._groups[number], by_node, alone=len(self._logs) == 1), of_group
+            )
+        until_s = nodes.now_s() + KEYED_COPY_TIMEOUT_S
         places = {each.node: at for at, each in present.items()}
         cut_off: dict[int, tuple[int, ...]] = {}
         for number, copy in self._registers.items():
@@ -129,14 +131,16 @@ class BackupCapture:
         at_ms = nodes.wall_ms() + 1 if self._registers else cut_ms
         self._fetch()
         # A restarted node may have reused an index for another entry, and a new group may have keys.
-        after = self.greet()
+        after = self.poll_nodes()
         lives = all(at in after and after[at].incarnation == present[at].incarnation for at in standings)
         # A partitioned node may still list groups that were deleted.
-        recent = [standings.get(at, {}) for at, each in after.items() if each.version + 1 >= self._news]
+        recent = [
+            standings.get(at, {}) for at, each in after.items() if each.version + 1 >= self._next_version
+        ]
         if unknown := any(told.keys() - self._logs.keys() for told in recent):
-            self._news -= 1
+            self._next_version -= 1
         if unknown or not (standings and lives):
-            self.trouble = "nodes are responding too slowly, or keyspaces are being created or dropped"
+            self.last_error = "nodes are responding too slowly, or keyspaces are being created or dropped"
             return False
         if any((each.groups or {}).keys() - self._groups.keys() for each in after.values()):
             return False
@@ -151,61 +155,65 @@ class BackupCapture:
     def _barrier(self, present: Collection[str]) -> dict[str, dict[int, LogPosition]]:
         held = dict.fromkeys(present, True)
         if len(self._logs) > 1:
-            held = self.nodes.ask(alike(present, PauseWrites()), bool, HOLD_S)
-        told = self.nodes.ask(alike(present, ResumeWrites()), dict[int, LogPosition], GREETING_S)
+            held = self.nodes.request(same_request(present, PauseWrites()), bool, BARRIER_TIMEOUT_S)
+        told = self.nodes.request(
+            same_request(present, ResumeWrites()), dict[int, LogPosition], POLL_TIMEOUT_S
+        )
         return {at: standings for at, standings in told.items() if held.get(at)}
 
     def _fetch(self) -> None:
         """Fetch every log up to its target position, pausing only briefly for uncommitted entries."""
         sampled = pauses = 0
         for log in self._logs.values():
-            sampled += sampled < SAMPLES and log.sample()
-        while pauses < PAUSES and (behind := [log for log in self._logs.values() if log.behind]):
+            sampled += sampled < MAX_SAMPLES and log.sample()
+        while pauses < MAX_PAUSES and (behind := [log for log in self._logs.values() if log.behind]):
             wanted: dict[str, dict[int, tuple[Position, int]]] = defaultdict(dict)
             for log in behind:
                 wanted[log.sources[0]][log.number] = log.position, log.goal[1]
-            told: dict[str, Fetched] = self.nodes.ask(
+            told: dict[str, Fetched] = self.nodes.request(
                 {at: Fetch(each) for at, each in wanted.items()}, Fetched
             )
             answers = [told.get(log.sources[0], {}).get(log.number, []) for log in behind]
             for log, entries in zip(behind, answers, strict=True):
-                log.take(entries)
+                log.on_entries(entries)
             if all(entries == [] for entries in answers):
                 pauses += 1
                 for log in behind:  # Followers learn the commit index late, so try another replica.
                     log.sources.append(log.sources.pop(0))
-                self.nodes.rest(PAUSE_S)
+                self.nodes.sleep(PAUSE_S)
         for log in self._logs.values():
-            log.give_up()
+            log.on_fetch_timeout()
 
     def _pack(self, moment: RestorePoint) -> bool:
         now_s = self.nodes.now_s()
         behind = sorted(
-            {share.group.name.partition(":")[0] for share in moment.shares.values() if not share.exact}
+            {share.group.name.partition(":")[0] for share in moment.groups.values() if not share.exact}
         )
-        copying = any(copy.base is None and copy.renews for copy in self._copies.values())
+        copying = any(copy.base is None and copy.snapshot_pending for copy in self._copies.values())
         why = "snapshots are in progress" if copying else "too few nodes respond in time"
-        self.trouble = f"{why}: keyspace {', '.join(behind[:10])}" if behind else ""
-        if behind and (now_s < self._whole_s + PARTIAL_S or moment.shares[0].base is None):
+        self.last_error = f"{why}: keyspace {', '.join(behind[:10])}" if behind else ""
+        if behind and (now_s < self._last_complete_s + PARTIAL_AFTER_S or moment.groups[0].base is None):
             return False
-        starts = [copy.base or copy.renewal for copy in self._copies.values()]
+        starts = [copy.base or copy.snapshot for copy in self._copies.values()]
         self.packer.end_with(moment, min(start.first for start in starts if start is not None))
-        self.warning = warning_for(moment.shares.values())
+        self.warning = warning_for(moment.groups.values())
         if not behind:
-            self._whole_s = now_s
+            self._last_complete_s = now_s
         return True
 
-    def renew(self) -> None:
+    def request_snapshots(self) -> None:
         """Schedule a new snapshot of every group."""
         for copy in self._copies.values():
-            copy.renew()
+            copy.request_snapshot()
 
     def step(self) -> int | None:
         """Fetch the next piece of a snapshot. Return its size in bytes, or None if no snapshot is pending."""
         copy = self._renewing
-        if copy is None or not copy.renews or copy.number not in self._groups:
-            waiting = [each for each in self._copies.values() if each.renews]
+        if copy is None or not copy.snapshot_pending or copy.number not in self._groups:
+            waiting = [each for each in self._copies.values() if each.snapshot_pending]
             copy = self._renewing = min(waiting, key=lambda each: each.base is not None, default=None)
         # A node serves one log snapshot at a time, but can scan leaderless keyspaces alongside it.
-        copy = next((each for each in self._registers.values() if each.base is None and each.renews), copy)
+        copy = next(
+            (each for each in self._registers.values() if each.base is None and each.snapshot_pending), copy
+        )
         return None if copy is None else copy.step()

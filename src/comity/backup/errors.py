@@ -17,6 +17,6 @@ class DamageError(BackupError):
     """The backup is corrupt or incomplete, and nothing is restored from it."""
 
 
-def when(at_ms: int) -> str:
+def format_time(at_ms: int) -> str:
     """Format Unix milliseconds as UTC, in the form that `--at` accepts."""
     return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d %H:%M:%S}.{at_ms % 1000:03d}"

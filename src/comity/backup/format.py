@@ -21,7 +21,7 @@ WHOLE, PARTIAL, DATA = "whole", "partial", "data"
 _NAME = re.compile(r"(\w{1,40})-(\d{10})-(\d{1,10})-(\d{1,14})\.(whole|partial|data)")
 
 
-class Name(NamedTuple):
+class PackName(NamedTuple):
     """The name of a pack, which alone determines what can be restored and what has expired.
 
     `at_ms` is the time of the pack's recovery point, or 0 if it has none.
@@ -37,10 +37,10 @@ class Name(NamedTuple):
         return f"{self.run}-{self.number:010d}-{self.first}-{self.at_ms}.{self.kind}"
 
 
-def name_of(text: str) -> Name | None:
+def parse_pack_name(text: str) -> PackName | None:
     """Parse an object name, or return None if it is not the name of a pack."""
     found = _NAME.fullmatch(text)
-    return Name(found[1], int(found[2]), int(found[3]), int(found[4]), found[5]) if found else None
+    return PackName(found[1], int(found[2]), int(found[3]), int(found[4]), found[5]) if found else None
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
@@ -114,7 +114,7 @@ class RestorePoint(msgspec.Struct, frozen=True, array_like=True):
     since_ms: int
     cut_ms: int
     at_ms: int
-    shares: dict[int, GroupManifest]
+    groups: dict[int, GroupManifest]
 
 
 class Pack(msgspec.Struct, frozen=True, array_like=True):
@@ -128,7 +128,7 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
 class Packer:
     """Collects records into packs, and passes each finished pack to `write`."""
 
-    def __init__(self, run: str, write: Callable[[Name, Pack], None]) -> None:
+    def __init__(self, run: str, write: Callable[[PackName, Pack], None]) -> None:
         self.run = run
         self._write = write
         self._number = 1
@@ -140,20 +140,20 @@ class Packer:
         self.pieces.append(piece)
         self._size += size
         if self._size >= PACK_BYTES:
-            self.fresh()
+            self.start_pack()
 
-    def fresh(self) -> int:
+    def start_pack(self) -> int:
         """Finish the current pack unless it is empty, and return the number of the next."""
         if self.pieces:
-            self._close(Name(self.run, self._number, 0, 0, DATA), None)
+            self._close(PackName(self.run, self._number, 0, 0, DATA), None)
         return self._number
 
     def end_with(self, moment: RestorePoint, first: int) -> None:
         """Finish the current pack with a recovery point. `first` is the oldest pack that is still needed."""
-        kind = WHOLE if all(share.exact for share in moment.shares.values()) else PARTIAL
-        self._close(Name(self.run, self._number, first, moment.at_ms, kind), moment)
+        kind = WHOLE if all(share.exact for share in moment.groups.values()) else PARTIAL
+        self._close(PackName(self.run, self._number, first, moment.at_ms, kind), moment)
 
-    def _close(self, name: Name, moment: RestorePoint | None) -> None:
+    def _close(self, name: PackName, moment: RestorePoint | None) -> None:
         self._write(name, Pack(SUPPORTED.newest, self.pieces, moment))
         self.pieces, self._size = [], 0
         self._number += 1

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from comity.keyspaces.catalogue import DEFAULT, Catalogue, Reader
-from comity.keyspaces.migrations import CONTROL
+from comity.keyspaces.catalogue import DEFAULT, Catalogue, CatalogueDecoder
+from comity.keyspaces.migrations import METADATA_SHARDS
 from comity.node.groups.log.byzantine import contents_of
 from comity.node.runtime.backup_messages import Group
 from comity.placement import WHOLE, Shards
@@ -18,7 +18,7 @@ from comity.store.commands.two_phase import encode_decide
 from comity.store.layout import HASH_BYTES, Cell
 from comity.store.state_machine import StateMachine
 
-NOBODY = (0, 0)
+NO_ORIGIN = (0, 0)
 """An origin that matches no node, so that a replay produces no replies."""
 FLUSH_BYTES = 32 << 20
 
@@ -33,7 +33,7 @@ def apply(machine: StateMachine, entry: Committed) -> None:
         machine.apply(entry.index, entry.term, entry.payload)
 
 
-def carry_out(machine: StateMachine, commands: list[list[bytes]]) -> None:
+def apply_commands(machine: StateMachine, commands: list[list[bytes]]) -> None:
     """Apply commands as a synthetic next log entry, proposed by the unused node ID 0."""
     index = machine.applied + 1
     batch = encode_batch(0, 1, index, 0, 2, commands, machine.frozen_version)
@@ -59,38 +59,40 @@ class Image:
     machines: dict[int, StateMachine] = field(default_factory=dict)
     undecided: int = 0
     samples: int = 0
-    engines: bool = False
+    adopt_external: bool = False
     """Whether a cluster restored from this image takes over the old cluster's data in external backends."""
 
     @cached_property
     def catalogue(self) -> Catalogue:
         """The catalogue in the restored metadata group."""
-        return Reader().read(self.machines[0].catalogue[1])[0]
+        return CatalogueDecoder().read(self.machines[0].catalogue[1])[0]
 
     @cached_property
-    def placed(self) -> dict[str, Shards]:
+    def shard_maps(self) -> dict[str, Shards]:
         """The shard map of each keyspace whose data is in the image."""
         fixed = {
             group.name: Shards(WHOLE, (b"",), (number,))
             for number, group in self.groups.items()
             if number and group.fixed
         }
-        held = {name: shards for name, shards in self.catalogue.placed().items() if name not in self.foreign}
-        return {DEFAULT: CONTROL, **held, **fixed}
+        held = {
+            name: shards for name, shards in self.catalogue.shard_maps().items() if name not in self.external
+        }
+        return {DEFAULT: METADATA_SHARDS, **held, **fixed}
 
     @cached_property
-    def foreign(self) -> dict[str, str]:
+    def external(self) -> dict[str, str]:
         """The keyspaces stored in external backends, each with its backend URL."""
-        groups = (group for name in self.catalogue.placed() for group in self.catalogue.groups_of(name))
+        groups = (group for name in self.catalogue.shard_maps() for group in self.catalogue.groups_of(name))
         return {group.keyspace: group.options["url"] for group in groups if group.space}
 
     def keyspace_of(self, key: bytes) -> str:
         """Return the name of the keyspace that a key belonged to."""
         prefix, colon, _ = key.partition(b":")
         name = prefix.decode("utf-8", "surrogateescape")
-        return name if colon and (name in self.placed or name in self.foreign) else DEFAULT
+        return name if colon and (name in self.shard_maps or name in self.external) else DEFAULT
 
-    def decide(self) -> None:
+    def resolve_transactions(self) -> None:
         """Resolve in-doubt transactions: commit if all participants prepared or one committed, else abort."""
         ledgers = {number: machine.context.txns for number, machine in self.machines.items()}
         votes = {
@@ -103,11 +105,11 @@ class Image:
             outcomes = [ledgers[number].outcomes.get(name) for number in known]
             committed = len(voted) == len(participants) or any(each and each.committed for each in outcomes)
             for number in voted:
-                carry_out(self.machines[number], [encode_decide(name, participants, committed, 0)])
+                apply_commands(self.machines[number], [encode_decide(name, participants, committed, 0)])
 
     def cells(self, keyspace: str) -> Iterator[tuple[StateMachine, bytes, Cell]]:
         """Yield each key of a keyspace once, even if an unfinished migration left it in two groups."""
-        for number in self.placed[keyspace].groups:
+        for number in self.shard_maps[keyspace].groups:
             if (machine := self.machines.get(number)) is None:
                 continue
             context = machine.context
@@ -119,5 +121,5 @@ class Image:
 
     def count(self, keyspace: str) -> int:
         """Return the approximate number of keys in a keyspace."""
-        machines = (self.machines.get(number) for number in self.placed[keyspace].groups)
+        machines = (self.machines.get(number) for number in self.shard_maps[keyspace].groups)
         return sum(machine.context.keys for machine in machines if machine is not None)

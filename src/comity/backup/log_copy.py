@@ -12,11 +12,11 @@ from comity.replica import Committed
 from comity.store.snapshots import SnapshotChunkData
 
 START = (0, 0)
-SAMPLE_S = 10.0
-STUCK_S = 5.0
+SAMPLE_INTERVAL_S = 10.0
+STALL_TIMEOUT_S = 5.0
 
 
-def instant(group: Group, standings: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
+def barrier_position(group: Group, standings: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
     """Return where a log ended at the barrier, given its replicas' reports, or None if that is uncertain.
 
     Enough replicas must report that one has every committed entry, and the longest log must have no entry
@@ -39,9 +39,9 @@ class SnapshotInProgress:
     """
 
     first: int
-    least: int
+    min_index: int
     ends: dict[int, int]
-    lender: str = ""
+    source: str = ""
     cursor: bytes = b""
     term: int = 0
     index: int = 0
@@ -54,113 +54,118 @@ class LogCopy:
 
     def __init__(self, number: int, nodes: Nodes, packer: Packer) -> None:
         self.number, self.nodes, self.packer = number, nodes, packer
-        self.base: Base | None = Base(packer.fresh())
-        self.renewal: SnapshotInProgress | None = None
+        self.base: Base | None = Base(packer.start_pack())
+        self.snapshot: SnapshotInProgress | None = None
         self.position: Position = START
         self.goal: Position = START
         self.sources: list[str] = []
         """The replicas that may have the next entries, best first."""
-        self._holders: list[str] = []
+        self._replicas: list[str] = []
         self._applied: Position = START
-        self._instant: Position | None = None
+        self._barrier: Position | None = None
         self._missed = False
         """Whether a replica has reported that the next entry was compacted."""
         self._serial = 0
-        self._sampled_s = -SAMPLE_S
+        self._sampled_s = -SAMPLE_INTERVAL_S
 
     @property
     def exact(self) -> bool:
         """Whether the copy is restorable and ends exactly at the last barrier."""
-        return self.base is not None and self.position == self._instant
+        return self.base is not None and self.position == self._barrier
 
-    def aim(self, end: Position | None, standings: Mapping[str, LogPosition]) -> None:
+    def set_target(self, end: Position | None, standings: Mapping[str, LogPosition]) -> None:
         """Set the position to fetch up to: `end`, or else the highest that any replica has applied."""
         # Former replicas keep their logs but never advance.
         recent = [at for at, each in standings.items() if each.end >= self.position]
-        self._holders = sorted(recent, key=lambda at: (standings[at].leads, -standings[at].applied[1]))
+        self._replicas = sorted(recent, key=lambda at: (standings[at].leads, -standings[at].applied[1]))
         self._missed = False
-        self.sources = list(self._holders)
+        self.sources = list(self._replicas)
         self._applied = max((each.applied for each in standings.values()), default=self.position)
-        self._instant, self.goal = end, end or self._applied
+        self._barrier, self.goal = end, end or self._applied
         if end is not None and end[0] > self.position[0] and end[1] <= self.position[1]:
-            self._lose()  # An asynchronous primary failed and lost entries that are already packed.
-        self._settle()
+            # An asynchronous primary failed and lost entries that are already packed.
+            self._restart_from_snapshot()
+        self._finish_snapshot()
 
     @property
     def behind(self) -> bool:
         """Whether there are entries to fetch and a replica to fetch them from."""
         return self.position[1] < self.goal[1] and bool(self.sources)
 
-    def take(self, entries: list[Committed] | None) -> None:
+    def on_entries(self, entries: list[Committed] | None) -> None:
         """Pack the entries from the first source. None means that the source no longer has them."""
         if entries is None:
             del self.sources[0]
             self._missed = True
             if not self.sources:
-                self._lose()
+                self._restart_from_snapshot()
         elif entries:
             self.packer.add(Entries(self.number, entries), sum([len(each.payload) for each in entries]))
             self.position = entries[-1].term, entries[-1].index
             self._missed = False
-            if self.renewal is not None:
-                self.renewal.ends.update({each.term: each.index for each in entries})
-            self._settle()
+            if self.snapshot is not None:
+                self.snapshot.ends.update({each.term: each.index for each in entries})
+            self._finish_snapshot()
 
-    def give_up(self) -> None:
+    def on_fetch_timeout(self) -> None:
         """Stop waiting for lagging replicas, and fall back to a snapshot if the others have compacted."""
         if self._missed and self.position < self._applied:
-            self._lose()
+            self._restart_from_snapshot()
 
     def sample(self) -> bool:
         """Pack a replica's state digest unless that was done recently. Return True if one was requested."""
-        if not self.behind or self.nodes.now_s() < self._sampled_s + SAMPLE_S:
+        if not self.behind or self.nodes.now_s() < self._sampled_s + SAMPLE_INTERVAL_S:
             return False
         self._sampled_s = self.nodes.now_s()
-        for told in self.nodes.ask({self.sources[0]: Sample(self.number)}, tuple[Position, bytes]).values():
+        for told in self.nodes.request(
+            {self.sources[0]: Sample(self.number)}, tuple[Position, bytes]
+        ).values():
             self.packer.add(DigestSample(self.number, *told), 0)
         return True
 
-    def _lose(self) -> None:
+    def _restart_from_snapshot(self) -> None:
         """Start over with a snapshot, because no replica has the next entries."""
-        self.base, self.renewal, self.position = None, None, self._applied
-        self.sources = list(self._holders)
-        self.renew()
+        self.base, self.snapshot, self.position = None, None, self._applied
+        self.sources = list(self._replicas)
+        self.request_snapshot()
 
-    def renew(self) -> None:
+    def request_snapshot(self) -> None:
         """Schedule a new snapshot."""
         if self.position == START:
-            self.base = Base(self.packer.fresh())
-        elif self.renewal is None:
-            self.renewal = SnapshotInProgress(self.packer.fresh(), self.position[1], dict([self.position]))
+            self.base = Base(self.packer.start_pack())
+        elif self.snapshot is None:
+            self.snapshot = SnapshotInProgress(
+                self.packer.start_pack(), self.position[1], dict([self.position])
+            )
 
-    def _settle(self) -> None:
-        renewal = self.renewal
+    def _finish_snapshot(self) -> None:
+        renewal = self.snapshot
         if renewal is not None and renewal.done and renewal.index <= self.position[1]:
             if renewal.index <= renewal.ends.get(renewal.term, 0):
-                self.base, self.renewal = Base(renewal.first, self._serial), None
+                self.base, self.snapshot = Base(renewal.first, self._serial), None
             else:  # The snapshot includes entries that were lost with an asynchronous primary.
-                renewal.done, renewal.stuck_s = False, self.nodes.now_s() - STUCK_S
+                renewal.done, renewal.stuck_s = False, self.nodes.now_s() - STALL_TIMEOUT_S
 
     @property
-    def renews(self) -> bool:
+    def snapshot_pending(self) -> bool:
         """Whether `step` can continue a snapshot."""
-        return self.renewal is not None and not self.renewal.done and bool(self._holders)
+        return self.snapshot is not None and not self.snapshot.done and bool(self._replicas)
 
     def step(self) -> int:
         """Fetch the next snapshot chunk, and return its size in bytes."""
-        renewal, now_s = self.renewal, self.nodes.now_s()
+        renewal, now_s = self.snapshot, self.nodes.now_s()
         assert renewal is not None
-        holders = self._holders
-        if not renewal.cursor and renewal.lender not in holders:
-            renewal.lender, renewal.stuck_s = holders[0], 0.0
-        elif renewal.stuck_s and now_s >= renewal.stuck_s + STUCK_S:
-            renewal.lender = min([at for at in holders if at > renewal.lender] or holders)
+        holders = self._replicas
+        if not renewal.cursor and renewal.source not in holders:
+            renewal.source, renewal.stuck_s = holders[0], 0.0
+        elif renewal.stuck_s and now_s >= renewal.stuck_s + STALL_TIMEOUT_S:
+            renewal.source = min([at for at in holders if at > renewal.source] or holders)
             renewal.cursor, renewal.stuck_s = b"", 0.0
         request = ReadSnapshot(
-            self.number, renewal.cursor, renewal.index if renewal.cursor else renewal.least
+            self.number, renewal.cursor, renewal.index if renewal.cursor else renewal.min_index
         )
-        answers = self.nodes.ask({renewal.lender: request}, SnapshotChunkData | None)
-        chunk = answers.get(renewal.lender)
+        answers = self.nodes.request({renewal.source: request}, SnapshotChunkData | None)
+        chunk = answers.get(renewal.source)
         if chunk is None:
             renewal.stuck_s = renewal.stuck_s or now_s
             renewal.cursor = b"" if answers else renewal.cursor

@@ -12,20 +12,22 @@ import redis
 
 from comity.node.runtime.backup_messages import Request, encode
 
-ANSWER_S = 1.0
-GIVEN_UP_S = 10.0
+REPLY_TIMEOUT_S = 1.0
+DISCONNECT_AFTER_S = 10.0
 
 
 class Nodes(Protocol):
     """The backup's interface to the nodes, by address, and to the clock, so that tests can simulate both."""
 
-    trouble: str
+    last_error: str
     """The most recent error."""
 
-    def reach(self, addresses: Collection[str]) -> list[str]:
+    def connect_to(self, addresses: Collection[str]) -> list[str]:
         """Keep connections to exactly these addresses, and return those that are ready for a request."""
 
-    def ask(self, requests: Mapping[str, Request], kind: Any, within_s: float = ANSWER_S) -> dict[str, Any]:
+    def request(
+        self, requests: Mapping[str, Request], kind: Any, within_s: float = REPLY_TIMEOUT_S
+    ) -> dict[str, Any]:
         """Send the requests concurrently. Return the replies that arrive in time, decoded as `kind`."""
 
     def wall_ms(self) -> int:
@@ -34,11 +36,11 @@ class Nodes(Protocol):
     def now_s(self) -> float:
         """Return the monotonic time in seconds."""
 
-    def rest(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
         """Wait for this many seconds."""
 
 
-def alike(addresses: Iterable[str], request: Request) -> dict[str, Request]:
+def same_request(addresses: Iterable[str], request: Request) -> dict[str, Request]:
     """Map each address to the same request."""
     return dict.fromkeys(addresses, request)
 
@@ -47,46 +49,50 @@ class Link(msgspec.Struct):
     """A connection to one node, with the number of replies that are still outstanding."""
 
     connection: Any
-    owed: int = 0
-    asked_s: float = 0.0
+    unread_replies: int = 0
+    last_request_s: float = 0.0
 
 
-class Ports:
+class RespNodes:
     """Implements `Nodes` over the Redis ports. `connect` opens a redis-py connection to an address."""
 
     def __init__(self, connect: Callable[[str], Any]) -> None:
-        self.trouble = ""
+        self.last_error = ""
         self._connect = connect
         self._links: dict[str, Link] = {}
         self._dialling: set[str] = set()
 
-    def reach(self, addresses: Collection[str]) -> list[str]:
+    def connect_to(self, addresses: Collection[str]) -> list[str]:
         """Return the connected addresses without outstanding replies, and dial missing ones in the
         background.
         """
         for address, link in list(self._links.items()):
             self._receive(address, 0.0)
-            if address not in addresses or (link.owed and self.now_s() > link.asked_s + GIVEN_UP_S):
-                self._lose(address, "no answer")
+            if address not in addresses or (
+                link.unread_replies and self.now_s() > link.last_request_s + DISCONNECT_AFTER_S
+            ):
+                self._disconnect(address, "no answer")
         for address in set(addresses) - self._dialling - set(self._links):
             self._dialling.add(address)
             threading.Thread(target=self._dial, args=(address,), daemon=True).start()
-        return [address for address, link in list(self._links.items()) if not link.owed]
+        return [address for address, link in list(self._links.items()) if not link.unread_replies]
 
     def _dial(self, address: str) -> None:
         try:
             self._links[address] = Link(self._connect(address))
         except (redis.RedisError, OSError, ValueError) as error:
-            self.trouble = f"{address}: {error}"
+            self.last_error = f"{address}: {error}"
         finally:
             self._dialling.remove(address)
 
-    def _lose(self, address: str, reason: object) -> None:
+    def _disconnect(self, address: str, reason: object) -> None:
         if (link := self._links.pop(address, None)) is not None:
-            self.trouble = f"{address}: {reason}"
+            self.last_error = f"{address}: {reason}"
             link.connection.disconnect()
 
-    def ask(self, requests: Mapping[str, Request], kind: Any, within_s: float = ANSWER_S) -> dict[str, Any]:
+    def request(
+        self, requests: Mapping[str, Request], kind: Any, within_s: float = REPLY_TIMEOUT_S
+    ) -> dict[str, Any]:
         """Send the requests and collect the replies, without waiting for nodes that owe an earlier reply."""
         deadlines = {}
         for address, request in requests.items():
@@ -97,38 +103,38 @@ class Ports:
             try:
                 link.connection.send_command("COMITY.BACKUP", encode(request))
             except (redis.RedisError, OSError) as error:
-                self._lose(address, error)
+                self._disconnect(address, error)
                 continue
-            deadlines[address] = 0.0 if link.owed else self.now_s() + within_s
-            link.owed, link.asked_s = link.owed + 1, self.now_s()
+            deadlines[address] = 0.0 if link.unread_replies else self.now_s() + within_s
+            link.unread_replies, link.last_request_s = link.unread_replies + 1, self.now_s()
         found = {}
         for address, deadline_s in deadlines.items():
             try:
                 if (data := self._receive(address, deadline_s)) is not None:
                     found[address] = msgspec.msgpack.decode(data, type=kind)
             except (msgspec.MsgspecError, TypeError, ValueError) as error:
-                self._lose(address, error)
+                self._disconnect(address, error)
         return found
 
     def _receive(self, address: str, deadline_s: float) -> bytes | None:
         """Return the reply to the latest request, or None after an error or a timeout."""
         link, answer = self._links[address], None
         try:
-            while link.owed and link.connection.can_read(max(0.0, deadline_s - self.now_s())):
-                link.owed -= 1
+            while link.unread_replies and link.connection.can_read(max(0.0, deadline_s - self.now_s())):
+                link.unread_replies -= 1
                 try:
                     answer = link.connection.read_response(disable_decoding=True)
                 except redis.ResponseError as error:
-                    answer, self.trouble = None, f"{address}: {error}"
+                    answer, self.last_error = None, f"{address}: {error}"
         except (redis.RedisError, OSError) as error:
-            self._lose(address, error)
+            self._disconnect(address, error)
             return None
-        return None if link.owed else answer
+        return None if link.unread_replies else answer
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
     now_s = staticmethod(time.monotonic)
 
-    def rest(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
         time.sleep(max(0.0, seconds))

@@ -8,10 +8,10 @@ from typing import IO
 
 import msgspec
 
-from comity.backup.archive import Archive, passing_cipher
+from comity.backup.archive import Archive, ephemeral_cipher
 from comity.backup.errors import DamageError
-from comity.backup.format import AnyPiece, Chunk, DigestSample, Entries, KeyedValues, Name, RestorePoint
-from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
+from comity.backup.format import AnyPiece, Chunk, DigestSample, Entries, KeyedValues, PackName, RestorePoint
+from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, apply_commands, flush
 from comity.node.runtime.backup_messages import Position
 from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.change_feed import UNWATCHED
@@ -24,7 +24,7 @@ from comity.store.state_machine import StateMachine
 CACHE_BYTES = 128 << 20
 """The total cache size, divided among all groups."""
 
-Advance = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 """Called with the amount of work done and the total."""
 
 
@@ -35,22 +35,22 @@ class Replay:
     """
 
     def __init__(self, moment: RestorePoint, engine: Engine, aside: IO[bytes]) -> None:
-        self.image = Image({number: share.group for number, share in moment.shares.items()})
-        self.bases = {number: share.base for number, share in moment.shares.items() if share.base}
+        self.image = Image({number: share.group for number, share in moment.groups.items()})
+        self.bases = {number: share.base for number, share in moment.groups.items() if share.base}
         self._awaited = {number for number, base in self.bases.items() if base.serial}
-        self._aside, self._cipher = aside, passing_cipher()
+        self._aside, self._cipher = aside, ephemeral_cipher()
         self._samples: dict[tuple[int, Position], bytes] = {}
         self._size = 0
-        limits = StoreLimits(cache_bytes=CACHE_BYTES // len(moment.shares))
+        limits = StoreLimits(cache_bytes=CACHE_BYTES // len(moment.groups))
         for number in self.bases:
             group = self.image.groups[number]
             self.image.machines[number] = (
-                ByzantineStateMachine(number, engine, limits, NOBODY, UNWATCHED)
+                ByzantineStateMachine(number, engine, limits, NO_ORIGIN, UNWATCHED)
                 if group.replication == "byzantine"
-                else StateMachine(number, engine, limits, NOBODY, ordered=group.ordered)
+                else StateMachine(number, engine, limits, NO_ORIGIN, ordered=group.ordered)
             )
 
-    def take(self, pack: int, piece: AnyPiece) -> None:
+    def feed(self, pack: int, piece: AnyPiece) -> None:
         """Process the next record, which comes from pack number `pack`."""
         base = self.bases.get(piece.group)
         if base is None or pack < base.first:
@@ -59,7 +59,7 @@ class Replay:
             if piece.serial == base.serial:
                 self._stage(piece)
         elif self._awaited:
-            data = self._cipher.seal(msgspec.msgpack.encode(piece))
+            data = self._cipher.encrypt(msgspec.msgpack.encode(piece))
             self._aside.write(len(data).to_bytes(8, "big") + data)
         else:
             self._apply(piece)
@@ -72,38 +72,38 @@ class Replay:
         if not chunk.next_cursor:
             machine.install_staged()
             self._awaited.discard(piece.group)
-            for waiting in () if self._awaited else self._set_aside():
+            for waiting in () if self._awaited else self._read_deferred():
                 self._apply(waiting)
 
-    def _set_aside(self) -> Iterator[AnyPiece]:
+    def _read_deferred(self) -> Iterator[AnyPiece]:
         self._aside.seek(0)
         while size := int.from_bytes(self._aside.read(8), "big"):
-            yield msgspec.msgpack.decode(self._cipher.open(self._aside.read(size)), type=AnyPiece)
+            yield msgspec.msgpack.decode(self._cipher.decrypt(self._aside.read(size)), type=AnyPiece)
 
     def _apply(self, piece: AnyPiece) -> None:
         machine = self.image.machines[piece.group]
         match piece:
             case DigestSample():
                 self._samples[piece.group, piece.position] = piece.digest
-                self._compare(machine)
+                self._verify_digest(machine)
             case KeyedValues():
-                carry_out(machine, [args for commands in piece.values.values() for args in commands])
-                self._spend(FLUSH_BYTES // 32)
+                apply_commands(machine, [args for commands in piece.values.values() for args in commands])
+                self._count_dirty_bytes(FLUSH_BYTES // 32)
             case Entries():
                 for entry in piece.entries:
                     if entry.index > machine.applied:
                         apply(machine, entry)
-                        self._compare(machine)
-                        self._spend(len(entry.payload) + machine.generated_bytes)
+                        self._verify_digest(machine)
+                        self._count_dirty_bytes(len(entry.payload) + machine.generated_bytes)
 
-    def _compare(self, machine: StateMachine) -> None:
+    def _verify_digest(self, machine: StateMachine) -> None:
         digest = self._samples.pop((machine.group, (machine.applied_term, machine.applied)), None)
         if digest is not None and digest != sample_of(machine.context, machine.applied):
             name = self.image.groups[machine.group].name
             raise StateError(f"{name} does not match the live replica's digest at entry {machine.applied}")
         self.image.samples += digest is not None
 
-    def _spend(self, size: int) -> None:
+    def _count_dirty_bytes(self, size: int) -> None:
         self._size += size
         if self._size > FLUSH_BYTES:
             self._size = 0
@@ -111,34 +111,34 @@ class Replay:
                 flush(machine)
 
 
-def moment_in(archive: Archive, name: Name) -> RestorePoint:
+def read_restore_point(archive: Archive, name: PackName) -> RestorePoint:
     """Return the recovery point that a pack ends with. Raises `DamageError` if it has none."""
     moment = archive.pack(name).moment
-    if moment is None or 0 not in moment.shares or moment.shares[0].base is None:
+    if moment is None or 0 not in moment.groups or moment.groups[0].base is None:
         raise DamageError(f"{archive.url}/{name} contains no recovery point")
     return moment
 
 
 def replay(
     archive: Archive,
-    listing: Mapping[Name, int],
-    name: Name,
+    listing: Mapping[PackName, int],
+    name: PackName,
     engine: Engine,
-    advance: Advance = lambda *_: None,
+    advance: ProgressCallback = lambda *_: None,
     scratch: str | None = None,
 ) -> Image:
     """Restore the recovery point of pack `name` into an empty storage engine.
 
     `scratch` is the directory for temporary files. Raises `BackupError`.
     """
-    moment = moment_in(archive, name)
+    moment = read_restore_point(archive, name)
     with tempfile.TemporaryFile(dir=scratch) as aside:
         replaying = Replay(moment, engine, aside)
-        names = archive.needed(listing, name, min(base.first for base in replaying.bases.values()))
+        names = archive.packs_needed(listing, name, min(base.first for base in replaying.bases.values()))
         for done, (each, pack) in enumerate(zip(names, archive.packs(names), strict=True), 1):
             try:
                 for piece in pack.pieces:
-                    replaying.take(each.number, piece)
+                    replaying.feed(each.number, piece)
             except (SnapshotError, StateError) as error:
                 raise DamageError(
                     f"{archive.url}/{each} is inconsistent with the preceding segments: {error}"
@@ -146,10 +146,10 @@ def replay(
             advance(done, len(names))
     image = replaying.image
     for number, machine in image.machines.items():
-        share = moment.shares[number]
+        share = moment.groups[number]
         if not share.group.holders and (machine.applied_term, machine.applied) != share.position:
             raise DamageError(
                 f"{archive.url}/{name}: the log of {share.group.name} ends before entry {share.position[1]}"
             )
-    image.decide()
+    image.resolve_transactions()
     return image

@@ -18,13 +18,13 @@ from comity.store.state_machine import StateMachine
 from comity.store.types.elements import HASH_BYTES
 from comity.store.values.value import HASH, LIST, STREAM
 
-STRING_BYTES = 15 << 20
+MAX_STRING_BYTES = 15 << 20
 """Longer strings are restored in pieces, because a request is limited to 16 MB."""
 
 
 def definition_of(image: Image, keyspace: str) -> list[str]:
     """Return the KEYSPACE CREATE arguments that reproduce a keyspace's definition."""
-    shards, words = image.placed[keyspace], []
+    shards, words = image.shard_maps[keyspace], []
     for group in image.catalogue.groups_of(keyspace)[:1]:
         words += ["REPLICATION", group.replication, "CONSISTENCY", group.level]
         words += [
@@ -35,26 +35,27 @@ def definition_of(image: Image, keyspace: str) -> list[str]:
     return [*words, "SHARDS", str(len(shards.groups))] if shards.partition == SLOTS else words
 
 
-def with_kept(image: Image, keyspace: str) -> list[str]:
+def source_keyspaces(image: Image, keyspace: str) -> list[str]:
     """Return the keyspace and, for `default`, the keyspaces that were dropped into it with KEEP."""
-    return [keyspace, *(image.catalogue.kept if keyspace == DEFAULT else ())]
+    return [keyspace, *(image.catalogue.dropped_with_keys if keyspace == DEFAULT else ())]
 
 
-def renamed(image: Image, keyspace: str, name: str) -> Iterator[list[list[bytes]]]:
+def restore_commands(image: Image, keyspace: str, name: str) -> Iterator[list[list[bytes]]]:
     """Yield, for each key, the commands that recreate it in keyspace `name`. Raises `BackupError`."""
     old = 0 if keyspace == DEFAULT else len(keyspace.encode()) + 1
-    for machine, key, cell in chain.from_iterable(map(image.cells, with_kept(image, keyspace))):
+    for machine, key, cell in chain.from_iterable(map(image.cells, source_keyspaces(image, keyspace))):
         yield list(_commands(machine, key, b"%b:%b" % (name.encode(), key[old:]), cell))
 
 
 def _commands(machine: StateMachine, old: bytes, key: bytes, cell: Cell) -> Iterator[list[bytes]]:
     value, _, expires_ms = cell
-    if value.__class__ is bytes and len(value) <= STRING_BYTES:
+    if value.__class__ is bytes and len(value) <= MAX_STRING_BYTES:
         yield [b"SET", key, value, *((b"PXAT", b"%d" % expires_ms) if expires_ms else ())]
         return
     if value.__class__ is bytes:
         yield from (
-            [b"APPEND", key, value[at : at + STRING_BYTES]] for at in range(0, len(value), STRING_BYTES)
+            [b"APPEND", key, value[at : at + MAX_STRING_BYTES]]
+            for at in range(0, len(value), MAX_STRING_BYTES)
         )
     elif value.kind is STREAM:
         (dump,) = machine.read([[b"DUMP", old]], 2)

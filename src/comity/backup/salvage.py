@@ -12,9 +12,9 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from comity.backup.errors import BackupError
-from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
-from comity.keyspaces.catalogue import DEFAULT, FIRST_NUMBER
-from comity.keyspaces.migrations import SEALED
+from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, apply_commands, flush
+from comity.keyspaces.catalogue import DEFAULT, FIRST_GROUP_ID
+from comity.keyspaces.migrations import FROZEN
 from comity.node import DriverHooks, Host
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import LogReplicaBase, Replica
@@ -40,11 +40,11 @@ class SalvagedGroup(NamedTuple):
 
 
 @contextmanager
-def opened(settings: ServerConfig) -> Iterator[Host]:
+def open_offline(settings: ServerConfig) -> Iterator[Host]:
     """Open a stopped node and apply all its logs, in memory only. Raises `StartError` and `StoreError`."""
     node = Node(settings, lambda *_, **__: None)
     try:
-        host = node.read(DriverHooks(on_replica_created=_apply_all))
+        host = node.open_offline(DriverHooks(on_replica_created=_apply_all))
         host.at(0, time.time_ns() // 1_000_000)
         _apply_all(host.default)
         for served in host.directory.replicas.values():
@@ -75,14 +75,14 @@ def _length(served: LogReplicaBase) -> tuple[int, int]:
     return served.machine.applied_term, served.machine.applied
 
 
-def foremost(hosts: Sequence[Host]) -> Host:
+def most_recent_host(hosts: Sequence[Host]) -> Host:
     """Return the host with the most advanced metadata log."""
     return max(hosts, key=lambda host: _length(host.default))
 
 
-def has_others(host: Host) -> bool:
+def has_uncatalogued_groups(host: Host) -> bool:
     """Return True if the WAL has groups that are defined only by `--keyspaces` or by charters."""
-    catalogued = range(FIRST_NUMBER, FIRST_NUMBER + host.control.catalogue.numbers)
+    catalogued = range(FIRST_GROUP_ID, FIRST_GROUP_ID + host.control.catalogue.numbers)
     return any(number not in catalogued for number in host.journal.unclaimed())
 
 
@@ -90,11 +90,13 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
     """Build an image from these nodes, and report on each group. Leaderless data goes into the empty
     `engine`.
     """
-    first = foremost(hosts)
-    image = Image(first.backup.groups(), {0: first.default.machine}, engines=True)
+    first = most_recent_host(hosts)
+    image = Image(first.backup.groups(), {0: first.default.machine}, adopt_external=True)
     floors = {group.number: max(group.floor, default=b"") for group in image.catalogue.keyspaces.values()}
     remains = []
-    for number in dict.fromkeys([0, *(each for shards in image.placed.values() for each in shards.groups)]):
+    for number in dict.fromkeys(
+        [0, *(each for shards in image.shard_maps.values() for each in shards.groups)]
+    ):
         group = image.groups[number]
         replicas = [host.directory.replicas[number] for host in hosts if number in host.directory.replicas]
         if group.holders:
@@ -103,7 +105,7 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
         if not replicas:
             lost = "ALL data: no survivor has a replica"
         elif group.holders:
-            image.machines[number] = _registers(number, replicas, engine)
+            image.machines[number] = _merge_keyed_replicas(number, replicas, engine)
             lost = f"writes that had not reached node {replicas[0].context.node}"
             lost += "; keys with no surviving replica" if group.holders < len(group.nodes) else ""
         else:
@@ -117,7 +119,7 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
                 lost += "; keys of any age that migrated to a keyspace unknown to the survivors"
         nodes = tuple(served.context.node for served in replicas)
         remains.append(SalvagedGroup(group.name, group.replication, nodes, index, stamp_ms, lost))
-    image.decide()
+    image.resolve_transactions()
     return image, remains
 
 
@@ -125,21 +127,21 @@ def _may_be_cleared(image: Image, machine: StateMachine) -> bool:
     """Return True if a shard of `default` may have deleted keys for a migration that the catalogue
     predates.
     """
-    moves = image.catalogue.moves.values()
-    sealed = any(move.stage == SEALED and machine.group in move.staying for move in moves)
+    moves = image.catalogue.migrations.values()
+    sealed = any(move.stage == FROZEN and machine.group in move.retained_sources for move in moves)
     ahead = machine.frozen_version > image.catalogue.version
-    return sealed or (ahead and machine.group in image.placed[DEFAULT].groups)
+    return sealed or (ahead and machine.group in image.shard_maps[DEFAULT].groups)
 
 
-def _registers(number: int, replicas: Sequence[Replica], engine: Engine) -> StateMachine:
-    machine = StateMachine(number, engine, answers_for=NOBODY)
+def _merge_keyed_replicas(number: int, replicas: Sequence[Replica], engine: Engine) -> StateMachine:
+    machine = StateMachine(number, engine, answers_for=NO_ORIGIN)
     for served in reversed(replicas):
         assert isinstance(served, KeyedReplica)
         semantics = served.semantics
         for _, name, cell in served.machine.peek_walk():
             if name[:1] == CLIENT:
                 reply = semantics.read([[GIVE, name[1:]]], name[1:], served.core.client_value(cell))
-                carry_out(machine, decode_give_reply(reply))
+                apply_commands(machine, decode_give_reply(reply))
             if machine.dirty_bytes() > FLUSH_BYTES:
                 flush(machine)
     flush(machine)

@@ -19,12 +19,12 @@ from comity.node.runtime.backup_messages import Progress
 
 EARLY_MS = 100
 """Capture starts this long before each full second, because `--at` selects the last point before its time."""
-AGAIN_S = 0.15
+RETRY_S = 0.15
 DISMISSED_S = 2.0
-LAST_S = 15.0
+FINAL_UPLOAD_TIMEOUT_S = 15.0
 """How long shutdown waits for the remaining packs to be uploaded."""
 HOUR_S = 3600
-TEXT = 1000
+MAX_TEXT_LENGTH = 1000
 
 
 class Plan(NamedTuple):
@@ -52,47 +52,47 @@ class Service:
         say: Callable[[str], None],
     ) -> None:
         self.nodes, self.spool, self.plan, self.verify, self.say = nodes, spool, plan, verify, say
-        self.taker = BackupCapture(nodes, seeds, Packer(run, spool.add), self.progress)
+        self.capture = BackupCapture(nodes, seeds, Packer(run, spool.add), self.progress)
         self.stopping = False
         self._renew_s = time.monotonic() + plan.snapshot_s
-        self._rested_s = 0.0
+        self._throttled_until_s = 0.0
         self._verified_ms = 0
-        self._refuted = ""
+        self._verify_error = ""
 
     def progress(self) -> Progress:
         """Return the backup's current status."""
-        spool, taker = self.spool, self.taker
+        spool, taker = self.spool, self.capture
         full = f"the spool {spool.path} is full, so the backup is paused; " if spool.full else ""
         return Progress(
-            target=spool.archive.url[:TEXT],
+            target=spool.archive.url[:MAX_TEXT_LENGTH],
             process=f"{os.getpid()} on {socket.gethostname()}",
             newest_ms=spool.newest_ms,
             age_ms=max(0, self.nodes.wall_ms() - spool.newest_ms),
             waiting_bytes=spool.size,
-            trouble=(full + (spool.trouble or taker.trouble))[:TEXT],
-            warning=taker.warning[:TEXT],
+            trouble=(full + (spool.last_error or taker.last_error))[:MAX_TEXT_LENGTH],
+            warning=taker.warning[:MAX_TEXT_LENGTH],
             verified_ms=self._verified_ms,
-            refuted=self._refuted[:TEXT],
+            refuted=self._verify_error[:MAX_TEXT_LENGTH],
         )
 
     def run(self, each_time: Callable[[Progress], None]) -> None:
         """Run until `stopping` is set or the cluster cancels this run. Raises `BackupError`."""
-        spool, taker = self.spool, self.taker
-        for work in (spool.keep_delivering, self._retain, self._verify):
+        spool, taker = self.spool, self.capture
+        for work in (spool.keep_delivering, self._expire_packs, self._verify):
             threading.Thread(target=work, daemon=True).start()
         wanted_s = time.monotonic()
         try:
             while not self.stopping and not (taker.dismissed and time.monotonic() > wanted_s + DISMISSED_S):
-                if taker.packer.run in spool.torn:
+                if taker.packer.run in spool.broken_runs:
                     raise BackupError(f"a segment in {spool.path} is corrupt or missing; restart the backup")
-                taken = bool(taker.greet()) if spool.full else taker.take()
+                taken = bool(taker.poll_nodes()) if spool.full else taker.capture()
                 wanted_s = wanted_s if taker.dismissed else time.monotonic()
                 pause_s = (-self.nodes.wall_ms() - EARLY_MS) % 1000 / 1000 if taken else 0.0
-                self._meanwhile(time.monotonic() + max(AGAIN_S, pause_s))
+                self._fetch_snapshots(time.monotonic() + max(RETRY_S, pause_s))
                 each_time(self.progress())
             if self.stopping and not spool.full:
-                taker.take()
-            until_s = time.monotonic() + LAST_S
+                taker.capture()
+            until_s = time.monotonic() + FINAL_UPLOAD_TIMEOUT_S
             while spool.size and time.monotonic() < until_s:
                 time.sleep(PAUSE_S)
             if spool.size:
@@ -100,26 +100,26 @@ class Service:
         finally:
             spool.close()
 
-    def _meanwhile(self, until_s: float) -> None:
+    def _fetch_snapshots(self, until_s: float) -> None:
         """Fetch snapshots until `until_s`, limited by the plan's rate and by the upload backlog."""
         if time.monotonic() >= self._renew_s:
             self._renew_s = time.monotonic() + self.plan.snapshot_s
-            self.taker.renew()
-        while max(time.monotonic(), self._rested_s) < until_s:
-            self.nodes.rest(self._rested_s - time.monotonic())
+            self.capture.request_snapshots()
+        while max(time.monotonic(), self._throttled_until_s) < until_s:
+            self.nodes.sleep(self._throttled_until_s - time.monotonic())
             began_s = time.monotonic()
-            if self.spool.size >= PACK_BYTES or self.spool.full or (size := self.taker.step()) is None:
+            if self.spool.size >= PACK_BYTES or self.spool.full or (size := self.capture.step()) is None:
                 break
-            self._rested_s = began_s + (size / self.plan.rate or PAUSE_S)
-        self.nodes.rest(until_s - time.monotonic())
+            self._throttled_until_s = began_s + (size / self.plan.rate or PAUSE_S)
+        self.nodes.sleep(until_s - time.monotonic())
 
-    def _retain(self) -> None:
+    def _expire_packs(self) -> None:
         archive = self.spool.archive
         while True:
             time.sleep(min(HOUR_S, self.plan.keep_s / 2))
             horizon_ms = self.nodes.wall_ms() - 1000 * self.plan.keep_s
             try:
-                if old := expired(list(archive.listing()), horizon_ms, self.taker.packer.run):
+                if old := expired(list(archive.listing()), horizon_ms, self.capture.packer.run):
                     archive.target.delete([str(name) for name in old])
                     self.say(f"removed {len(old):,} expired segments")
             except BackupError as error:
@@ -127,12 +127,12 @@ class Service:
 
     def _verify(self) -> None:
         while self.plan.verify_s:
-            time.sleep(min(HOUR_S, self.plan.verify_s) if self._refuted else self.plan.verify_s)
+            time.sleep(min(HOUR_S, self.plan.verify_s) if self._verify_error else self.plan.verify_s)
             if not self.spool.newest_ms:
                 continue
-            self._refuted = self.verify()
-            self.say(self._refuted or "verified")
-            if self._refuted:
+            self._verify_error = self.verify()
+            self.say(self._verify_error or "verified")
+            if self._verify_error:
                 self._renew_s = 0.0
             else:
                 self._verified_ms = self.nodes.wall_ms()

@@ -10,16 +10,16 @@ from pathlib import Path
 
 from comity.backup.archive import Archive, is_intact
 from comity.backup.errors import BackupError, TargetError
-from comity.backup.format import WHOLE, Name, Pack, name_of
+from comity.backup.format import WHOLE, Pack, PackName, parse_pack_name
 
-AGAIN_S = 1.0
+RETRY_S = 1.0
 
 
 class Spool:
     """An on-disk upload queue, filled by one thread and drained by another. Leftover packs go first."""
 
-    def __init__(self, archive: Archive, path: Path, most_bytes: int) -> None:
-        self.archive, self.path, self.most_bytes = archive, path, most_bytes
+    def __init__(self, archive: Archive, path: Path, max_bytes: int) -> None:
+        self.archive, self.path, self.max_bytes = archive, path, max_bytes
         try:
             path.mkdir(0o700, parents=True, exist_ok=True)
             self._lock = (path / "lock").open("w")
@@ -30,17 +30,17 @@ class Spool:
             ) from None
         except OSError as error:
             raise BackupError(f"{path} cannot be used: {error.strerror}; choose another --spool") from None
-        left = {name: file.stat().st_size for file in path.iterdir() if (name := name_of(file.name))}
+        left = {name: file.stat().st_size for file in path.iterdir() if (name := parse_pack_name(file.name))}
         self._waiting = deque(sorted(left.items()))
-        self._unwritten: dict[Name, bytes] = {}
+        self._unwritten: dict[PackName, bytes] = {}
         """Packs held in memory because writing them to the local disk failed."""
         self._added, self._delivered = sum(left.values()), 0
-        self._news = threading.Event()
+        self._wakeup = threading.Event()
         self._closed = threading.Event()
         self.newest_ms = 0
         """The time of the newest complete recovery point that was uploaded."""
-        self.trouble = ""
-        self.torn: set[str] = set()
+        self.last_error = ""
+        self.broken_runs: set[str] = set()
         """Runs that lost a pack in the spool, which makes their later packs useless."""
 
     @property
@@ -51,9 +51,9 @@ class Spool:
     @property
     def full(self) -> bool:
         """Whether capture should pause until the backlog shrinks."""
-        return self.size >= self.most_bytes or bool(self._unwritten)
+        return self.size >= self.max_bytes or bool(self._unwritten)
 
-    def add(self, name: Name, pack: Pack) -> None:
+    def add(self, name: PackName, pack: Pack) -> None:
         """Queue a pack for upload."""
         data = self.archive.encode(str(name), pack)
         try:
@@ -62,7 +62,7 @@ class Spool:
             self._unwritten[name] = data
         self._added += len(data)
         self._waiting.append((name, len(data)))
-        self._news.set()
+        self._wakeup.set()
 
     def deliver(self) -> bool:
         """Upload all queued packs. Return False if the target fails."""
@@ -72,14 +72,14 @@ class Spool:
             with suppress(OSError):
                 data = self._unwritten.get(name) or file.read_bytes()
             if not is_intact(str(name), data):
-                self.torn.add(name.run)
-            if name.run not in self.torn:
+                self.broken_runs.add(name.run)
+            if name.run not in self.broken_runs:
                 try:
                     self.archive.target.put(str(name), data)
                 except TargetError as error:
-                    self.trouble = str(error)
+                    self.last_error = str(error)
                     return False
-                self.newest_ms, self.trouble = name.at_ms if name.kind == WHOLE else self.newest_ms, ""
+                self.newest_ms, self.last_error = name.at_ms if name.kind == WHOLE else self.newest_ms, ""
             with suppress(OSError):
                 file.unlink()
             self._unwritten.pop(name, None)
@@ -90,8 +90,8 @@ class Spool:
     def keep_delivering(self) -> None:
         """Upload packs, retrying after failures, until the spool is closed."""
         while not self._closed.is_set():
-            self._news.clear()
-            (self._news if self.deliver() else self._closed).wait(AGAIN_S)
+            self._wakeup.clear()
+            (self._wakeup if self.deliver() else self._closed).wait(RETRY_S)
 
     def close(self) -> None:
         """Stop uploading. Queued packs stay on disk for the next process."""

@@ -35,7 +35,7 @@ class Target(Protocol):
 
 
 @contextmanager
-def _trying(url: str, *errors: type[Exception]) -> Iterator[None]:
+def _as_target_error(url: str, *errors: type[Exception]) -> Iterator[None]:
     errors += (OSError,)
     try:
         yield
@@ -56,7 +56,7 @@ class Folder:
         self._seen = False
 
     def put(self, name: str, data: bytes) -> None:
-        with _trying(self.url):
+        with _as_target_error(self.url):
             if not self._seen:
                 self.path.mkdir(0o700, parents=True, exist_ok=True)
                 self._seen = True
@@ -64,17 +64,17 @@ class Folder:
             sync_directory(self.path)
 
     def get(self, name: str) -> bytes | None:
-        with _trying(self.url):
+        with _as_target_error(self.url):
             return (self.path / name).read_bytes() if (self.path / name).exists() else None
 
     def sizes(self) -> dict[str, int]:
         """Return the sizes of all files except unfinished writes."""
-        with _trying(self.url):
+        with _as_target_error(self.url):
             names = os.listdir(self.path) if self.path.exists() else ()
             return {name: (self.path / name).stat().st_size for name in names if not name.endswith(".new")}
 
     def delete(self, names: Sequence[str]) -> None:
-        with _trying(self.url):
+        with _as_target_error(self.url):
             for name in names:
                 (self.path / name).unlink(missing_ok=True)
 
@@ -90,7 +90,7 @@ class Bucket:
             raise BackupError(f"{url} requires comity's 'backup' extra: pip install obstore") from None
         self.url, self._errors = url, (BaseError, ValueError)
         endpoint = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")
-        with _trying(url, *self._errors):
+        with _as_target_error(url, *self._errors):
             self._store: Any = from_url(
                 url,
                 client_options={"allow_http": endpoint.startswith("http://"), "timeout": "2m"},
@@ -99,22 +99,22 @@ class Bucket:
 
     def put(self, name: str, data: bytes) -> None:
         """Upload an object in a single request."""
-        with _trying(self.url, *self._errors):
+        with _as_target_error(self.url, *self._errors):
             self._store.put(name, data, use_multipart=False)
 
     def get(self, name: str) -> bytes | None:
-        with _trying(self.url, *self._errors):
+        with _as_target_error(self.url, *self._errors):
             try:
                 return bytes(self._store.get(name).bytes())
             except FileNotFoundError:
                 return None
 
     def sizes(self) -> dict[str, int]:
-        with _trying(self.url, *self._errors):
+        with _as_target_error(self.url, *self._errors):
             return {each["path"]: each["size"] for page in self._store.list(chunk_size=1000) for each in page}
 
     def delete(self, names: Sequence[str]) -> None:
-        with _trying(self.url, *self._errors):
+        with _as_target_error(self.url, *self._errors):
             self._store.delete(list(names))
 
 

@@ -37,9 +37,9 @@ def difference(wanted: Image, found: Image) -> str:
     Both must have the same shards, so that their keys come in the same order.
     """
     now_ms = time.time_ns() // 1_000_000
-    if wanted.placed.keys() != found.placed.keys():
-        return f"found keyspaces {sorted(found.placed)}, expected {sorted(wanted.placed)}"
-    for name in wanted.placed:
+    if wanted.shard_maps.keys() != found.shard_maps.keys():
+        return f"found keyspaces {sorted(found.shard_maps)}, expected {sorted(wanted.shard_maps)}"
+    for name in wanted.shard_maps:
         for one, other in zip_longest(_contents(wanted, name, now_ms), _contents(found, name, now_ms)):
             if one != other:
                 return f"keyspace {name} differs at key {(one or other)[0][:100]!r}"

@@ -156,7 +156,7 @@ class Cluster(Servers):
     def _begin_secrets(self) -> Login:
         secrets = self.directory / "secrets"
         hosts = {endpoint.node: [endpoint.host] for endpoint in self.endpoints}
-        _, password = pki_dir.begin(secrets, "comity", hosts)
+        _, password = pki_dir.create_pki_directory(secrets, "comity", hosts)
         return Login(True, pki_dir.ADMIN, password, str(secrets / tls.AUTHORITY))
 
     def _node(self, endpoint: Endpoint, engine: str, keyspaces: Sequence[str]) -> Node:

@@ -14,8 +14,8 @@ from typing import Annotated
 import msgspec
 import typer
 
-from comity.backup.archive import spans
-from comity.backup.errors import BackupError, when
+from comity.backup.archive import restorable_spans
+from comity.backup.errors import BackupError, format_time
 from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
 from comity.cli.backup_options import At, Key, Place, bar, told
@@ -56,7 +56,7 @@ def _bytes(option: str, text: str) -> int:
 
 
 def _say(text: str) -> None:
-    typer.echo(f"{when(time.time_ns() // 1_000_000)} {text}", err=True)
+    typer.echo(f"{format_time(time.time_ns() // 1_000_000)} {text}", err=True)
 
 
 def _progress(command: str, url: str) -> Progress | None:
@@ -142,11 +142,11 @@ def _serve(service: Service) -> None:
             progress.age_ms <= ALIVE_MS or time.monotonic() > began_s + RECOVERY_POINT_TIMEOUT_S
         ):
             ready = True
-            service.taker.greet()
+            service.capture.poll_nodes()
             state = (
                 f"nothing can be restored yet: {trouble}"
                 if progress.age_ms > ALIVE_MS
-                else f"recovery points start at {when(progress.newest_ms)} UTC"
+                else f"recovery points start at {format_time(progress.newest_ms)} UTC"
             )
             typer.echo(f"ready: process {os.getpid()} is backing up to {progress.target}; {state}")
         if ready and trouble[:40] != said[:40]:
@@ -172,7 +172,7 @@ def stop(url: Url = "") -> None:
     with exit_on_error("backup stop"):
         progress, whole = stop_backup(url)
     newest = (
-        f"the latest recovery point is {when(progress.newest_ms)} UTC"
+        f"the latest recovery point is {format_time(progress.newest_ms)} UTC"
         if progress.newest_ms
         else "the backup has no recovery point"
     )
@@ -202,8 +202,10 @@ def status(place: Place = "", url: Url = "", encryption_key: Key = "", as_json: 
     elif progress is None:
         typer.echo("no backup is running; start one with `comity backup start URL`")
     else:
-        newest = f"{when(progress.newest_ms)} UTC, {progress.age_ms / 1000:.1f} s old"
-        verified = f"{when(progress.verified_ms)} UTC" if progress.verified_ms else "not yet by this process"
+        newest = f"{format_time(progress.newest_ms)} UTC, {progress.age_ms / 1000:.1f} s old"
+        verified = (
+            f"{format_time(progress.verified_ms)} UTC" if progress.verified_ms else "not yet by this process"
+        )
         rows = {
             "target": progress.target,
             "process": progress.process,
@@ -221,7 +223,7 @@ def status(place: Place = "", url: Url = "", encryption_key: Key = "", as_json: 
 def _status_at(place: str, key: str, as_json: bool) -> None:
     with told("backup status"):
         listing = archive_at(place, key).listing()
-    found, size = spans(listing), sum(listing.values())
+    found, size = restorable_spans(listing), sum(listing.values())
     if as_json:
         typer.echo(json.dumps({"packs": len(listing), "bytes": size, "spans_ms": found}))
     else:
@@ -229,7 +231,7 @@ def _status_at(place: str, key: str, as_json: bool) -> None:
             f"{len(listing):,} segments, {size:,} bytes" + ("" if found else "; no complete recovery point")
         )
         for first_ms, last_ms in found:
-            typer.echo(f"recovery points from {when(first_ms)} to {when(last_ms)} UTC")
+            typer.echo(f"recovery points from {format_time(first_ms)} to {format_time(last_ms)} UTC")
     raise typer.Exit(0 if found else 1)
 
 
@@ -268,12 +270,12 @@ def verify(
         typer.echo(json.dumps({"at_ms": name.at_ms, "keys": keys, "samples": image.samples}))
     else:
         typer.echo(
-            f"verified {when(name.at_ms)} UTC: {sum(keys.values()):,} keys match in a test restore"
+            f"verified {format_time(name.at_ms)} UTC: {sum(keys.values()):,} keys match in a test restore"
             + (f", {image.samples:,} samples of live replicas match" if image.samples else "")
             + (f", all {segments:,} segments are intact" if everything else "")
             + (
-                f"; NOT backed up (stored in external backends): {', '.join(image.foreign)}"
-                if image.foreign
+                f"; NOT backed up (stored in external backends): {', '.join(image.external)}"
+                if image.external
                 else ""
             )
         )

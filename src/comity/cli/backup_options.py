@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.progress import Progress
 
 from comity.backup.errors import BackupError, DamageError, TargetError
-from comity.backup.replay import Advance
+from comity.backup.replay import ProgressCallback
 from comity.cli.errors import exit_on_error, fail
 from comity.server.encryption import SOURCES
 from comity.server.errors import StartError
@@ -51,7 +51,7 @@ def told(command: str) -> Iterator[None]:
 
 
 @contextmanager
-def bar(what: str) -> Iterator[Advance]:
+def bar(what: str) -> Iterator[ProgressCallback]:
     """Shows how far long work is, on a terminal."""
     console = Console(stderr=True)
     with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:

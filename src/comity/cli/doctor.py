@@ -20,9 +20,9 @@ from comity.ops.local.data_dir import addresses_at, places_in, url_of
 from comity.ops.node_status import NobodyAnswers, Seen, survey
 from comity.ops.redis_connection import DEFAULT_NODES, explained, nodes_at
 from comity.server.config import ServerConfig, load
-from comity.server.datadir import first_addresses, identity_of, user_of
+from comity.server.datadir import first_addresses, identity_of, lock_holder
 from comity.server.errors import StartError
-from comity.server.replacement import successor_in
+from comity.server.replacement import read_replacement
 
 COLOURS = {FINE: "green", WARNING: "yellow", PROBLEM: "red"}
 
@@ -85,7 +85,7 @@ def _served(settings: ServerConfig) -> tuple[list[Local], str]:
 def _found(data: Path, elsewhere: bool) -> tuple[list[Local], str]:
     """The same of a directory alone. elsewhere: whether a cluster was named, so none is to begin here."""
     if identity := identity_of(str(data)):
-        successor = successor_in(data)
+        successor = read_replacement(data)
         place = successor.place if successor else identity.get("node", 1)
         return [Local(place, data, [])], ",".join(first_addresses(str(data)))
     url, places = url_of(data), places_in(data)
@@ -99,7 +99,7 @@ def _found(data: Path, elsewhere: bool) -> tuple[list[Local], str]:
 
 def _findings(settings: ServerConfig, here: list[Local], url: str, own_url: str) -> Iterator[Finding]:
     data = Path(settings.data)
-    processes = {each.place: user_of(str(each.directory)) for each in here}
+    processes = {each.place: lock_holder(str(each.directory)) for each in here}
     seen: list[Seen] = []
     try:
         seen = survey(url or own_url)

@@ -13,7 +13,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.ops.local.data_dir import LOCK, places_in, runner_of
-from comity.server.datadir import user_of
+from comity.server.datadir import lock_holder
 
 TIMEOUT_S = 30.0
 """`comity up` kills nodes that do not stop well before that."""
@@ -50,5 +50,5 @@ def down(
             time.sleep(0.02)
     typer.echo(f"stopped; the data remains in {data}" if process else f"no `comity up` is running in {data}")
     for place, directory in places_in(data).items():
-        if other := user_of(str(directory)):
+        if other := lock_holder(str(directory)):
             typer.echo(f"node {place} was started separately and is still running as process {other}")

@@ -29,13 +29,13 @@ def change(
     Example:
       comity encryption-keys rotate --data /var/lib/comity --encryption-key file:old.key --to file:new.key
     """
-    from comity.server.encryption import DataKeys, is_sealed
+    from comity.server.encryption import DataKeys, is_encrypted
     from comity.server.errors import StartError
 
-    if not is_sealed(str(data)):
+    if not is_encrypted(str(data)):
         fail("encryption-keys", f"{data} is not encrypted; see --encryption-key of comity serve", 2)
     try:
-        number = DataKeys(str(data), encryption_key, created=False).change(to)
+        number = DataKeys(str(data), encryption_key, created=False).rotate(to)
     except StartError as error:
         fail("encryption-keys", str(error), 2)
     typer.echo(

@@ -86,19 +86,19 @@ def _described(
         fail("explain", troubles[0], 2)
     try:
         protocol = choices.find_protocol(protocols, replication)
-        replicas = replicas or choices.usual_replicas(protocol)
+        replicas = replicas or choices.default_replicas(protocol)
         checked = choices.checked_options(protocol, words_of(options))
         given = choices.chosen_level(protocol, checked, replicas, level or None)
         explained = explain.explain("", protocol, checked, given, replicas, voters)
     except (KeyspaceError, ValueError) as error:
         fail("explain", str(error), 2)
-    if choices.is_foreign(protocol):
+    if choices.is_external(protocol):
         from comity.protocols.engine.contract import EngineError
         from comity.server.external import connect
 
         try:
             with closing(connect(checked["url"])) as engine:
-                explained = explain.looked_into(explained, engine)
+                explained = explain.with_backend_findings(explained, engine)
         except EngineError as error:
-            explained = explain.unseen(explained, error)
+            explained = explain.with_backend_error(explained, error)
     return json.dumps(explained, indent=1) if as_json else explain.as_text(explained)

@@ -34,11 +34,11 @@ def init(
       comity init --at 1=db1.example.com --at 2=db2.example.com --at 3=db3.example.com
     """
     from comity.server.errors import SettingsError
-    from comity.server.pki_dir import ADMIN, begin
+    from comity.server.pki_dir import ADMIN, create_pki_directory
 
     try:
         nodes = hosts_of(at or [f"{number}=localhost,127.0.0.1" for number in (1, 2, 3)])
-        _, password = begin(directory, cluster, nodes)
+        _, password = create_pki_directory(directory, cluster, nodes)
     except (SettingsError, ValueError) as error:
         fail("init", str(error), 2)
     first, hosts = next(iter(nodes.items()))

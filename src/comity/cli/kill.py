@@ -11,7 +11,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.ops.local.data_dir import number_at, places_in
-from comity.server.datadir import user_of
+from comity.server.datadir import lock_holder
 
 
 def kill(
@@ -29,7 +29,7 @@ def kill(
       comity kill 1
     """
     place = next((place for place in places_in(data) if number_at(data, place) == node), node)
-    process = user_of(str(data / f"node-{place}"))
+    process = lock_holder(str(data / f"node-{place}"))
     if not process:
         fail(
             "kill",

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from comity.backup.errors import when
+from comity.backup.errors import format_time
 from comity.cli.backup_options import At, Key, Place, bar, told
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
@@ -81,10 +81,10 @@ def restore(
         image, point, keys, notes = restore_backup(request, bar)
     if as_json:
         times = {"since_ms": point.since_ms, "cut_ms": point.cut_ms, "at_ms": point.at_ms}
-        during = {"undecided": image.undecided, "moves": list(image.catalogue.moves)}
+        during = {"undecided": image.undecided, "moves": list(image.catalogue.migrations)}
         typer.echo(json.dumps({**times, **during, "keys": keys, "notes": notes}))
         return
-    typer.echo(f"restored {when(point.at_ms)} UTC")
+    typer.echo(f"restored {format_time(point.at_ms)} UTC")
     typer.echo("\n".join([*(f"  {each}: {count:,} keys" for each, count in keys.items()), *notes]))
     if data is not None:
         typer.echo(_start_hint(data, cluster, data_key, has_users=bool(image.catalogue.users)))

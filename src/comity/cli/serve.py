@@ -178,7 +178,7 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gat
     from comity.server.config import load
     from comity.server.node import serve as run
 
-    settings = load(config, flags).rebuilt()
+    settings = load(config, flags).for_replacement()
     log = EventLog(settings.log_level, settings.log_format)
     log.bind(node=settings.node)
 

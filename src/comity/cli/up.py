@@ -178,7 +178,7 @@ def _secrets(data: Path, numbers: list[int], host: str) -> Path:
                     kept.issue_node(node, hosts)
             kept.renew()
         else:
-            _, password = pki_dir.begin(path, "comity", dict.fromkeys(members, hosts))
+            _, password = pki_dir.create_pki_directory(path, "comity", dict.fromkeys(members, hosts))
             pki_dir.write(path / pki_dir.PASSWORD, password.encode())
             if not any((data / f"node-{node}").exists() for node in numbers):
                 pki_dir.write(data / DISK_KEY, token_hex(32).encode())

@@ -32,11 +32,11 @@ def add(
     Example:
       comity user add analyst '~orders:*' +@read +@connection
     """
-    from comity.security.users import RuleError, User, changed
+    from comity.security.users import RuleError, User, apply_rules
 
     wanted = rules or ["~*", "&*", "+@all"]
     try:
-        changed(User(), [rule.encode() for rule in wanted])
+        apply_rules(User(), [rule.encode() for rule in wanted])
     except RuleError as error:
         fail("user", str(error), 2)  # Before anybody is asked for a password.
     _set_password(name, url, ["reset", "on", *wanted])
@@ -58,10 +58,10 @@ def password(name: Name, url: Url = "") -> None:
 
 
 def _set_password(name: str, url: str, rules: list[str]) -> None:
-    from comity.security.passwords import slow_hash
+    from comity.security.passwords import argon2_hash
 
     given = typer.prompt("password", hide_input=True, confirmation_prompt=True, err=True)
-    execute_or_exit("user", url, "ACL", "SETUSER", name, *rules, slow_hash(given))
+    execute_or_exit("user", url, "ACL", "SETUSER", name, *rules, argon2_hash(given))
 
 
 @app.command("list")

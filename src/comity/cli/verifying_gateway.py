@@ -13,7 +13,7 @@ import typer
 import uvloop
 
 from comity.client.verifier import quorum_of, serve
-from comity.server.config import is_open, load
+from comity.server.config import is_externally_reachable, load
 from comity.server.errors import SettingsError
 from comity.server.listener import bind
 
@@ -25,7 +25,7 @@ def verify(config: str | None, flags: dict[str, Any], charter: str, key: str, st
     if not charter or not key:
         raise SettingsError("--charter and --client-key must be used together, and with --gateway")
     settings = load(config, flags)
-    if is_open(settings.redis) and not settings.insecure:
+    if is_externally_reachable(settings.redis) and not settings.insecure:
         raise SettingsError(
             "this gateway signs requests for any client that can reach it",
             "bind --redis to a loopback address",

@@ -12,12 +12,12 @@ from redis.asyncio.connection import parse_url
 from redis.asyncio.retry import Retry
 
 from comity.client import adapter
-from comity.client.async_connections import TRAVELLING, AsyncConnectionPool
+from comity.client.async_connections import FAILOVER_CLASSES, AsyncConnectionPool
 from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import MISSING, PLAIN
-from comity.client.options import Options, of_url
-from comity.client.pipeline import Fetching
-from comity.client.verified import trusting
+from comity.client.options import Options, options_from_url
+from comity.client.pipeline import PipelineMixin
+from comity.client.verified import apply_trust_options
 
 
 class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
@@ -28,15 +28,15 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
 
     def __init__(self, **given: Any) -> None:
         adapter.check()
-        with trusting(self, given, Retry):
-            options = Options.take(given)
+        with apply_trust_options(self, given, Retry):
+            options = Options.extract(given)
             super().__init__(**adapter.with_defaults(given, Retry))
         plain = self.connection_pool
-        if given.get("connection_pool") is None and plain.connection_class in TRAVELLING:
+        if given.get("connection_pool") is None and plain.connection_class in FAILOVER_CLASSES:
             self.connection_pool = AsyncConnectionPool(plain, options)
         else:
-            options.expect_none()
-        self._travels = isinstance(self.connection_pool, AsyncConnectionPool)
+            options.require_defaults()
+        self._has_executor = isinstance(self.connection_pool, AsyncConnectionPool)
         self._exclusive = asyncio.Lock()
         """Held during a command on the client's own connection."""
 
@@ -47,7 +47,7 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         For example: `redis://user:password@one:7001,two:7002/0`. Use `rediss://` for TLS. Other keywords go
         to the constructor. If both give the same option, the URL takes precedence.
         """
-        return cls(**{**given, **of_url(url, parse_url)})
+        return cls(**{**given, **options_from_url(url, parse_url)})
 
     @property
     def session(self) -> Awaitable[str]:
@@ -65,7 +65,7 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
     async def get(self, name: Any) -> Any:
         """Return the value of a key, or None if it does not exist. Uses the near cache if enabled."""
         near = self.near
-        if near is not None and type(name) in PLAIN and (known := near.look(("GET", name))) is not MISSING:
+        if near is not None and type(name) in PLAIN and (known := near.lookup(("GET", name))) is not MISSING:
             return known
         return await super().get(name)
 
@@ -75,7 +75,7 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         With `transaction`, the commands run atomically in MULTI and EXEC. Pass False if you only want to save
         round trips. `shard_hint` is unused, as in redis-py.
         """
-        kind = _Pipeline if self._travels else Pipeline
+        kind = _Pipeline if self._has_executor else Pipeline
         return kind(self.connection_pool, self.response_callbacks, transaction, shard_hint)
 
     async def execute_command(self, *args: Any, **options: Any) -> Any:
@@ -98,7 +98,7 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
             return await self.caller.command(args, options, parse, self.connection)
 
 
-class _Pipeline(Fetching, Pipeline):  # type: ignore[misc]
+class _Pipeline(PipelineMixin, Pipeline):  # type: ignore[misc]
     async def convert(self, reply: Any, name: Any, options: Mapping[str, Any]) -> Any:
         replay: Any = adapter.AsyncReplay(reply)
         return await self.parse_response(replay, name, **options)

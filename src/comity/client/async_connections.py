@@ -17,17 +17,17 @@ from comity.client.options import Options
 from comity.client.sessions import Session
 
 
-class _Bell:
+class _Waiter:
     def __init__(self) -> None:
-        self._rung = asyncio.Event()
+        self._woken = asyncio.Event()
 
-    def ring(self) -> None:
-        self._rung.set()
+    def wake(self) -> None:
+        self._woken.set()
 
     async def wait(self, seconds: float) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._rung.wait()
+                await self._woken.wait()
 
 
 class _Plain(FailoverMixin, adapter.AsyncConnection):
@@ -40,7 +40,7 @@ class _Plain(FailoverMixin, adapter.AsyncConnection):
         reader = self.reader
         return reader is None or reader.at_eof() or reader.exception() is not None
 
-    async def has_news(self) -> bool:
+    async def has_pending_input(self) -> bool:
         await asyncio.sleep(0)  # The loop reads the socket, also for a task that awaits nothing else.
         # Before version 8, redis-py cannot look for a message without consuming it, so the message is read.
         try:
@@ -83,7 +83,7 @@ class _Plain(FailoverMixin, adapter.AsyncConnection):
         self.abort()
 
     async def read_response(self, *args: Any, **options: Any) -> Any:
-        if self.serving is None or options:
+        if self.current_call is None or options:
             return await super().read_response(*args, **options)
         try:  # redis-py logs in, within the deadline of a call.
             return await self.receive(raw=False)
@@ -92,11 +92,11 @@ class _Plain(FailoverMixin, adapter.AsyncConnection):
             raise
 
     async def open_socket(self, connect: Callable[[], Awaitable[None]]) -> None:
-        self.aim()
+        self.select_address()
         try:
             await connect()
         except OSError:
-            self.members.failed(self.member)
+            self.members.mark_unreachable(self.member)
             raise
 
 
@@ -104,7 +104,7 @@ class _Secure(_Plain, redis.asyncio.SSLConnection):
     secure = True
 
 
-TRAVELLING: dict[Any, Any] = {redis.asyncio.Connection: _Plain, redis.asyncio.SSLConnection: _Secure}
+FAILOVER_CLASSES: dict[Any, Any] = {redis.asyncio.Connection: _Plain, redis.asyncio.SSLConnection: _Secure}
 
 
 class AsyncConnectionPool(redis.asyncio.ConnectionPool):
@@ -112,16 +112,18 @@ class AsyncConnectionPool(redis.asyncio.ConnectionPool):
 
     def __init__(self, like: redis.asyncio.ConnectionPool, options: Options) -> None:
         super().__init__(like.connection_class, like.max_connections, **like.connection_kwargs)
-        self.caller = CommandExecutor(self, options, TRAVELLING[self.connection_class], _Bell, Session())
+        self.caller = CommandExecutor(
+            self, options, FAILOVER_CLASSES[self.connection_class], _Waiter, Session()
+        )
         adapter.share_connections(self, self.caller.pool.free, self.caller.pool.in_use)
 
     async def get_connection(self, command_name: Any = None, *keys: Any, **options: Any) -> Any:
         """Borrow an open connection."""
-        return await self.caller.lend()
+        return await self.caller.borrow_open_connection()
 
     async def release(self, connection: Any) -> None:
         """Return a connection to the pool."""
-        self.caller.pool.give(connection)
+        self.caller.pool.release(connection)
 
     async def disconnect(self, inuse_connections: bool = True) -> None:
         self.caller.close(inuse_connections)

@@ -7,9 +7,9 @@ from typing import Any
 
 from comity.client.commands import Request, Words
 from comity.client.errors import (
+    DEFINITE_FAILURES,
     INDETERMINATE,
-    PASSING,
-    REFUSALS,
+    TRANSIENT_ERRORS,
     NotDoneError,
     UnknownOutcomeError,
     reply_code,
@@ -17,12 +17,12 @@ from comity.client.errors import (
 from comity.client.request_ids import RequestIds
 from comity.client.topology import ClusterTopology
 
-MOST = 64
+MAX_DEDUPLICATED_WRITES = 64
 """The number of recent replies per client that a group keeps for deduplication."""
-TRANSACTIONS = -1
+TRANSACTION_SCOPE = -1
 """Stands in for a group ID in the request IDs of transactions, which may span groups."""
-FORGOTTEN = "this client id is not known"
-NO_NUMBER = (
+UNKNOWN_CLIENT_ID = "this client id is not known"
+REQUEST_ID_REJECTIONS = (
     "CLIENT ",
     "'client|once'",
     "clients that number their requests",
@@ -30,9 +30,9 @@ NO_NUMBER = (
     "once every node",
 )
 """Fragments of the errors that reject a request ID, for example because the keyspace is now leaderless."""
-SEVERAL = "CROSSSLOT"
+CROSSSLOT = "CROSSSLOT"
 """The error when keys span more shards than the client knew, so that one request ID cannot cover them."""
-UNTRIED = REFUSALS | {"NOPERM", "NOAUTH", INDETERMINATE}
+PRE_EXECUTION_ERRORS = DEFINITE_FAILURES | {"NOPERM", "NOAUTH", INDETERMINATE}
 """Error codes that reveal nothing about the outcome of an earlier attempt."""
 
 
@@ -43,62 +43,66 @@ class Call:
     so it is sent once and never on another connection.
     """
 
-    def __init__(self, requests: Sequence[Request], *, transaction: bool = False, tied: bool = False) -> None:
+    def __init__(
+        self, requests: Sequence[Request], *, transaction: bool = False, pinned: bool = False
+    ) -> None:
         self.requests = requests
         """The requests that have no final reply yet."""
-        self.transaction, self.tied = transaction, tied
+        self.transaction, self.pinned = transaction, pinned
         self.replies: list[Any] = []
         """The final replies. An error reply is stored as an exception."""
-        self.writes = [request for request in requests if not request.facts.repeatable]
-        self.numbered = bool(self.writes) and not tied and self._can_be_numbered()
+        self.writes = [request for request in requests if not request.facts.idempotent]
+        self.has_request_ids = bool(self.writes) and not pinned and self._can_use_request_ids()
         self.sent = False
         """Whether the current attempt may have reached a node."""
-        self.unknown = False
+        self.outcome_unknown = False
         """Whether an earlier attempt may have been executed."""
         self._words: list[Words] = []
 
-    def _can_be_numbered(self) -> bool:
+    def _can_use_request_ids(self) -> bool:
         if self.transaction:
             return all(
-                each.keyspace.logged if each.keys else each.facts.repeatable and not each.facts.data
+                each.keyspace.logged if each.keys else each.facts.idempotent and not each.facts.accesses_data
                 for each in self.requests
             )
         for each in self.writes:
-            if not (each.facts.numbered and each.keyspace.logged and each.group is not None):
+            if not (each.facts.takes_request_id and each.keyspace.logged and each.group is not None):
                 return False
-        return len(self.requests) == 1 or (len(self.writes) <= MOST and not self._reads_before_it_writes())
+        return len(self.requests) == 1 or (
+            len(self.writes) <= MAX_DEDUPLICATED_WRITES and not self._reads_before_it_writes()
+        )
 
     def _reads_before_it_writes(self) -> bool:
         """Return True if a retried read could observe a write that comes later in the same pipeline."""
         written: set[bytes] = set()
         for each in reversed(self.requests):
-            if not each.facts.repeatable:
+            if not each.facts.idempotent:
                 written.update(each.keys)
-            elif written and each.facts.data and not (each.keys and written.isdisjoint(each.keys)):
+            elif written and each.facts.accesses_data and not (each.keys and written.isdisjoint(each.keys)):
                 return True
         return False
 
     @property
-    def repeatable(self) -> bool:
+    def retryable(self) -> bool:
         """Whether the call is safe to resend after its reply was lost."""
-        return self.numbered or not self.writes
+        return self.has_request_ids or not self.writes
 
     @property
     def blocks(self) -> bool:
         """Whether the call contains a blocking command."""
         return not self.transaction and any(each.facts.blocks for each in self.requests)
 
-    def words(self, numbers: RequestIds) -> list[Words]:
+    def commands_to_send(self, numbers: RequestIds) -> list[Words]:
         """Return the commands to send. Every attempt uses the same request IDs."""
         if self._words:
             return self._words
         if self.transaction:
-            number = numbers.next(TRANSACTIONS) if self.numbered else ()
+            number = numbers.next(TRANSACTION_SCOPE) if self.has_request_ids else ()
             self._words = [("MULTI",), *(each.words for each in self.requests), (*number, "EXEC")]
         else:
             self._words = [
                 numbers.next(each.group) + each.words
-                if self.numbered and each.facts.numbered and each.group is not None
+                if self.has_request_ids and each.facts.takes_request_id and each.group is not None
                 else each.words
                 for each in self.requests
             ]
@@ -106,52 +110,62 @@ class Call:
 
     # -- after an attempt
 
-    def lost(self, error: Exception) -> None:
+    def on_no_reply(self, error: Exception) -> None:
         """Record that an attempt got no reply. Raise the final error if a retry would be unsafe."""
-        self.unknown = self.unknown or (self.sent and bool(self.writes))
-        if self.tied or (self.unknown and not self.numbered):
+        self.outcome_unknown = self.outcome_unknown or (self.sent and bool(self.writes))
+        if self.pinned or (self.outcome_unknown and not self.has_request_ids):
             raise self.failure(error)
 
-    def answered(self, replies: list[Any], numbers: RequestIds, members: ClusterTopology) -> Exception | None:
+    def on_replies(
+        self, replies: list[Any], numbers: RequestIds, members: ClusterTopology
+    ) -> Exception | None:
         """Store the final replies. Return the error that makes the rest need a retry, or None when done."""
         for at in range(len(replies) - 1 if self.transaction else 0, len(replies)):
-            if isinstance(replies[at], Exception) and self._is_open(replies[at]):
+            if isinstance(replies[at], Exception) and self._is_inconclusive(replies[at]):
                 break
         else:
             self.replies += replies
             return None
         error: Exception = replies[at]
         rest = [each for each in replies[at:] if isinstance(each, Exception)]
-        forgotten = [each for each in rest if FORGOTTEN in str(each)] if self.numbered else []
+        forgotten = [each for each in rest if UNKNOWN_CLIENT_ID in str(each)] if self.has_request_ids else []
         if forgotten:
-            numbers.forget()
-        if self._refuses_number(error) and reply_code(error) != "NOPERM":
-            members.hint()
+            numbers.reset()
+        if self._rejects_request_id(error) and reply_code(error) != "NOPERM":
+            members.mark_outdated()
         if any(reply_code(each) == INDETERMINATE and each not in forgotten for each in rest):
-            self.unknown = bool(self.writes)
-        if self.tied or (self.unknown and not self.numbered) or self._was_overtaken(at, replies):
-            if self.unknown:
+            self.outcome_unknown = bool(self.writes)
+        if (
+            self.pinned
+            or (self.outcome_unknown and not self.has_request_ids)
+            or self._was_overtaken(at, replies)
+        ):
+            if self.outcome_unknown:
                 raise self.failure(error)
             self.replies += replies
             return None
         if not self.transaction:
             self.replies += replies[:at]
             self.requests, self._words = self.requests[at:], self._words[at:]
-        if not self.unknown and (forgotten or self._refuses_number(error)):
-            self.numbered, self._words = not self._refuses_number(error), []
+        if not self.outcome_unknown and (forgotten or self._rejects_request_id(error)):
+            self.has_request_ids, self._words = not self._rejects_request_id(error), []
         return error
 
-    def _is_open(self, reply: object) -> bool:
+    def _is_inconclusive(self, reply: object) -> bool:
         """Return True if a reply is an error that does not settle the outcome of its command."""
         if not isinstance(reply, Exception):
             return False
         code = reply_code(reply)
-        passing = code in PASSING or code == INDETERMINATE
-        return passing or (self.unknown and code in UNTRIED) or self._refuses_number(reply)
+        passing = code in TRANSIENT_ERRORS or code == INDETERMINATE
+        return (
+            passing
+            or (self.outcome_unknown and code in PRE_EXECUTION_ERRORS)
+            or self._rejects_request_id(reply)
+        )
 
-    def _refuses_number(self, error: Exception) -> bool:
-        return self.numbered and (
-            reply_code(error) == SEVERAL or any(part in str(error) for part in NO_NUMBER)
+    def _rejects_request_id(self, error: Exception) -> bool:
+        return self.has_request_ids and (
+            reply_code(error) == CROSSSLOT or any(part in str(error) for part in REQUEST_ID_REJECTIONS)
         )
 
     def _was_overtaken(self, at: int, replies: list[Any]) -> bool:
@@ -159,7 +173,7 @@ class Call:
         if self.transaction:
             return isinstance(replies[0], Exception)  # Without MULTI each command was on its own.
         later = zip(self.requests[at:], replies[at:], strict=True)
-        return any(not each.facts.repeatable and not self._is_open(reply) for each, reply in later)
+        return any(not each.facts.idempotent and not self._is_inconclusive(reply) for each, reply in later)
 
     def failure(self, error: Exception) -> Exception:
         """Return the exception that the application sees when the call ends with `error`."""
@@ -174,7 +188,7 @@ class Call:
             else "the pipeline"
         )
         found: Exception
-        if self.unknown:
+        if self.outcome_unknown:
             found = UnknownOutcomeError(
                 f"{what} may have been executed, or may still be; check before retrying: {error}"
             )

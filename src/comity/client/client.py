@@ -13,12 +13,12 @@ from redis.retry import Retry
 
 from comity.client import adapter
 from comity.client.blocking import finish
-from comity.client.connections import TRAVELLING, ConnectionPool
+from comity.client.connections import FAILOVER_CLASSES, ConnectionPool
 from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import MISSING, PLAIN
-from comity.client.options import Options, of_url
-from comity.client.pipeline import Fetching
-from comity.client.verified import trusting
+from comity.client.options import Options, options_from_url
+from comity.client.pipeline import PipelineMixin
+from comity.client.verified import apply_trust_options
 
 
 class Client(ExecutorMixin, redis.Redis):
@@ -43,19 +43,19 @@ class Client(ExecutorMixin, redis.Redis):
 
     def __init__(self, *args: Any, single_connection_client: bool = False, **given: Any) -> None:
         adapter.check()
-        with trusting(self, given, Retry):
-            options = Options.take(given)
+        with apply_trust_options(self, given, Retry):
+            options = Options.extract(given)
             super().__init__(*args, **_with_defaults(args, given))
         plain = self.connection_pool
         if (
             given.get("connection_pool") is None
-            and plain.connection_class in TRAVELLING
+            and plain.connection_class in FAILOVER_CLASSES
             and plain.cache is None
         ):
             self.connection_pool = ConnectionPool(plain, options)
         else:
-            options.expect_none()
-        self._travels = isinstance(self.connection_pool, ConnectionPool)
+            options.require_defaults()
+        self._has_executor = isinstance(self.connection_pool, ConnectionPool)
         self._exclusive = threading.RLock()
         """Held during a command on the client's own connection."""
         if single_connection_client:
@@ -68,7 +68,7 @@ class Client(ExecutorMixin, redis.Redis):
         For example: `redis://user:password@one:7001,two:7002/0`. Use `rediss://` for TLS. Other keywords go
         to the constructor. If both give the same option, the URL takes precedence.
         """
-        return cls(**{**given, **of_url(url, parse_url)})
+        return cls(**{**given, **options_from_url(url, parse_url)})
 
     @property
     def session(self) -> str:
@@ -86,7 +86,7 @@ class Client(ExecutorMixin, redis.Redis):
     def get(self, name: Any) -> Any:
         """Return the value of a key, or None if it does not exist. Uses the near cache if enabled."""
         near = self.near
-        if near is not None and type(name) in PLAIN and (known := near.look(("GET", name))) is not MISSING:
+        if near is not None and type(name) in PLAIN and (known := near.lookup(("GET", name))) is not MISSING:
             return known
         return super().get(name)
 
@@ -96,7 +96,7 @@ class Client(ExecutorMixin, redis.Redis):
         With `transaction`, the commands run atomically in MULTI and EXEC. Pass False if you only want to save
         round trips. `shard_hint` is unused, as in redis-py.
         """
-        kind = _Pipeline if self._travels else redis.client.Pipeline
+        kind = _Pipeline if self._has_executor else redis.client.Pipeline
         return kind(self.connection_pool, self.response_callbacks, transaction, shard_hint)
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
@@ -127,7 +127,7 @@ def _with_defaults(args: tuple[Any, ...], given: dict[str, Any]) -> dict[str, An
     return {name: value for name, value in options.items() if name in given or name not in positional}
 
 
-class _Pipeline(Fetching, redis.client.Pipeline):
+class _Pipeline(PipelineMixin, redis.client.Pipeline):
     transaction: Any
 
     async def convert(self, reply: Any, name: Any, options: Mapping[str, Any]) -> Any:

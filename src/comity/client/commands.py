@@ -9,39 +9,41 @@ from redis.utils import str_if_bytes
 
 from comity.client.topology import LINEARIZABLE, ClusterTopology, Keyspace, Member
 
-HARMLESS = frozenset({"ECHO", "INFO", "PING", "TIME", "WATCH", "UNWATCH", "SCRIPT EXISTS", "SCRIPT LOAD"})
+IDEMPOTENT_COMMANDS = frozenset(
+    {"ECHO", "INFO", "PING", "TIME", "WATCH", "UNWATCH", "SCRIPT EXISTS", "SCRIPT LOAD"}
+)
 """Commands that are safe to repeat although the server does not flag them `readonly`."""
-WAITING = frozenset({"WAIT", "WAITAOF"})
+BLOCKING_COMMANDS = frozenset({"WAIT", "WAITAOF"})
 """Commands that block although the server does not flag them `blocking`."""
 
 Words = tuple[Any, ...]
 
 
-class Facts(NamedTuple):
+class CommandInfo(NamedTuple):
     """The properties of a command that matter to a client. The defaults describe an unknown command."""
 
-    repeatable: bool = False
+    idempotent: bool = False
     """Whether executing the command twice is harmless."""
-    numbered: bool = False
+    takes_request_id: bool = False
     """Whether the command is a write that a log-replicated keyspace can deduplicate by request ID."""
-    data: bool = True
+    accesses_data: bool = True
     """Whether the command may read or write keys."""
     blocks: bool = False
     """Whether the command may block."""
-    alters: bool = False
+    alters_keyspace: bool = False
     """Whether the command may change a keyspace's definition."""
     keys: slice = slice(0)
     """The positions of the keys among the arguments; empty if they are not at fixed positions."""
 
 
-UNKNOWN = Facts()
+UNKNOWN = CommandInfo()
 
 
 class Request(NamedTuple):
     """One command, with its keys and the group that stores them."""
 
     words: Words
-    facts: Facts
+    facts: CommandInfo
     keys: list[bytes]
     keyspace: Keyspace
     """The keyspace of the first key."""
@@ -51,7 +53,7 @@ class Request(NamedTuple):
     """Whether the reply is returned without decoding."""
 
 
-class Commands:
+class CommandRouter:
     """The client's command table, which finds the keys of a command and the node to send it to.
 
     `level` is the consistency level of reads, and `encode` converts an argument to its wire form.
@@ -61,19 +63,19 @@ class Commands:
         self.members, self.level = members, level
         self.learned = False
         self._encode = encode
-        self._known = dict.fromkeys(HARMLESS, Facts(repeatable=True, data=False))
+        self._known = dict.fromkeys(IDEMPOTENT_COMMANDS, CommandInfo(idempotent=True, accesses_data=False))
 
-    def learn(self, told: Iterable[Sequence[Any]]) -> None:
+    def learn(self, entries: Iterable[Sequence[Any]]) -> None:
         """Load the table from the reply to COMMAND."""
-        for name, _, flags, first, last, step, *_ in told:
+        for name, _, flags, first, last, step, *_ in entries:
             words, title = set(map(str_if_bytes, flags)), str_if_bytes(name).upper()
-            self._known[title] = Facts(
-                repeatable="readonly" in words or title in HARMLESS,
-                numbered="write" in words and words.isdisjoint({"noscript", "blocking"}),
-                data=not words.isdisjoint({"readonly", "write", "movablekeys"})
+            self._known[title] = CommandInfo(
+                idempotent="readonly" in words or title in IDEMPOTENT_COMMANDS,
+                takes_request_id="write" in words and words.isdisjoint({"noscript", "blocking"}),
+                accesses_data=not words.isdisjoint({"readonly", "write", "movablekeys"})
                 or title in ("EXEC", "COMITY.AT"),
-                blocks="blocking" in words or title in WAITING,
-                alters=title == "KEYSPACE",
+                blocks="blocking" in words or title in BLOCKING_COMMANDS,
+                alters_keyspace=title == "KEYSPACE",
                 keys=slice(first, last + 1 or None, step)
                 if first and "movablekeys" not in words
                 else slice(0),
@@ -97,11 +99,11 @@ class Commands:
             group = None
         return Request(words, facts, keys, keyspace, group, raw)
 
-    def member(self, request: Request) -> Member:
+    def choose_node(self, request: Request) -> Member:
         """Return the node to try first: the leader, unless any replica can serve the read by itself."""
         keyspace, key = request.keyspace, request.keys[0] if request.keys else b""
         group = keyspace.shards.group_of(key) if request.group is None else request.group
         led = keyspace.logged and (self.level or keyspace.level) == LINEARIZABLE
-        if request.keys and request.facts.repeatable and not led:
-            return self.members.choose(key, keyspace.holders.get(group, ()))
+        if request.keys and request.facts.idempotent and not led:
+            return self.members.choose(key, keyspace.replicas.get(group, ()))
         return self.members.leader(keyspace, group, key)

@@ -16,17 +16,17 @@ import redis
 from comity.client import adapter
 from comity.client.blocking import finish
 from comity.client.executor import CommandExecutor
-from comity.client.failover import SHORTEST_S, FailoverMixin
+from comity.client.failover import MIN_TIMEOUT_S, FailoverMixin
 from comity.client.options import Options
 from comity.client.sessions import Session
 
 
-class _Bell:
+class _Waiter:
     def __init__(self) -> None:
         self._silent = threading.Lock()
         self._silent.acquire()
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         self._silent.release()
 
     async def wait(self, seconds: float) -> None:
@@ -46,7 +46,7 @@ class _Plain(FailoverMixin, adapter.Connection):
             return True
         return False
 
-    async def has_news(self) -> bool:
+    async def has_pending_input(self) -> bool:
         try:
             return self.can_read()
         except redis.ConnectionError:
@@ -59,7 +59,7 @@ class _Plain(FailoverMixin, adapter.Connection):
         ends_s, stream = time.monotonic() + within_s, self._require_socket()
         try:
             for part in packed:
-                stream.settimeout(max(SHORTEST_S, ends_s - time.monotonic()))
+                stream.settimeout(max(MIN_TIMEOUT_S, ends_s - time.monotonic()))
                 stream.sendall(part)
             if not packed:  # Else the next read does it.
                 stream.settimeout(self.socket_timeout)
@@ -87,19 +87,21 @@ class _Plain(FailoverMixin, adapter.Connection):
         self.disconnect()  # type: ignore[no-untyped-call]
 
     def read_response(self, *args: Any, **options: Any) -> Any:
-        if self.serving is not None and not options:  # redis-py logs in, within the deadline of a call.
+        if self.current_call is not None and not options:  # redis-py logs in, within the deadline of a call.
             return finish(self.receive(raw=False))
         return super().read_response(*args, **options)
 
     def open_socket(self, connect: Callable[[], socket.socket]) -> socket.socket:
-        self.aim()
+        self.select_address()
         usual = self.socket_timeout
-        if self.serving is not None:  # The TLS handshake also has to end within the deadline of the call.
+        if (
+            self.current_call is not None
+        ):  # The TLS handshake also has to end within the deadline of the call.
             self.socket_timeout = self.socket_connect_timeout
         try:
             return connect()
         except OSError:
-            self.members.failed(self.member)
+            self.members.mark_unreachable(self.member)
             raise
         finally:
             self.socket_timeout = usual
@@ -109,7 +111,7 @@ class _Secure(_Plain, redis.SSLConnection):
     secure = True
 
 
-TRAVELLING: dict[Any, Any] = {redis.Connection: _Plain, redis.SSLConnection: _Secure}
+FAILOVER_CLASSES: dict[Any, Any] = {redis.Connection: _Plain, redis.SSLConnection: _Secure}
 
 
 class ConnectionPool(redis.ConnectionPool):
@@ -127,17 +129,17 @@ class ConnectionPool(redis.ConnectionPool):
         self.pid = os.getpid()
         session = Session(self.caller.session.tokens) if hasattr(self, "caller") else Session()
         self.caller = CommandExecutor(
-            self, self._cluster_options, TRAVELLING[self.connection_class], _Bell, session
+            self, self._cluster_options, FAILOVER_CLASSES[self.connection_class], _Waiter, session
         )
         adapter.share_connections(self, self.caller.pool.free, self.caller.pool.in_use)
 
     def get_connection(self, command_name: Any = None, *keys: Any, **options: Any) -> Any:
         """Borrow an open connection."""
-        return finish(self.caller.lend())
+        return finish(self.caller.borrow_open_connection())
 
     def release(self, connection: Any) -> None:
         """Return a connection to the pool."""
-        self.caller.pool.give(connection)
+        self.caller.pool.release(connection)
 
     def disconnect(self, inuse_connections: bool = True) -> None:
         self.caller.close(inuse_connections)
@@ -146,13 +148,13 @@ class ConnectionPool(redis.ConnectionPool):
 _POOLS: weakref.WeakSet[ConnectionPool] = weakref.WeakSet()
 
 
-def _forked() -> None:
+def _after_fork() -> None:
     """Reset every pool in a forked child, which must not reuse the parent's sockets or request IDs."""
     for pool in list(_POOLS):
         for connection in pool.caller.pool.in_use:
             connection.drop()
-            connection.numbers.forget()
+            connection.request_ids.reset()
         pool.reset()
 
 
-os.register_at_fork(after_in_child=_forked)
+os.register_at_fork(after_in_child=_after_fork)

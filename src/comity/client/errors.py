@@ -9,7 +9,7 @@ from __future__ import annotations
 import redis
 from redis import exceptions
 
-REFUSALS = frozenset(
+DEFINITE_FAILURES = frozenset(
     {
         "BUSY",
         "CLUSTERDOWN",
@@ -24,7 +24,7 @@ REFUSALS = frozenset(
     }
 )
 """Error codes that guarantee that the command was not executed."""
-PASSING = frozenset({"CLUSTERDOWN", "LOADING", "TRYAGAIN"})
+TRANSIENT_ERRORS = frozenset({"CLUSTERDOWN", "LOADING", "TRYAGAIN"})
 """Definite failures that may clear up on another node, or after a short wait."""
 
 INDETERMINATE = "INDETERMINATE"
@@ -69,9 +69,9 @@ def reply_code(error: BaseException) -> str | None:
     for kind, code in _CODES.items():
         if isinstance(error, kind):
             return code
-    told = getattr(error, "status_code", None)
-    if told:
-        return str(told)
+    status_code = getattr(error, "status_code", None)
+    if status_code:
+        return str(status_code)
     for kind, code in _CODES_WITHOUT_STATUS.items():
         if isinstance(error, kind):
             return code

@@ -12,20 +12,20 @@ from redis.client import NEVER_DECODE
 from redis.utils import str_if_bytes
 
 from comity.client.call import Call
-from comity.client.commands import Commands, Request, Words
+from comity.client.commands import CommandRouter, Request, Words
 from comity.client.discovery import TopologyRefresher
-from comity.client.errors import PASSING, NotDoneError, reply_code
-from comity.client.failover import SHORTEST_S, FailoverMixin
+from comity.client.errors import TRANSIENT_ERRORS, NotDoneError, reply_code
+from comity.client.failover import MIN_TIMEOUT_S, FailoverMixin
 from comity.client.near_cache import MISSING, NearCache
 from comity.client.options import Options
 from comity.client.pool import Pool, PoolWaiter
 from comity.client.retry import RetryBudget, RetryState
-from comity.client.sessions import SESSION, UNBOUND, Session, Tokens
-from comity.client.topology import ClusterTopology, Member, place
+from comity.client.sessions import SESSION, TOKENLESS_LEVELS, Session, Tokens
+from comity.client.topology import ClusterTopology, Member, parse_address
 
-GLANCE_S = 0.002
+POLL_INTERVAL_S = 0.002
 """How often a call polls for the first topology refresh, or for a permit to connect."""
-ELSEWHERE = frozenset({"CLUSTERDOWN", "LOADING"})
+FAILOVER_ERRORS = frozenset({"CLUSTERDOWN", "LOADING"})
 """Error codes after which the retry goes to another node."""
 CANNOT_JOIN = "give the token to a new connection"
 """Part of the error from a node that cannot merge two session tokens because it lacks a replica."""
@@ -42,49 +42,49 @@ class CommandExecutor:
     """
 
     def __init__(
-        self, like: Any, options: Options, kind: Any, bell: type[PoolWaiter], session: Session
+        self, like: Any, options: Options, kind: Any, waiter_class: type[PoolWaiter], session: Session
     ) -> None:
         given, encoder = like.connection_kwargs, like.get_encoder()
-        seeds = list(map(place, options.nodes)) or [(given["host"], int(given["port"]))]
+        seeds = list(map(parse_address, options.nodes)) or [(given["host"], int(given["port"]))]
         self.options, self.session = options, session
         self.members = members = ClusterTopology(seeds, options.balancer, options.zone)
-        self.commands = Commands(members, options.level, encoder.encode)
+        self.commands = CommandRouter(members, options.level, encoder.encode)
         loads = options.balancer == "resource-based"
-        self.guide = TopologyRefresher(members, self.commands, given, secure=kind.secure, loads=loads)
+        self.refresher = TopologyRefresher(members, self.commands, given, secure=kind.secure, loads=loads)
         self.near = near = NearCache(options, members, session, encoder) if options.near_cache else None
 
         def make(**more: Any) -> Any:
             return kind(members=members, level=options.level, **{**given, **more})
 
-        self.pool = Pool(members, like.max_connections, make, bell)
-        self._near_pool = Pool(members, 1, partial(make, near=near, protocol=3), bell)
-        self._bell = bell
+        self.pool = Pool(members, like.max_connections, make, waiter_class)
+        self._near_pool = Pool(members, 1, partial(make, near=near, protocol=3), waiter_class)
+        self._waiter_class = waiter_class
         self._budget = RetryBudget()
 
     def close(self, in_use: bool) -> None:
         """Stop the refresher and close the idle connections, or all with `in_use`. The next call reopens
         them.
         """
-        self.guide.close()
+        self.refresher.close()
         self.pool.close(in_use)
         self._near_pool.close(in_use)
 
     async def begin(self) -> RetryState:
         """Start a call's deadline, and wait for the first topology refresh if necessary."""
-        patience = RetryState(self.options, self._budget)
-        while not self.guide.ready:
-            self.guide.begin()
-            if patience.left_s() <= 0:
+        retry_state = RetryState(self.options, self._budget)
+        while not self.refresher.ready:
+            self.refresher.start()
+            if retry_state.left_s() <= 0:
                 raise NotDoneError(
                     f"no node responded within {self.options.call_s:g} s, so the command was not sent; "
                     "check the addresses and that the cluster is running"
                 )
-            await self._bell().wait(GLANCE_S)
-        return patience
+            await self._waiter_class().wait(POLL_INTERVAL_S)
+        return retry_state
 
-    def take(self, member: Member, patience: RetryState) -> Awaitable[FailoverMixin]:
+    def acquire(self, member: Member, retry_state: RetryState) -> Awaitable[FailoverMixin]:
         """Acquire a pooled connection, which the caller must release."""
-        return self.pool.take(member, min(self.options.wait_s, patience.left_s()))
+        return self.pool.acquire(member, min(self.options.wait_s, retry_state.left_s()))
 
     # -- entry points
 
@@ -92,32 +92,34 @@ class CommandExecutor:
         self, words: Words, options: Mapping[str, Any], parse: Parse, own: FailoverMixin | None
     ) -> Any:
         """Execute one command, on the dedicated connection `own` if given and otherwise on a pooled one."""
-        patience = await self.begin()
+        retry_state = await self.begin()
         request = self.commands.request(words, NEVER_DECODE in options)
         if own is not None:
-            return await parse(await self._on_own(request, own, patience))
-        if self.near is not None and options.keys() <= {"keys"} and self.near.takes(request):
-            return await self._through(self.near, request, parse, patience)
-        connection = await self.take(self.commands.member(request), patience)
+            return await parse(await self._execute_on_dedicated(request, own, retry_state))
+        if self.near is not None and options.keys() <= {"keys"} and self.near.is_cacheable(request):
+            return await self._read_through_cache(self.near, request, parse, retry_state)
+        connection = await self.acquire(self.commands.choose_node(request), retry_state)
         member, began_s = connection.member, time.monotonic()
         try:
-            (reply,) = await self.carry_out(Call((request,)), connection, patience)
+            (reply,) = await self.execute(Call((request,)), connection, retry_state)
         finally:
-            self.pool.give(connection)
+            self.pool.release(connection)
             if not request.facts.blocks:
-                member.answered(time.monotonic() - began_s)
-        if request.facts.alters:
-            self.members.hint()
+                member.record_latency(time.monotonic() - began_s)
+        if request.facts.alters_keyspace:
+            self.members.mark_outdated()
         return await parse(reply)
 
-    async def _on_own(self, request: Request, connection: FailoverMixin, patience: RetryState) -> Any:
+    async def _execute_on_dedicated(
+        self, request: Request, connection: FailoverMixin, retry_state: RetryState
+    ) -> Any:
         """Execute a command on a dedicated connection, tracking any WATCH or MULTI that the application
         sends.
         """
         name = str_if_bytes(request.words[0]).upper()
         tied = connection.queuing or connection.watching
         try:
-            (reply,) = await self.carry_out(Call((request,), tied=tied), connection, patience)
+            (reply,) = await self.execute(Call((request,), pinned=tied), connection, retry_state)
         except BaseException:
             connection.queuing = connection.watching = False
             raise
@@ -128,32 +130,38 @@ class CommandExecutor:
             connection.watching |= name == "WATCH"
         return reply
 
-    async def _through(self, near: NearCache, request: Request, parse: Parse, patience: RetryState) -> Any:
+    async def _read_through_cache(
+        self, near: NearCache, request: Request, parse: Parse, retry_state: RetryState
+    ) -> Any:
         """Serve a read from the near cache, or fetch and cache it over the cache's connection."""
-        if (answer := near.look(request.words)) is not MISSING:
+        if (answer := near.lookup(request.words)) is not MISSING:
             return answer
-        connection = await self._near_pool.take(self.commands.member(request), patience.left_s(), moves=False)
+        connection = await self._near_pool.acquire(
+            self.commands.choose_node(request), retry_state.left_s(), moves=False
+        )
         try:
-            if connection.is_open() and not await connection.has_news():
-                near.no_news()
-                if (answer := near.look(request.words)) is not MISSING:
+            if connection.is_open() and not await connection.has_pending_input():
+                near.mark_fresh()
+                if (answer := near.lookup(request.words)) is not MISSING:
                     return answer
             version = self.session.version
-            (reply,) = await self.carry_out(Call((request,)), connection, patience)
+            (reply,) = await self.execute(Call((request,)), connection, retry_state)
             answer = await parse(reply)
-            near.keep(request, answer, version)
+            near.store(request, answer, version)
             return answer
         finally:
-            self._near_pool.give(connection)
+            self._near_pool.release(connection)
 
-    async def lend(self) -> FailoverMixin:
+    async def borrow_open_connection(self) -> FailoverMixin:
         """Return an open connection that redis-py uses directly, such as for a subscription."""
-        patience = await self.begin()
-        connection = await self.take(self.commands.member(self.commands.request(("PING",))), patience)
+        retry_state = await self.begin()
+        connection = await self.acquire(
+            self.commands.choose_node(self.commands.request(("PING",))), retry_state
+        )
         try:
-            await self.carry_out(Call(()), connection, patience)
+            await self.execute(Call(()), connection, retry_state)
         except BaseException:
-            self.pool.give(connection)
+            self.pool.release(connection)
             raise
         return connection
 
@@ -163,124 +171,125 @@ class CommandExecutor:
         Linearizable commands leave no token in the session, so every reachable node is asked for its
         position.
         """
-        patience, token = await self.begin(), b""
-        members = [member for member in self.members.known.values() if not member.away]
+        retry_state, token = await self.begin(), b""
+        members = [member for member in self.members.known.values() if not member.unavailable]
         for member in members or [self.members.choose()]:
-            connection = await self.take(member, patience)
+            connection = await self.acquire(member, retry_state)
             try:
                 if connection.member is not member:
-                    connection.move(member)
-                await self.carry_out(Call(()), connection, patience, bound=True)
+                    connection.switch_to(member)
+                await self.execute(Call(()), connection, retry_state, bound=True)
                 (token,) = connection.seen
             finally:
-                self.pool.give(connection)
+                self.pool.release(connection)
         return token.decode()
 
     # -- attempts
 
-    async def carry_out(
-        self, call: Call, connection: FailoverMixin, patience: RetryState, *, bound: bool = False
+    async def execute(
+        self, call: Call, connection: FailoverMixin, retry_state: RetryState, *, bound: bool = False
     ) -> list[Any]:
         """Retry a call until it completes or its deadline or retries run out, and return its replies.
 
         With `bound`, session tokens are exchanged even if the call does not need them.
         """
-        connection.serving = call, patience
+        connection.current_call = call, retry_state
         try:
-            while (error := await self._attempt(call, connection, patience, bound)) is not None:
-                pause_s = patience.pause_s()
+            while (error := await self._attempt(call, connection, retry_state, bound)) is not None:
+                pause_s = retry_state.pause_s()
                 if pause_s is None:
                     raise call.failure(error)
-                await self._bell().wait(pause_s)
+                await self._waiter_class().wait(pause_s)
         except BaseException:
             connection.drop()  # Replies may still arrive, and the next call would mistake them for its own.
             raise
         finally:
-            connection.serving = None
+            connection.current_call = None
             if self.near is not None and connection.near is None:
                 self.session.advance()
         return call.replies
 
     async def _attempt(
-        self, call: Call, connection: FailoverMixin, patience: RetryState, bound: bool
+        self, call: Call, connection: FailoverMixin, retry_state: RetryState, bound: bool
     ) -> Exception | None:
         """Make one attempt. Return the error to retry after, or None if the call is complete."""
         members, call.sent = self.members, False
         try:
-            if not self._is_fit(connection, call):
-                await self._open(connection, call, patience)
+            if not self._is_usable(connection, call):
+                await self._open(connection, call, retry_state)
             if bound or (self._needs_tokens(call.requests) and not connection.queuing):
-                replies = await self._exchange_in_session(call, connection, patience)
+                replies = await self._exchange_in_session(call, connection, retry_state)
             else:
-                await self._send(call, connection, patience)
+                await self._send(call, connection, retry_state)
                 replies = await self._replies(call, connection)
         except redis.RedisError as error:
             code = reply_code(error)
             lost = code is None and isinstance(error, NO_ANSWER)
-            if not (lost or code in PASSING or CANNOT_JOIN in str(error)):
-                if call.unknown or (call.sent and call.writes):
-                    call.unknown = True
+            if not (lost or code in TRANSIENT_ERRORS or CANNOT_JOIN in str(error)):
+                if call.outcome_unknown or (call.sent and call.writes):
+                    call.outcome_unknown = True
                     raise call.failure(error) from error
                 raise
-            members.doubt(connection.member)
-            connection.move(members.choose(but=connection.member))
-            call.lost(error)
+            members.suspect(connection.member)
+            connection.switch_to(members.choose(but=connection.member))
+            call.on_no_reply(error)
             return error
-        refusal = call.answered(replies, connection.numbers, members)
+        refusal = call.on_replies(replies, connection.request_ids, members)
         if refusal is not None:
-            members.doubt(connection.member)
-            if reply_code(refusal) in ELSEWHERE:
-                connection.move(members.choose(but=connection.member))
+            members.suspect(connection.member)
+            if reply_code(refusal) in FAILOVER_ERRORS:
+                connection.switch_to(members.choose(but=connection.member))
         return refusal
 
-    def _is_fit(self, connection: FailoverMixin, call: Call) -> bool:
+    def _is_usable(self, connection: FailoverMixin, call: Call) -> bool:
         """Return True if the connection needs no reopening. Reads skip the liveness check, as they
         can retry.
         """
-        if not connection.is_open() or not connection.greeted:
+        if not connection.is_open() or not connection.handshake_done:
             return False
         if (call.writes or not call.requests) and connection.is_broken():
             return False
-        return call.tied or not self.members.should_leave(connection.member)
+        return call.pinned or not self.members.should_leave(connection.member)
 
-    async def _open(self, connection: FailoverMixin, call: Call, patience: RetryState) -> None:
-        if call.tied:
+    async def _open(self, connection: FailoverMixin, call: Call, retry_state: RetryState) -> None:
+        if call.pinned:
             raise redis.ConnectionError(
                 "the connection closed during a transaction; start the transaction again"
             )
         connection.drop()
         if connection.near is not None and connection.opened_s:
-            self.members.hint()  # A notification that a consistency level has changed may have been lost.
+            # A notification that a consistency level has changed may have been lost.
+            self.members.mark_outdated()
         while True:
-            connection.aim()
-            door = connection.member.door
+            connection.select_address()
+            door = connection.member.connect_permits
             if door.acquire(blocking=False):
                 break
-            if patience.left_s() <= 0:
+            if retry_state.left_s() <= 0:
                 raise redis.TimeoutError(f"Timeout connecting to {connection.member.name}")
-            await self._bell().wait(GLANCE_S)
+            await self._waiter_class().wait(POLL_INTERVAL_S)
         try:
-            await connection.open(patience)
+            await connection.open(retry_state)
         finally:
             door.release()
 
     async def _send(
-        self, call: Call, connection: FailoverMixin, patience: RetryState, tokens: Tokens | None = None
+        self, call: Call, connection: FailoverMixin, retry_state: RetryState, tokens: Tokens | None = None
     ) -> None:
         """Send a call. With `tokens`, send them first and request a new session token afterwards."""
-        commands = call.words(connection.numbers)
+        commands = call.commands_to_send(connection.request_ids)
         if tokens is not None:
             commands = [*((SESSION, token) for token in tokens), *commands, (SESSION,)]
         packed = connection.pack_commands(commands)
         call.sent = True
-        await connection.send(packed, max(SHORTEST_S, patience.left_s()))
+        await connection.send(packed, max(MIN_TIMEOUT_S, retry_state.left_s()))
 
     async def _replies(self, call: Call, connection: FailoverMixin) -> list[Any]:
         if call.transaction:
             return [await connection.reply(False) for _ in range(len(call.requests) + 2)]
         replies = [await connection.reply(request.raw) for request in call.requests]
         if connection.near is not None:
-            connection.near.arrived(call.requests[0])
+            connection.near.on_reply(call.requests[0])
         return replies
 
     # -- the session
@@ -288,35 +297,35 @@ class CommandExecutor:
     def _needs_tokens(self, requests: Sequence[Request]) -> bool:
         members, level = self.members, self.options.level
         if level:
-            return level not in UNBOUND and any(request.facts.data for request in requests)
+            return level not in TOKENLESS_LEVELS and any(request.facts.accesses_data for request in requests)
         if members.outdated and members.levels:
-            return any(request.facts.data for request in requests)
-        return not members.levels <= UNBOUND and any(
-            request.facts.data
+            return any(request.facts.accesses_data for request in requests)
+        return not members.levels <= TOKENLESS_LEVELS and any(
+            request.facts.accesses_data
             if request.group is None
-            else members.keyspace_of(request.keys[0]).level not in UNBOUND
+            else members.keyspace_of(request.keys[0]).level not in TOKENLESS_LEVELS
             for request in requests
         )
 
     async def _exchange_in_session(
-        self, call: Call, connection: FailoverMixin, patience: RetryState
+        self, call: Call, connection: FailoverMixin, retry_state: RetryState
     ) -> list[Any]:
         """Execute a call after making the node catch up with everything this session has seen."""
         session = self.session
         missing = session.tokens - connection.seen
-        may_be_refused = not session.tokens or session.foreign or (missing and not self.members.all_logged)
+        may_be_refused = not session.tokens or session.unverified or (missing and not self.members.all_logged)
         if call.writes and may_be_refused:  # A rejected token must be detected before the write is sent.
-            await self._exchange_in_session(Call(()), connection, patience)
+            await self._exchange_in_session(Call(()), connection, retry_state)
             missing = frozenset()
-        await self._send(call, connection, patience, missing)
+        await self._send(call, connection, retry_state, missing)
         for token in missing:
             if isinstance(refusal := await connection.reply(True), Exception):
                 if "session token" in str(refusal):
-                    session.refused(token)
+                    session.on_token_rejected(token)
                 raise refusal
         replies = await self._replies(call, connection)
         token = await connection.receive(True)
-        session.saw(missing | connection.seen, token)
+        session.merge_token(missing | connection.seen, token)
         connection.seen = frozenset({token})
         return replies
 
@@ -326,19 +335,19 @@ class ExecutorMixin:
 
     connection: Any
     connection_pool: Any
-    _travels = False
+    _has_executor = False
     """Whether the connection pool has a `CommandExecutor`."""
 
     def _is_plain(self) -> bool:
         """Return True if the client uses a plain redis-py pool or connection, without cluster routing."""
-        return not self._travels or not (
+        return not self._has_executor or not (
             self.connection is None or isinstance(self.connection, FailoverMixin)
         )
 
     @property
     def caller(self) -> CommandExecutor:
         """The object that routes and retries commands. Applications do not need it."""
-        if not self._travels:
+        if not self._has_executor:
             raise AttributeError(
                 "this client uses a plain redis-py connection pool and has no cluster routing"
             )
@@ -348,9 +357,9 @@ class ExecutorMixin:
     @property
     def near(self) -> NearCache | None:
         """The near cache, with the counters `hits`, `misses` and `size` (bytes); None if it is disabled."""
-        return self.connection_pool.caller.near if self._travels and self.connection is None else None
+        return self.connection_pool.caller.near if self._has_executor and self.connection is None else None
 
     @property
     def gauges(self) -> dict[str, float]:
         """Pool statistics: `open`, `free` and `in_use` connections, `waiting` calls, `longest_wait_s`."""
-        return self.caller.pool.gauges if self._travels else {}
+        return self.caller.pool.gauges if self._has_executor else {}

@@ -18,12 +18,12 @@ from comity.client.retry import RetryState
 from comity.client.sessions import Tokens
 from comity.client.topology import ClusterTopology, Member
 
-DOUBT_S = 0.2
+SUSPECT_AFTER_S = 0.2
 """After each wait of this length for a reply, the topology refresher is asked to probe the node."""
-BLOCKED_DOUBT_S = 2.0
+BLOCKED_SUSPECT_AFTER_S = 2.0
 """The interval between probes of a node during a blocking command such as BLPOP."""
-DIAL_S = 1.0
-SHORTEST_S = 0.001
+CONNECT_TIMEOUT_S = 1.0
+MIN_TIMEOUT_S = 0.001
 """The shortest socket timeout. Zero would make the socket non-blocking."""
 
 
@@ -44,15 +44,15 @@ class FailoverMixin:
         self.near = near
         """The near cache that reads through this connection, if any."""
         self.member = members.seeds[0]
-        self.numbers = RequestIds()
+        self.request_ids = RequestIds()
         self.seen: Tokens = frozenset()
         """The session tokens that the node already has for this connection."""
         self.opened_s = 0.0
-        self.greeted = False
+        self.handshake_done = False
         """Whether the consistency level and client tracking have been set up on the current socket."""
         self.queuing = self.watching = False
         """Whether the application itself has an open MULTI, and an open WATCH, on this connection."""
-        self.serving: tuple[Call, RetryState] | None = None
+        self.current_call: tuple[Call, RetryState] | None = None
         """The call that is using this connection, with its retry state."""
 
     # -- implemented separately for threads and asyncio
@@ -66,7 +66,7 @@ class FailoverMixin:
         """Return True if the node has closed the socket, as far as is detectable without blocking."""
 
     @abstractmethod
-    async def has_news(self) -> bool:
+    async def has_pending_input(self) -> bool:
         """Return True if unsolicited data, or the end of the stream, has arrived."""
 
     @abstractmethod
@@ -87,26 +87,28 @@ class FailoverMixin:
 
     # -- shared
 
-    def move(self, member: Member) -> None:
+    def switch_to(self, member: Member) -> None:
         """Close the socket and direct this in-use connection at another node."""
         self.drop()
-        self.members.count(self.member, -1)
-        self.members.count(member, 1)
+        self.members.adjust_in_flight(self.member, -1)
+        self.members.adjust_in_flight(member, 1)
         self.member = member
 
-    def aim(self) -> None:
+    def select_address(self) -> None:
         """Choose the address for a new socket, and reset the state that belonged to the old one."""
-        if self.member.away:
-            self.move(self.members.choose())
+        if self.member.unavailable:
+            self.switch_to(self.members.choose())
         self.host, self.port = self.member.host, self.member.port
         self.seen = frozenset()
-        self.greeted = self.queuing = self.watching = False
+        self.handshake_done = self.queuing = self.watching = False
         self.opened_s = time.monotonic()
 
-    async def open(self, patience: RetryState) -> None:
+    async def open(self, retry_state: RetryState) -> None:
         """Connect, set the consistency level, and enable client tracking for a near cache."""
         usual = self.socket_connect_timeout
-        within_s = max(SHORTEST_S, min(DIAL_S, patience.left_s(), usual or DIAL_S))
+        within_s = max(
+            MIN_TIMEOUT_S, min(CONNECT_TIMEOUT_S, retry_state.left_s(), usual or CONNECT_TIMEOUT_S)
+        )
         self.socket_connect_timeout = within_s
         try:
             with adapter.single_attempt(self):
@@ -115,13 +117,13 @@ class FailoverMixin:
             self.socket_connect_timeout = usual
         greeting: list[Words] = [("COMITY.CONSISTENCY", self.level)] if self.level else []
         if self.near is not None:
-            self.near.forget()
+            self.near.clear()
             adapter.return_invalidations(self)
             greeting.append(("CLIENT", "TRACKING", "ON"))
         await self.send(self.pack_commands(greeting), within_s)
         for _ in greeting:
             await self.receive(raw=True)
-        self.greeted = True
+        self.handshake_done = True
 
     def apply_invalidation(self, message: Any) -> bool:
         """Pass an invalidation message to the near cache. Returns False for anything else.
@@ -130,7 +132,7 @@ class FailoverMixin:
         """
         if self.near is None or not isinstance(message, list):
             return False
-        self.near.changed(message[1])
+        self.near.invalidate(message[1])
         return True
 
     async def reply(self, raw: bool) -> Any:
@@ -146,21 +148,21 @@ class FailoverMixin:
         """Wait for a reply until the deadline, or until the node is down and the call can safely
         fail over.
         """
-        assert self.serving is not None
-        call, patience = self.serving
-        silence_s, doubt_s = patience.options.socket_timeout or float("inf"), DOUBT_S
+        assert self.current_call is not None
+        call, retry_state = self.current_call
+        silence_s, doubt_s = retry_state.options.socket_timeout or float("inf"), SUSPECT_AFTER_S
         while True:
-            within_s = max(SHORTEST_S, min(doubt_s, silence_s, patience.left_s()))
+            within_s = max(MIN_TIMEOUT_S, min(doubt_s, silence_s, retry_state.left_s()))
             try:
                 reply = await self.read(raw, within_s)
             except redis.TimeoutError:
                 silence_s -= within_s
-                if call.sent and call.blocks and not self.member.away:
-                    patience.renew()
-                    doubt_s = BLOCKED_DOUBT_S
-                self.members.doubt(self.member)
-                leaves = (call.repeatable or not call.sent) and self.members.should_leave(self.member)
-                if leaves or silence_s <= 0 or patience.left_s() <= 0:
+                if call.sent and call.blocks and not self.member.unavailable:
+                    retry_state.reset_deadline()
+                    doubt_s = BLOCKED_SUSPECT_AFTER_S
+                self.members.suspect(self.member)
+                leaves = (call.retryable or not call.sent) and self.members.should_leave(self.member)
+                if leaves or silence_s <= 0 or retry_state.left_s() <= 0:
                     raise
             else:
                 if not self.apply_invalidation(reply):

@@ -21,21 +21,21 @@ from comity.client.sessions import Session
 from comity.client.topology import LINEARIZABLE, ClusterTopology
 from comity.elapsed import elapsed_s
 
-KEPT = frozenset(
+CACHEABLE_COMMANDS = frozenset(
     {"BITCOUNT", "EXISTS", "GET", "GETBIT", "GETRANGE", "HEXISTS", "HGET", "HLEN", "HSTRLEN"}
     | {"LINDEX", "LLEN", "SCARD", "SISMEMBER", "STRLEN", "TYPE", "ZCARD"}
 )
 """Commands whose reply is a single immutable value."""
 PLAIN = frozenset({str, bytes, int})
 """Argument types that compare equal only if they encode identically; 1 and 1.0 do not."""
-LISTEN_S = 0.001
+POLL_INTERVAL_S = 0.001
 """How long the cache serves hits without polling the socket for invalidations."""
-SILENCE_S = 1.0
+MAX_SILENCE_S = 1.0
 """How long the cache serves hits without a reply from the node, which may be partitioned."""
 MISSING = object()
 
 
-class _Kept(NamedTuple):
+class _Entry(NamedTuple):
     answer: Any
     key: bytes
     group: int | None
@@ -50,22 +50,22 @@ class NearCache:
         self.size = 0
         """The memory that the cached requests and replies use, in bytes."""
         self._options, self._members, self._session, self._encoder = options, members, session, encoder
-        self._kept: OrderedDict[Words, _Kept] = OrderedDict()
+        self._entries: OrderedDict[Words, _Entry] = OrderedDict()
         self._requests: dict[bytes, set[Words]] = {}
         """The cached requests for each key."""
         self._versions: dict[int | None, int] = {}
         """The session version that the node has caught up with, by group."""
-        self._layout = members.layout
-        self._heard_s = self._until_s = 0.0
+        self._layout = members.layout_version
+        self._last_reply_s = self._fresh_until_s = 0.0
         self._arriving: bytes | None = None
         """The key of the reply that was just read; None if it has been invalidated since."""
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._entries)
 
-    def takes(self, request: Request) -> bool:
+    def is_cacheable(self, request: Request) -> bool:
         """Return True if the reply to this request may be cached."""
-        if request.words[0] not in KEPT or len(request.keys) != 1 or self._members.outdated:
+        if request.words[0] not in CACHEABLE_COMMANDS or len(request.keys) != 1 or self._members.outdated:
             return False
         keyspace, key = self._members.keyspace_of(request.keys[0]), request.keys[0]
         if not keyspace.logged or (self._options.level or keyspace.level) == LINEARIZABLE:
@@ -77,51 +77,51 @@ class NearCache:
             return False
         return recognised and PLAIN.issuperset(map(type, request.words))
 
-    def look(self, words: Words) -> Any:
+    def lookup(self, words: Words) -> Any:
         """Return the cached reply, or `MISSING` if there is none or it needs revalidation."""
         version = self._session.version
-        kept = self._kept.get(words)
-        if kept is None or self._versions.get(kept.group) != version or elapsed_s() > self._until_s:
+        kept = self._entries.get(words)
+        if kept is None or self._versions.get(kept.group) != version or elapsed_s() > self._fresh_until_s:
             return MISSING
-        if self._kept.get(words) is not kept:
+        if self._entries.get(words) is not kept:
             return MISSING  # Another thread made the node catch up between the two checks above.
         self.hits += 1
         return kept.answer
 
     # -- for the call that holds the connection
 
-    def no_news(self) -> None:
+    def mark_fresh(self) -> None:
         """Record that no invalidations are pending, so that hits can be served briefly without polling."""
-        if self._layout != self._members.layout:
-            self.forget()
-        self._until_s = min(elapsed_s() + LISTEN_S, self._heard_s + SILENCE_S)
+        if self._layout != self._members.layout_version:
+            self.clear()
+        self._fresh_until_s = min(elapsed_s() + POLL_INTERVAL_S, self._last_reply_s + MAX_SILENCE_S)
 
-    def arrived(self, request: Request) -> None:
+    def on_reply(self, request: Request) -> None:
         """Record that a reply was read, so that an invalidation that follows keeps it out of the cache."""
         self._arriving = request.keys[0]
 
-    def keep(self, request: Request, answer: Any, version: int) -> None:
+    def store(self, request: Request, answer: Any, version: int) -> None:
         """Cache a reply that the node gave after catching up with session version `version`."""
         self.misses += 1
-        self._heard_s = elapsed_s()
-        self.no_news()
+        self._last_reply_s = elapsed_s()
+        self.mark_fresh()
         self._versions[request.group] = version
         words, key = request.words, request.keys[0]
         size = sys.getsizeof(answer) + sum(map(sys.getsizeof, words))
         self._remove(words)
-        if self._arriving != key or size > self._options.near_cache_bytes or not self.takes(request):
+        if self._arriving != key or size > self._options.near_cache_bytes or not self.is_cacheable(request):
             return
-        self._kept[words] = _Kept(answer, key, request.group, size)
+        self._entries[words] = _Entry(answer, key, request.group, size)
         self._requests.setdefault(key, set()).add(words)
         self.size += size
-        while len(self._kept) > self._options.near_cache or self.size > self._options.near_cache_bytes:
-            self._remove(next(iter(self._kept)))
+        while len(self._entries) > self._options.near_cache or self.size > self._options.near_cache_bytes:
+            self._remove(next(iter(self._entries)))
 
-    def changed(self, keys: Iterable[str | bytes] | None) -> None:
+    def invalidate(self, keys: Iterable[str | bytes] | None) -> None:
         """Remove the entries for these keys. None means that anything may have changed, even a keyspace."""
         if keys is None:
-            self.forget()
-            self._members.hint()
+            self.clear()
+            self._members.mark_outdated()
             return
         for key in map(self._encoder.encode, keys):
             if key == self._arriving:
@@ -129,12 +129,12 @@ class NearCache:
             for words in list(self._requests.get(key, ())):
                 self._remove(words)
 
-    def forget(self) -> None:
-        self._kept, self._requests, self._versions = OrderedDict(), {}, {}
-        self.size, self._arriving, self._layout = 0, None, self._members.layout
+    def clear(self) -> None:
+        self._entries, self._requests, self._versions = OrderedDict(), {}, {}
+        self.size, self._arriving, self._layout = 0, None, self._members.layout_version
 
     def _remove(self, words: Words) -> None:
-        kept = self._kept.pop(words, None)
+        kept = self._entries.pop(words, None)
         if kept is not None:
             self.size -= kept.size
             self._requests[kept.key].remove(words)

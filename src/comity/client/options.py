@@ -33,7 +33,7 @@ class Options:
     """redis-py's option of this name: the longest wait for a reply within one attempt."""
 
     @classmethod
-    def take(cls, given: dict[str, Any]) -> Options:
+    def extract(cls, given: dict[str, Any]) -> Options:
         """Build the options from a client's keywords, removing those that redis-py does not accept."""
         shared = {name: given.get(name) for name in ("retry", "socket_timeout")}
         own = {field.name for field in fields(cls)} - shared.keys()
@@ -44,7 +44,7 @@ class Options:
             raise ValueError(f"invalid nodes {nodes}; pass each address as a 'host:port' string")
         return cls(**{**found, "nodes": nodes})
 
-    def expect_none(self) -> None:
+    def require_defaults(self) -> None:
         """Raise `ValueError` if any cluster option is set, because it would be ignored."""
         if self != Options(retry=self.retry, socket_timeout=self.socket_timeout):
             raise ValueError(
@@ -53,7 +53,7 @@ class Options:
             )
 
 
-def of_url(url: str, parse: Callable[[str], Mapping[str, Any]]) -> dict[str, Any]:
+def options_from_url(url: str, parse: Callable[[str], Mapping[str, Any]]) -> dict[str, Any]:
     """Return the client keywords for a URL with one or more nodes. `parse` is redis-py's URL parser."""
     scheme, _, rest = url.partition("://")
     where = rest.partition("/")[0].partition("?")[0]

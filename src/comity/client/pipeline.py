@@ -21,7 +21,7 @@ Queued = Sequence[tuple[Words, Mapping[str, Any]]]
 """The commands of a pipeline, each with redis-py's options for its reply."""
 
 
-class Fetching:
+class PipelineMixin:
     """Makes a redis-py pipeline use the executor. The pipeline releases its connection on reset."""
 
     connection: Any
@@ -95,25 +95,25 @@ class Fetching:
     async def fetch(self, commands: Queued, *, transaction: bool) -> list[Any]:
         """Execute the commands and return the raw replies, including those to MULTI and EXEC."""
         caller: CommandExecutor = self.connection_pool.caller
-        patience = await caller.begin()
+        retry_state = await caller.begin()
         requests = [
             caller.commands.request(words, NEVER_DECODE in options)
             for words, options in commands
             if not (transaction and EMPTY_RESPONSE in options)
         ]
-        call = Call(requests, transaction=transaction, tied=self.watching)
+        call = Call(requests, transaction=transaction, pinned=self.watching)
         if self.connection is None:
             first = call.writes or requests
-            member = caller.commands.member(first[0]) if first else caller.members.choose()
-            self.connection = await caller.take(member, patience)
+            member = caller.commands.choose_node(first[0]) if first else caller.members.choose()
+            self.connection = await caller.acquire(member, retry_state)
         try:
-            return await caller.carry_out(call, self.connection, patience)
+            return await caller.execute(call, self.connection, retry_state)
         except BaseException as error:
             self.watching = False
-            caller.pool.give(self.connection)
+            caller.pool.release(self.connection)
             self.connection = None
             # Applications retry after a WatchError, so it must mean that nothing was executed.
-            if call.tied and isinstance(error, NO_ANSWER) and not isinstance(error, UnknownOutcomeError):
+            if call.pinned and isinstance(error, NO_ANSWER) and not isinstance(error, UnknownOutcomeError):
                 raise redis.WatchError(
                     f"A {type(error).__name__} occurred while watching one or more keys"
                 ) from error

@@ -12,7 +12,7 @@ from comity.client.errors import NotDoneError
 from comity.client.failover import FailoverMixin
 from comity.client.topology import ClusterTopology, Member
 
-STAY_S = 1.0
+MIN_CONNECTION_AGE_S = 1.0
 """A full pool redirects a connection to another node only at this age, since any node can proxy a command."""
 
 
@@ -23,7 +23,7 @@ class NoConnectionError(NotDoneError):
 class PoolWaiter(Protocol):
     """A one-shot wake-up signal for a thread or an asyncio task."""
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """End the wait."""
 
     async def wait(self, seconds: float) -> None:
@@ -34,12 +34,16 @@ class Pool:
     """A bounded connection pool. `make` creates a connection without opening it."""
 
     def __init__(
-        self, members: ClusterTopology, most: int, make: Callable[[], FailoverMixin], bell: type[PoolWaiter]
+        self,
+        members: ClusterTopology,
+        max_connections: int,
+        make: Callable[[], FailoverMixin],
+        waiter_class: type[PoolWaiter],
     ) -> None:
-        self.members, self.most = members, most
+        self.members, self.max_connections = members, max_connections
         self.free: list[FailoverMixin] = []
         self.in_use: set[FailoverMixin] = set()
-        self._make, self._bell = make, bell
+        self._make, self._waiter_class = make, waiter_class
         # Reentrant, because a garbage-collected pipeline can release its connection at any time.
         self._lock = threading.RLock()
         self._waiting: OrderedDict[PoolWaiter, None] = OrderedDict()
@@ -57,7 +61,7 @@ class Pool:
             "longest_wait_s": self._longest_wait_s,
         }
 
-    async def take(self, member: Member, within_s: float, *, moves: bool = True) -> FailoverMixin:
+    async def acquire(self, member: Member, within_s: float, *, moves: bool = True) -> FailoverMixin:
         """Acquire a connection, preferably to `member`, waiting up to `within_s` seconds.
 
         With `moves`, a connection to another node may be closed and redirected to `member`.
@@ -65,15 +69,19 @@ class Pool:
         with self._lock:
             connection = self._unused(member)
             if connection is None:
-                bell = self._bell()
-                self._waiting[bell] = None
+                waiter = self._waiter_class()
+                self._waiting[waiter] = None
             else:
                 self.in_use.add(connection)
-                self.members.count(connection.member, 1)
+                self.members.adjust_in_flight(connection.member, 1)
         if connection is None:
-            connection = await self._wait(bell, max(0.0, within_s))
-        if connection.member is not member and moves and time.monotonic() > connection.opened_s + STAY_S:
-            connection.move(member)
+            connection = await self._wait(waiter, max(0.0, within_s))
+        if (
+            connection.member is not member
+            and moves
+            and time.monotonic() > connection.opened_s + MIN_CONNECTION_AGE_S
+        ):
+            connection.switch_to(member)
         return connection
 
     def _unused(self, member: Member) -> FailoverMixin | None:
@@ -81,34 +89,35 @@ class Pool:
         for at in range(len(free) - 1, -1, -1):
             if free[at].member is member:
                 return free.pop(at)
-        if len(free) + len(self.in_use) < self.most:
+        if len(free) + len(self.in_use) < self.max_connections:
             connection = self._make()
             connection.member = member
             return connection
         return free.pop(0) if free else None
 
-    async def _wait(self, bell: PoolWaiter, within_s: float) -> FailoverMixin:
+    async def _wait(self, waiter: PoolWaiter, within_s: float) -> FailoverMixin:
         began_s = time.monotonic()
         try:
-            await bell.wait(within_s)
+            await waiter.wait(within_s)
         except BaseException:
-            if (unwanted := self._leave(bell, began_s)) is not None:
-                self.give(unwanted)
+            if (unwanted := self._dequeue(waiter, began_s)) is not None:
+                self.release(unwanted)
             raise
-        connection = self._leave(bell, began_s)
+        connection = self._dequeue(waiter, began_s)
         if connection is None:
             raise NoConnectionError(
-                f"all {self.most} connections were in use for {within_s:.2g} s: raise max_connections, "
+                f"all {self.max_connections} connections were in use for "
+                f"{within_s:.2g} s: raise max_connections, "
                 "or wait_s and call_s"
             )
         return connection
 
-    def _leave(self, bell: PoolWaiter, began_s: float) -> FailoverMixin | None:
+    def _dequeue(self, waiter: PoolWaiter, began_s: float) -> FailoverMixin | None:
         """Remove a waiter from the queue, and return the connection that it was handed, if any."""
         with self._lock:
             self._longest_wait_s = max(self._longest_wait_s, time.monotonic() - began_s)
-            self._waiting.pop(bell, None)
-            return self._handed.pop(bell, None)
+            self._waiting.pop(waiter, None)
+            return self._handed.pop(waiter, None)
 
     def close(self, in_use: bool) -> None:
         """Close the sockets of the idle connections, or of all with `in_use`."""
@@ -116,7 +125,7 @@ class Pool:
             for connection in (*self.free, *(self.in_use if in_use else ())):
                 connection.drop()
 
-    def give(self, connection: FailoverMixin) -> None:
+    def release(self, connection: FailoverMixin) -> None:
         """Hand a connection to the longest-waiting call, or mark it idle."""
         with self._lock:
             if connection not in self.in_use:
@@ -124,10 +133,10 @@ class Pool:
             if connection.queuing or connection.watching:
                 connection.drop()
             if self._waiting:
-                bell, _ = self._waiting.popitem(last=False)
-                self._handed[bell] = connection
-                bell.ring()
+                waiter, _ = self._waiting.popitem(last=False)
+                self._handed[waiter] = connection
+                waiter.wake()
                 return
             self.in_use.remove(connection)
-            self.members.count(connection.member, -1)
+            self.members.adjust_in_flight(connection.member, -1)
             self.free.append(connection)

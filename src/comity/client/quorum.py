@@ -9,16 +9,16 @@ import time
 from collections import deque
 from typing import Literal, NamedTuple
 
-from comity.client.topology import place
+from comity.client.topology import parse_address
 from comity.formats import resp
 from comity.protocols.byzantine.charter import Charter
 from comity.protocols.byzantine.client import BftClient, SignedReply
 
-AT_ONCE = 1024
+MAX_BATCH_COMMANDS = 1024
 """The maximum number of commands in one signed request."""
-WORD_BYTES, ORDER_BYTES = 5, 1024
+ARGUMENT_OVERHEAD, REQUEST_OVERHEAD = 5, 1024
 """Upper bounds on the encoding overhead of one argument and of one signed request, in bytes."""
-ANSWER_BYTES = 256 << 20
+MAX_REPLY_BYTES = 256 << 20
 """No honest replica sends a larger reply."""
 RETRY_S = 0.1
 FRESH_S = 5.0
@@ -27,7 +27,7 @@ requests that may be stale.
 """
 
 
-class Waiting(NamedTuple):
+class QueuedCommand(NamedTuple):
     """A command that is waiting to be batched into a signed request."""
 
     words: list[bytes]
@@ -42,42 +42,42 @@ class Quorum:
 
     def __init__(self, charter: Charter, secret: bytes, call_s: float, tls: ssl.SSLContext | None) -> None:
         self.charter, self.call_s, self.tls = charter, call_s, tls
-        self.asking = BftClient(charter, secret, secrets.token_bytes(16))
-        self.most_bytes = charter.options.block_bytes - ORDER_BYTES
-        self.troubles: dict[int, str] = {}
+        self.bft_client = BftClient(charter, secret, secrets.token_bytes(16))
+        self.max_bytes = charter.options.block_bytes - REQUEST_OVERHEAD
+        self.last_errors: dict[int, str] = {}
         """The last error from each replica. These are unsigned, and so are used only in messages."""
-        self._waiting: deque[Waiting] = deque()
-        self._asked = asyncio.Event()
-        self._order = b""
+        self._waiting: deque[QueuedCommand] = deque()
+        self._submitted = asyncio.Event()
+        self._request = b""
         self._due = {node: asyncio.Event() for node in charter.replicas}
-        self._believed: asyncio.Future[SignedReply] | None = None
+        self._verified: asyncio.Future[SignedReply] | None = None
         self._fresh_until_s = 0.0
 
-    def ask(self, words: list[bytes], protocol: Literal[2, 3]) -> asyncio.Future[bytes]:
+    def submit(self, words: list[bytes], protocol: Literal[2, 3]) -> asyncio.Future[bytes]:
         """Queue a command and return a future of its reply. Commands execute in submission order."""
         reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        size = sum(map(len, words)) + WORD_BYTES * (len(words) + 1)
-        if size > self.most_bytes:
+        size = sum(map(len, words)) + ARGUMENT_OVERHEAD * (len(words) + 1)
+        if size > self.max_bytes:
             reply.set_result(
-                resp.error(f"ERR command exceeds the limit of {self.most_bytes} bytes: nothing was done")
+                resp.error(f"ERR command exceeds the limit of {self.max_bytes} bytes: nothing was done")
             )
         else:
-            self._waiting.append(Waiting(words, protocol, size, time.monotonic() + self.call_s, reply))
-            self._asked.set()
+            self._waiting.append(QueuedCommand(words, protocol, size, time.monotonic() + self.call_s, reply))
+            self._submitted.set()
         return reply
 
     async def run(self) -> None:
         """Send requests and maintain the connections to all replicas, until cancelled."""
-        await asyncio.gather(self._give_orders(), *map(self._keep_line, self.charter.replicas))
+        await asyncio.gather(self._send_batches(), *map(self._maintain_connection, self.charter.replicas))
 
-    async def _give_orders(self) -> None:
-        while await self._asked.wait():
+    async def _send_batches(self) -> None:
+        while await self._submitted.wait():
             while self._waiting:
                 until_s = self._waiting[0].until_s
                 fresh = time.monotonic() < min(self._fresh_until_s, until_s)
-                if fresh or await self._agreed([], 2, until_s) is not None:
-                    taken = self._take()
-                    replies = await self._agreed([each.words for each in taken], taken[0].protocol, until_s)
+                if fresh or await self._execute([], 2, until_s) is not None:
+                    taken = self._next_batch()
+                    replies = await self._execute([each.words for each in taken], taken[0].protocol, until_s)
                     replies = replies or [
                         self._error("INDETERMINATE", "the command may have been executed, or may still be")
                     ] * len(taken)
@@ -89,60 +89,63 @@ class Quorum:
                 for each, reply in zip(taken, replies, strict=True):
                     if not each.reply.done():
                         each.reply.set_result(reply)
-            self._asked.clear()
+            self._submitted.clear()
 
-    def _take(self) -> list[Waiting]:
-        waiting, room, protocol = self._waiting, self.most_bytes, self._waiting[0].protocol
-        taken: list[Waiting] = []
+    def _next_batch(self) -> list[QueuedCommand]:
+        waiting, room, protocol = self._waiting, self.max_bytes, self._waiting[0].protocol
+        taken: list[QueuedCommand] = []
         while (
-            waiting and len(taken) < AT_ONCE and waiting[0].size <= room and waiting[0].protocol == protocol
+            waiting
+            and len(taken) < MAX_BATCH_COMMANDS
+            and waiting[0].size <= room
+            and waiting[0].protocol == protocol
         ):
             taken.append(waiting.popleft())
             room -= taken[-1].size
         return taken
 
-    async def _agreed(
+    async def _execute(
         self, commands: list[list[bytes]], protocol: Literal[2, 3], until_s: float
     ) -> list[bytes] | None:
         """Send a signed request. Return the replies that enough replicas agree on, or None at `until_s`."""
         self._fresh_until_s = 0.0
         if time.monotonic() >= until_s:
             return None
-        self._order = _packed(self.asking.order(commands, protocol))
-        self._believed = asyncio.get_running_loop().create_future()
+        self._request = _packed(self.bft_client.order(commands, protocol))
+        self._verified = asyncio.get_running_loop().create_future()
         for due in self._due.values():
             due.set()
-        await asyncio.wait([self._believed], timeout=until_s - time.monotonic())
-        self._order = b""
-        if not self._believed.done():
+        await asyncio.wait([self._verified], timeout=until_s - time.monotonic())
+        self._request = b""
+        if not self._verified.done():
             return None
         self._fresh_until_s = time.monotonic() + FRESH_S
-        return self._believed.result().replies
+        return self._verified.result().replies
 
     def _error(self, code: str, outcome: str) -> bytes:
-        said = "".join(f"; node {node}: {text}" for node, text in sorted(self.troubles.items()))
+        said = "".join(f"; node {node}: {text}" for node, text in sorted(self.last_errors.items()))
         return resp.error(
             f"{code} did not receive {self.charter.max_faulty + 1} matching replies in time: {outcome}{said}"
         )
 
-    async def _keep_line(self, node: int) -> None:
+    async def _maintain_connection(self, node: int) -> None:
         """Keep a connection to one replica, and send it the newest request once it has answered the last."""
         silent = "no response" if self.tls else "no response (if the node uses TLS, pass its CA certificate)"
         while await self._due[node].wait():
             try:
-                await self._converse(node)
+                await self._run_connection(node)
             except (OSError, EOFError, ValueError) as error:
-                self.troubles[node] = ascii(str(error) or silent)[1:-1][:200]
+                self.last_errors[node] = ascii(str(error) or silent)[1:-1][:200]
             await asyncio.sleep(RETRY_S)
-            if self._order:
+            if self._request:
                 self._due[node].set()
             else:
                 self._due[node].clear()
 
-    async def _converse(self, node: int) -> None:
+    async def _run_connection(self, node: int) -> None:
         async with asyncio.timeout(self.call_s):
             reader, writer = await asyncio.open_connection(
-                *place(self.charter.replicas[node].redis), ssl=self.tls
+                *parse_address(self.charter.replicas[node].redis), ssl=self.tls
             )
 
         async def call(data: bytes) -> bytes:
@@ -150,23 +153,23 @@ class Quorum:
                 writer.write(data)
                 await writer.drain()
                 line = await reader.readline()
-                if line[:1] == b"$" and 0 <= int(line[1:]) <= ANSWER_BYTES:
+                if line[:1] == b"$" and 0 <= int(line[1:]) <= MAX_REPLY_BYTES:
                     return (await reader.readexactly(int(line[1:]) + 2))[:-2]
             if line != resp.OK:
                 raise ValueError(line[1:].strip().decode(errors="replace"))
             return b""
 
         try:
-            await call(_packed(self.asking.greeting))
-            self.troubles.pop(node, None)
+            await call(_packed(self.bft_client.greeting))
+            self.last_errors.pop(node, None)
             while await self._due[node].wait():
                 self._due[node].clear()
                 if (
-                    self._order
-                    and (believed := self.asking.on_reply(await call(self._order)))
-                    and self._believed
+                    self._request
+                    and (believed := self.bft_client.on_reply(await call(self._request)))
+                    and self._verified
                 ):
-                    self._believed.set_result(believed)
+                    self._verified.set_result(believed)
         finally:
             writer.transport.abort()
 

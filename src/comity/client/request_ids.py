@@ -9,15 +9,15 @@ from __future__ import annotations
 import secrets
 import time
 
-IDLE_S = 60.0
+MAX_IDLE_S = 60.0
 """A client ID that has been idle this long is replaced, because groups expire idle clients."""
 ONCE = ("CLIENT", "ONCE")
 
-Number = tuple[str, str, str, int]
+RequestId = tuple[str, str, str, int]
 """The CLIENT ONCE arguments that precede a command."""
 
 
-class _Name:
+class _ClientId:
     __slots__ = ("last", "text", "used_s")
 
     def __init__(self) -> None:
@@ -30,18 +30,18 @@ class RequestIds:
     """The request ID generator of one connection."""
 
     def __init__(self) -> None:
-        self._names: dict[int, _Name] = {}
+        self._names: dict[int, _ClientId] = {}
 
-    def next(self, group: int) -> Number:
+    def next(self, group: int) -> RequestId:
         """Return a new request ID for a write to this group."""
         now_s = time.monotonic()
         name = self._names.get(group)
-        if name is None or now_s - name.used_s > IDLE_S:
-            name = self._names[group] = _Name()
+        if name is None or now_s - name.used_s > MAX_IDLE_S:
+            name = self._names[group] = _ClientId()
         name.last += 1
         name.used_s = now_s
         return (*ONCE, name.text, name.last)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Use new client IDs from now on, for example after a group has expired one."""
         self._names.clear()

@@ -8,15 +8,15 @@ import time
 from comity.client.adapter import retries_of
 from comity.client.options import Options
 
-FIRST_S, LONGEST_S = 0.002, 0.1
+INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.002, 0.1
 """The range of the backoff between attempts, which doubles each time."""
-FREE = 3
+FREE_RETRIES = 3
 """Retries per call that are not charged to the budget. During a failover, all calls need some at once."""
-EARNED = 0.2
+BUDGET_PER_CALL = 0.2
 """The fraction of a retry that each call adds to the budget."""
-RESERVE = 100.0
+MAX_BUDGET = 100.0
 """The capacity of the retry budget."""
-SPENT_S = 0.5
+EXHAUSTED_BACKOFF_S = 0.5
 """The backoff while the budget is empty, so that clients do not overload a struggling cluster."""
 
 
@@ -24,12 +24,12 @@ class RetryBudget:
     """A token bucket of fast retries, shared by all calls of a client."""
 
     def __init__(self) -> None:
-        self._left = RESERVE
+        self._left = MAX_BUDGET
 
     def earn(self) -> None:
         """Credit the budget for a new call."""
-        if self._left < RESERVE:
-            self._left += EARNED
+        if self._left < MAX_BUDGET:
+            self._left += BUDGET_PER_CALL
 
     def spend(self) -> bool:
         """Consume one retry. Return False if the budget is empty."""
@@ -49,14 +49,14 @@ class RetryState:
         self._ends_s = time.monotonic() + options.call_s
         self._budget = budget
         self._retries = 0
-        self._pause_s = FIRST_S
+        self._pause_s = INITIAL_BACKOFF_S
         budget.earn()
 
     def left_s(self) -> float:
         """Return the seconds until the deadline, negative once it has passed."""
         return self._ends_s - time.monotonic()
 
-    def renew(self) -> None:
+    def reset_deadline(self) -> None:
         """Restart the deadline. Time that a command such as BLPOP blocks on a live node does not count."""
         self._ends_s = time.monotonic() + self.options.call_s
 
@@ -65,8 +65,8 @@ class RetryState:
         if self.options.retry is not None and self._retries == retries_of(self.options.retry):
             return None
         self._retries += 1
-        quick = self._retries <= FREE or self._budget.spend()
-        pause_s = random.uniform(0.5, 1.0) * (self._pause_s if quick else SPENT_S)
-        self._pause_s = min(2 * self._pause_s, LONGEST_S)
+        quick = self._retries <= FREE_RETRIES or self._budget.spend()
+        pause_s = random.uniform(0.5, 1.0) * (self._pause_s if quick else EXHAUSTED_BACKOFF_S)
+        self._pause_s = min(2 * self._pause_s, MAX_BACKOFF_S)
         # An attempt with no time left would only hide the real error behind a timeout.
         return pause_s if 2 * pause_s < self.left_s() else None

@@ -11,7 +11,7 @@ import threading
 from comity.client.topology import LINEARIZABLE
 
 SESSION = "COMITY.SESSION"
-UNBOUND = frozenset({LINEARIZABLE, "eventual"})
+TOKENLESS_LEVELS = frozenset({LINEARIZABLE, "eventual"})
 """Levels that need no tokens: linearizable is already stronger, and eventual guarantees nothing."""
 
 Tokens = frozenset[bytes]
@@ -22,17 +22,17 @@ class Session:
 
     def __init__(self, tokens: Tokens = frozenset()) -> None:
         self.tokens = tokens
-        self.foreign = tokens
+        self.unverified = tokens
         """Imported tokens that no node has accepted yet."""
         self.version = 0
         """Incremented whenever the client may have seen a state that is newer than the near cache."""
         self._lock = threading.Lock()
 
-    def saw(self, given: Tokens, token: bytes) -> None:
+    def merge_token(self, given: Tokens, token: bytes) -> None:
         """Replace the tokens in `given` with the one that a node returned, which covers them."""
         with self._lock:
             self.tokens = self.tokens - given | {token}
-            self.foreign -= given
+            self.unverified -= given
 
     def advance(self) -> None:
         """Record a write, or a read that bypassed the near cache."""
@@ -43,12 +43,12 @@ class Session:
         """Import a token from another client's session."""
         more = {token.encode() if isinstance(token, str) else bytes(token)}
         with self._lock:
-            self.foreign |= more
+            self.unverified |= more
             self.tokens |= more
             self.version += 1
 
-    def refused(self, token: bytes) -> None:
+    def on_token_rejected(self, token: bytes) -> None:
         """Drop an imported token that a node rejected, so that it fails only one call."""
         with self._lock:
-            self.tokens -= self.foreign & {token}
-            self.foreign -= {token}
+            self.tokens -= self.unverified & {token}
+            self.unverified -= {token}

@@ -14,14 +14,14 @@ from comity.placement import WHOLE, Shards
 from comity.placement.balancers import BALANCERS
 
 PORT = 6379
-LATELY = 0.1
+LATENCY_EWMA_WEIGHT = 0.1
 """The weight of the latest request in a node's moving average of latency."""
-DIALS = 8
+MAX_CONCURRENT_CONNECTS = 8
 """The limit on concurrent connection attempts to one node. After a failover, all threads connect at once."""
 LINEARIZABLE = "linearizable"
 # Listen addresses that a client cannot connect to.
-EVERYWHERE = frozenset({"", "0.0.0.0", "::"})  # noqa: S104
-NOWHERE = Shards(WHOLE, (b"",), (0,))
+WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})  # noqa: S104
+UNKNOWN_SHARDS = Shards(WHOLE, (b"",), (0,))
 
 
 @dataclass(eq=False, slots=True)
@@ -35,19 +35,21 @@ class Member:
     """Whether the cluster reports the node as down."""
     unreachable: bool = False
     """Whether the node failed to respond to this client, and has not answered a probe since."""
-    doubted: bool = False
+    suspected: bool = False
     """Whether a call had a problem with the node, so that the refresher should probe it."""
-    under_way: int = 0
+    in_flight: int = 0
     """The number of connections to the node that are in use."""
-    took: float = 0.0
+    observed_latency: float = 0.0
     """The moving average of request latency that this client observes, in seconds."""
-    takes: float = 0.0
+    reported_latency: float = 0.0
     """The mean request latency that the node reports, in seconds."""
-    asked: bool = False
+    recently_used: bool = False
     """Whether the node has answered a request since the last topology refresh."""
-    door: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(DIALS))
+    connect_permits: threading.Semaphore = field(
+        default_factory=lambda: threading.Semaphore(MAX_CONCURRENT_CONNECTS)
+    )
     """Limits the number of concurrent connection attempts to the node."""
-    _told: tuple[int, int] = (0, 0)
+    _last_report: tuple[int, int] = (0, 0)
 
     @property
     def name(self) -> str:
@@ -55,21 +57,21 @@ class Member:
         return f"{self.host}:{self.port}"
 
     @property
-    def away(self) -> bool:
+    def unavailable(self) -> bool:
         """Whether requests should avoid this node."""
         return self.down or self.unreachable
 
-    def answered(self, took_s: float) -> None:
+    def record_latency(self, took_s: float) -> None:
         """Add a request's latency to the moving average."""
-        self.took += LATELY * (took_s - self.took)
-        self.asked = True
+        self.observed_latency += LATENCY_EWMA_WEIGHT * (took_s - self.observed_latency)
+        self.recently_used = True
 
-    def says(self, count: int, took_us: int) -> None:
+    def record_report(self, count: int, took_us: int) -> None:
         """Update the reported latency from the node's cumulative request count and time."""
-        before, took_before = self._told
+        before, took_before = self._last_report
         if count > before > 0:
-            self.takes = (took_us - took_before) / 1e6 / (count - before)
-        self._told = count, took_us
+            self.reported_latency = (took_us - took_before) / 1e6 / (count - before)
+        self._last_report = count, took_us
 
 
 class Keyspace(NamedTuple):
@@ -78,10 +80,10 @@ class Keyspace(NamedTuple):
     level: str = LINEARIZABLE
     logged: bool = False
     """Whether the keyspace is log-replicated, and so can deduplicate writes."""
-    shards: Shards = NOWHERE
+    shards: Shards = UNKNOWN_SHARDS
     leaders: Mapping[int, Member] = {}
     """The leader of each group."""
-    holders: Mapping[int, Sequence[Member]] = {}
+    replicas: Mapping[int, Sequence[Member]] = {}
     """The replicas of each group."""
 
 
@@ -105,29 +107,31 @@ class ClusterTopology:
         """The default consistency levels of all keyspaces."""
         self.all_logged = True
         """Whether every keyspace is log-replicated."""
-        self.layout = 0
+        self.layout_version = 0
         """Incremented when a keyspace is created or dropped, or changes its level or shards."""
         self.hints = 0
         """The number of indications so far that a keyspace may have changed."""
         self.hints_followed = 0
         """The value of `hints` at the start of the last successful refresh."""
-        self.wanted = threading.Event()
+        self.refresh_requested = threading.Event()
         """Set to request an early topology refresh."""
         self._choosing = threading.RLock()
 
-    def learn(self, nodes: Sequence[Any], keyspaces: Sequence[Any]) -> None:
+    def update(self, nodes: Sequence[Any], keyspaces: Sequence[Any]) -> None:
         """Replace the routing table with the nodes and keyspaces from a COMITY.ROUTES reply."""
-        before = {(member.host, member.port): member for member in self.everyone()}
+        before = {(member.host, member.port): member for member in self.all_nodes()}
         by_number: dict[int, Member] = {}
         for node, host, port, zone, up in nodes:
-            if not port or str_if_bytes(host) in EVERYWHERE:
+            if not port or str_if_bytes(host) in WILDCARD_HOSTS:
                 continue  # The node has no address that clients can connect to.
             where = str_if_bytes(host), int(port)
             member = by_number[node] = before.get(where) or Member(*where)
             member.zone, member.down = str_if_bytes(zone), not up
-            if not member.asked:
-                member.took = 0.0  # Forget an old latency, so that a once slow node gets another chance.
-            member.asked = False
+            if not member.recently_used:
+                member.observed_latency = (
+                    0.0  # Forget an old latency, so that a once slow node gets another chance.
+                )
+            member.recently_used = False
         found = {}
         for name, level, partition, logged, parts in keyspaces:
             starts, groups = (tuple(part[at] for part in parts) for at in (0, 1))
@@ -146,7 +150,7 @@ class ClusterTopology:
         self.keyspaces, self.default = found, found.get(b"default", UNKNOWN)
         self.levels = {keyspace.level for keyspace in found.values()}
         self.all_logged = all(keyspace.logged for keyspace in found.values())
-        self.layout += changed
+        self.layout_version += changed
 
     def keyspace_of(self, key: bytes) -> Keyspace:
         """Return the keyspace that the key's prefix before the first colon names, or else `default`."""
@@ -155,20 +159,20 @@ class ClusterTopology:
 
     # -- feedback from calls
 
-    def failed(self, member: Member) -> None:
+    def mark_unreachable(self, member: Member) -> None:
         """Avoid a node until it answers a probe."""
         member.unreachable = True
-        self.wanted.set()
+        self.refresh_requested.set()
 
-    def doubt(self, member: Member) -> None:
+    def suspect(self, member: Member) -> None:
         """Ask the refresher to check whether a node is up and can reach a majority."""
-        member.doubted = True
-        self.wanted.set()
+        member.suspected = True
+        self.refresh_requested.set()
 
-    def hint(self) -> None:
+    def mark_outdated(self) -> None:
         """Request a refresh because a keyspace may have changed."""
         self.hints += 1
-        self.wanted.set()
+        self.refresh_requested.set()
 
     @property
     def outdated(self) -> bool:
@@ -177,13 +181,13 @@ class ClusterTopology:
 
     # -- node selection
 
-    def everyone(self) -> list[Member]:
+    def all_nodes(self) -> list[Member]:
         """Return the known nodes, followed by any other seed addresses."""
         return list(dict.fromkeys([*self.known.values(), *self.seeds]))
 
     def should_leave(self, member: Member) -> bool:
         """Return True if this node is unavailable and another one is available."""
-        return member.away and not all(other.away for other in self.everyone())
+        return member.unavailable and not all(other.unavailable for other in self.all_nodes())
 
     def choose(self, key: bytes = b"", among: Sequence[Member] = (), but: Member | None = None) -> Member:
         """Pick an available node with the balancer, preferring those in `among`, then the client's zone.
@@ -191,10 +195,10 @@ class ClusterTopology:
         The node `but` is chosen only if no other is available.
         """
         for some in (among, self.known.values(), self.seeds):
-            if there := [member for member in some if member is not but and not member.away]:
+            if there := [member for member in some if member is not but and not member.unavailable]:
                 break
         else:
-            return random.choice(self.everyone()) if but is None or but.away else but
+            return random.choice(self.all_nodes()) if but is None or but.unavailable else but
         if self.zone:
             there = [member for member in there if member.zone == self.zone] or there
         if len(there) == 1:
@@ -205,23 +209,23 @@ class ClusterTopology:
     def leader(self, keyspace: Keyspace, group: int, key: bytes = b"") -> Member:
         """Return a group's leader if it is available, and otherwise another node."""
         member = keyspace.leaders.get(group)
-        if member is not None and not member.away:
+        if member is not None and not member.unavailable:
             return member
         if keyspace.logged and member is not None:
-            self.wanted.set()  # A new leader will be elected soon.
-        return self.choose(key, keyspace.holders.get(group, ()))
+            self.refresh_requested.set()  # A new leader will be elected soon.
+        return self.choose(key, keyspace.replicas.get(group, ()))
 
-    def count(self, member: Member, connections: int) -> None:
+    def adjust_in_flight(self, member: Member, connections: int) -> None:
         """Add `connections`, which may be negative, to a node's count of connections in use."""
         with self._choosing:
-            member.under_way += connections
+            member.in_flight += connections
 
 
 def _layout(keyspaces: Mapping[bytes, Keyspace]) -> dict[bytes, object]:
     return {name: (each.level, each.shards.starts, each.shards.groups) for name, each in keyspaces.items()}
 
 
-def place(node: str) -> tuple[str, int]:
+def parse_address(node: str) -> tuple[str, int]:
     """Split `host:port`, using the default Redis port if there is none. Raises `ValueError`."""
     host, colon, port = node.rpartition(":")
     if not colon or "]" in port:

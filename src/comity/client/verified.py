@@ -11,11 +11,11 @@ from redis.backoff import NoBackoff
 
 from comity.client.options import Options
 
-ELSEWHERE = frozenset({"host", "port", "nodes", "connection_pool", "username", "password", "retry"})
+CONFLICTING_OPTIONS = frozenset({"host", "port", "nodes", "connection_pool", "username", "password", "retry"})
 
 
 @contextmanager
-def trusting(client: Any, given: dict[str, Any], retry: Any) -> Iterator[None]:
+def apply_trust_options(client: Any, given: dict[str, Any], retry: Any) -> Iterator[None]:
     """Rewrite the keywords in `given` for the client that is constructed inside the `with` block.
 
     For `trust="quorum"`, this starts a `Verifier` and points the client at it. `retry` is redis-py's `Retry`
@@ -30,7 +30,7 @@ def trusting(client: Any, given: dict[str, Any], retry: Any) -> Iterator[None]:
             'trust must be "node" (the default), or "quorum" together with the files charter= and key=; '
             "see comity charter --help"
         )
-    if useless := ELSEWHERE & given.keys():
+    if useless := CONFLICTING_OPTIONS & given.keys():
         raise ValueError(
             f'{min(useless)} cannot be used with trust="quorum": '
             "the charter lists the replicas, and the key identifies the client"

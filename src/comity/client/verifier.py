@@ -28,15 +28,15 @@ from comity.store.command_table import TABLE, arity_fits, keys_of, unknown_comma
 from comity.store.commands.transactions import encode_exec
 
 READ_BYTES = 64 << 10
-AHEAD = 64
+MAX_PIPELINED = 64
 """The number of a client's commands that are started before it must read their replies."""
-WATCHED_KEYS = 10_000
-NOT_ORDERED = frozenset({"connection", "script", "blocking", "internal"})
+MAX_WATCHED_KEYS = 10_000
+UNSUPPORTED_FLAGS = frozenset({"connection", "script", "blocking", "internal"})
 """Flags of commands whose result depends on a single node, and so cannot be verified."""
 ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
 
 
-class Conversation:
+class ProxyConnection:
     """The proxy's state for one connection from an ordinary Redis client."""
 
     def __init__(self, quorum: Quorum) -> None:
@@ -49,7 +49,7 @@ class Conversation:
         self.watches: dict[bytes, tuple[int, int]] = {}
         self.queued: list[list[bytes]] | None = None
         self.size = 0
-        self.spoiled = False
+        self.aborted = False
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Process the client's commands until it disconnects."""
@@ -57,8 +57,8 @@ class Conversation:
         with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
             while parser.error is None and (data := await reader.read(READ_BYTES)):
                 commands = parser.feed(data)
-                for start in range(0, len(commands), AHEAD):
-                    begun = [await self._begin(args) for args in commands[start : start + AHEAD]]
+                for start in range(0, len(commands), MAX_PIPELINED):
+                    begun = [await self._begin(args) for args in commands[start : start + MAX_PIPELINED]]
                     replies = [each if isinstance(each, bytes) else await each for each in begun]
                     if not writer.is_closing():
                         writer.write(b"".join(replies))
@@ -70,42 +70,42 @@ class Conversation:
         """Start a command, and return its reply or a future of it."""
         command = TABLE.get(name := args[0].upper())
         if command is None or not arity_fits(command, len(args)):
-            return self._refuse(unknown_command(args) if command is None else wrong_arity(command))
+            return self._reject(unknown_command(args) if command is None else wrong_arity(command))
         if not all(key.startswith(self.prefix) for key in keys_of(command, args)):
-            return self._refuse(
+            return self._reject(
                 resp.error(f"ERR this client can only access keys that begin with '{self.prefix.decode()}'")
             )
         if name in (b"EXEC", b"DISCARD"):
-            return self._end(name)
-        if self.queued is None and (reply := await self._own(name, args)):
+            return self._end_transaction(name)
+        if self.queued is None and (reply := await self._handle_locally(name, args)):
             return reply
-        if refusal := _unordered(command):
-            return self._refuse(refusal)
+        if refusal := _unsupported_error(command):
+            return self._reject(refusal)
         if self.queued is None:
-            return self.quorum.ask(args, self.protocol)
+            return self.quorum.submit(args, self.protocol)
         self.size += sum(map(len, args)) + len(args)
-        if self.size > self.quorum.most_bytes:
-            return self._refuse(
-                resp.error(f"ERR transaction exceeds the limit of {self.quorum.most_bytes} bytes")
+        if self.size > self.quorum.max_bytes:
+            return self._reject(
+                resp.error(f"ERR transaction exceeds the limit of {self.quorum.max_bytes} bytes")
             )
         self.queued.append(args)
         return resp.simple("QUEUED")
 
-    def _refuse(self, error: bytes) -> bytes:
-        self.spoiled = self.queued is not None
+    def _reject(self, error: bytes) -> bytes:
+        self.aborted = self.queued is not None
         return error
 
-    def _end(self, name: bytes) -> bytes | asyncio.Future[bytes]:
-        queued, watches, spoiled = self.queued, self.watches, self.spoiled
+    def _end_transaction(self, name: bytes) -> bytes | asyncio.Future[bytes]:
+        queued, watches, spoiled = self.queued, self.watches, self.aborted
         if queued is None:
             return resp.error(f"ERR {name.decode()} without MULTI")
         self._reset()
         if name == b"DISCARD":
             return resp.OK
         watched = [(key, *version) for key, version in watches.items()]
-        return ABORTED if spoiled else self.quorum.ask(encode_exec(watched, queued), self.protocol)
+        return ABORTED if spoiled else self.quorum.submit(encode_exec(watched, queued), self.protocol)
 
-    async def _own(self, name: bytes, args: list[bytes]) -> bytes | None:
+    async def _handle_locally(self, name: bytes, args: list[bytes]) -> bytes | None:
         """Return the reply to a connection-level command, or None for any other command."""
         match [name, *[word.upper() for word in args[1:3]]]:
             case [b"PING"]:
@@ -132,9 +132,9 @@ class Conversation:
 
     async def _watch(self, args: list[bytes]) -> bytes:
         size = self.size + sum(map(len, args))
-        if len(self.watches) + len(args) > WATCHED_KEYS or size > self.quorum.most_bytes:
+        if len(self.watches) + len(args) > MAX_WATCHED_KEYS or size > self.quorum.max_bytes:
             return resp.error("ERR too many watched keys")
-        reply = await self.quorum.ask(args, 2)
+        reply = await self.quorum.submit(args, 2)
         if reply[:1] == b"-":
             return reply
         versions = msgspec.msgpack.decode(reply.partition(b"\n")[2][:-2], type=list[tuple[int, int]])
@@ -142,8 +142,8 @@ class Conversation:
         return resp.OK
 
 
-def _unordered(command: Command) -> bytes | None:
-    if NOT_ORDERED.isdisjoint(command.flags):
+def _unsupported_error(command: Command) -> bytes | None:
+    if UNSUPPORTED_FLAGS.isdisjoint(command.flags):
         return None
     return resp.error(
         f"ERR '{command.title.lower()}' is not supported by a verifying client, "
@@ -172,7 +172,7 @@ async def serve(quorum: Quorum, *listeners: socket.socket) -> None:
     with contextlib.ExitStack() as servers:
         for listener in listeners:
             server = await asyncio.start_server(
-                lambda *ends: Conversation(quorum).serve(*ends), sock=listener
+                lambda *ends: ProxyConnection(quorum).serve(*ends), sock=listener
             )
             servers.callback(server.close)
         await quorum.run()

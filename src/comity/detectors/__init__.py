@@ -4,7 +4,7 @@
 `GrayFailures` finds degraded nodes and links that these miss.
 """
 
-from comity.detectors.detector import Detector, Status, Taken, Transition
+from comity.detectors.detector import Detector, DetectorOutput, Status, Transition
 from comity.detectors.gray import Finding, GrayFailures, Report
 from comity.detectors.heartbeat import HeartbeatDetector
 from comity.detectors.messages import CODEC, Update
@@ -16,6 +16,7 @@ __all__ = [
     "CODEC",
     "PLAIN_SWIM",
     "Detector",
+    "DetectorOutput",
     "Finding",
     "GrayFailures",
     "GrayOptions",
@@ -27,7 +28,6 @@ __all__ = [
     "Status",
     "Swim",
     "SwimOptions",
-    "Taken",
     "Transition",
     "Update",
     "phi_of",

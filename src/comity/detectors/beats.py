@@ -7,7 +7,7 @@ import heapq
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from comity.detectors.detector import Detector, Status, _no_note
+from comity.detectors.detector import Detector, Status, _no_log
 from comity.detectors.messages import Heartbeat
 from comity.replica import NEVER, NodeId, SeededRng, Send
 
@@ -19,12 +19,12 @@ class Peer:
     before the first). `deadline_ns` is its next timeout check (NEVER once it is dead).
     """
 
-    __slots__ = ("beat_ns", "due_ns", "heard_ns", "incarnation", "sequence", "status")
+    __slots__ = ("beat_ns", "deadline_ns", "incarnation", "last_contact_ns", "sequence", "status")
 
     def __init__(self, now_ns: int) -> None:
-        self.heard_ns = now_ns
+        self.last_contact_ns = now_ns
         self.beat_ns = NEVER
-        self.due_ns = NEVER
+        self.deadline_ns = NEVER
         self.incarnation = 0
         self.sequence = 0
         self.status = Status.ALIVE
@@ -48,14 +48,14 @@ class BeatDetector(Detector):
         interval_ns: int,
         max_members: int,
         incarnation: int = 0,
-        note: Callable[..., None] = _no_note,
+        note: Callable[..., None] = _no_log,
     ) -> None:
         super().__init__(node, note)
         self.incarnation = incarnation
         self.interval_ns = interval_ns
         self.max_members = max_members
         self.stream = stream
-        self._first = sorted({*members} - {node})
+        self._initial_members = sorted({*members} - {node})
         self._peers: dict[NodeId, Peer] = {}
         self._members: tuple[NodeId, ...] = ()
         self._queue: list[tuple[int, NodeId]] = []
@@ -63,7 +63,7 @@ class BeatDetector(Detector):
         self._beat_ns = NEVER
 
     @abc.abstractmethod
-    def limits(self, node: NodeId) -> tuple[int, int]:
+    def timeouts(self, node: NodeId) -> tuple[int, int]:
         """Return the nanoseconds of silence after which a member is suspect, and after which it is dead."""
 
     def sample(self, node: NodeId, interval_ns: int) -> None:
@@ -76,18 +76,18 @@ class BeatDetector(Detector):
 
     def start(self, now_ns: int) -> None:
         self._beat_ns = now_ns + self.stream.below(self.interval_ns)
-        for node in self._first:
-            self.admit(now_ns, node)
+        for node in self._initial_members:
+            self.add_member(now_ns, node)
         self._schedule()
 
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         if now_ns >= self._beat_ns:
             self._beat(now_ns)
         while self._queue and self._queue[0][0] <= now_ns:
-            due_ns, node = heapq.heappop(self._queue)
+            deadline_ns, node = heapq.heappop(self._queue)
             peer = self._peers.get(node)
-            if peer is not None and peer.due_ns == due_ns:
-                self._judge(now_ns, node, peer)
+            if peer is not None and peer.deadline_ns == deadline_ns:
+                self._on_timeout(now_ns, node, peer)
         self._schedule()
 
     def _beat(self, now_ns: int) -> None:
@@ -97,28 +97,30 @@ class BeatDetector(Detector):
         message = Heartbeat(self.incarnation, self._sequence)
         self._send.extend(Send(node, message) for node in self._members)
 
-    def _judge(self, now_ns: int, node: NodeId, peer: Peer) -> None:
+    def _on_timeout(self, now_ns: int, node: NodeId, peer: Peer) -> None:
         """Update a member's status at its deadline, and schedule the next check unless it is dead."""
-        peer.due_ns = NEVER
-        suspect_ns, dead_ns = self.limits(node)
-        silence_ns = now_ns - peer.heard_ns
+        peer.deadline_ns = NEVER
+        suspect_ns, dead_ns = self.timeouts(node)
+        silence_ns = now_ns - peer.last_contact_ns
         found = Status.DEAD if silence_ns >= dead_ns else Status(int(silence_ns >= suspect_ns))
         if found > peer.status:
             peer.status = found
             self._change(node, found, peer.incarnation)
         if peer.status is not Status.DEAD:
-            self._queue_for(node, peer)
+            self._set_timeout(node, peer)
 
-    def _queue_for(self, node: NodeId, peer: Peer) -> None:
-        suspect_ns, dead_ns = self.limits(node)
-        due_ns = peer.heard_ns + (suspect_ns if peer.status is Status.ALIVE else dead_ns)
-        if due_ns < peer.due_ns:
-            peer.due_ns = due_ns
-            heapq.heappush(self._queue, (due_ns, node))
+    def _set_timeout(self, node: NodeId, peer: Peer) -> None:
+        suspect_ns, dead_ns = self.timeouts(node)
+        deadline_ns = peer.last_contact_ns + (suspect_ns if peer.status is Status.ALIVE else dead_ns)
+        if deadline_ns < peer.deadline_ns:
+            peer.deadline_ns = deadline_ns
+            heapq.heappush(self._queue, (deadline_ns, node))
 
     def _schedule(self) -> None:
         if len(self._queue) > 4 * len(self._peers) + 64:
-            self._queue = [(peer.due_ns, node) for node, peer in self._peers.items() if peer.due_ns != NEVER]
+            self._queue = [
+                (peer.deadline_ns, node) for node, peer in self._peers.items() if peer.deadline_ns != NEVER
+            ]
             heapq.heapify(self._queue)
         self.deadline_ns = min(self._beat_ns, self._queue[0][0] if self._queue else NEVER)
 
@@ -141,22 +143,22 @@ class BeatDetector(Detector):
         if peer.beat_ns != NEVER and peer.status is not Status.DEAD:
             self.sample(sender, now_ns - peer.beat_ns)
         peer.beat_ns = now_ns
-        self.heard(now_ns, sender)
+        self.on_contact(now_ns, sender)
 
-    def heard(self, now_ns: int, node: NodeId) -> None:
+    def on_contact(self, now_ns: int, node: NodeId) -> None:
         peer = self._peers.get(node)
         if peer is None:
             return
-        peer.heard_ns = max(peer.heard_ns, now_ns)
+        peer.last_contact_ns = max(peer.last_contact_ns, now_ns)
         if peer.status is not Status.ALIVE:
             peer.status = Status.ALIVE
             self._change(node, Status.ALIVE, peer.incarnation)
-        self._queue_for(node, peer)
+        self._set_timeout(node, peer)
         self._schedule()
 
     # -- members
 
-    def admit(self, now_ns: int, node: NodeId) -> None:
+    def add_member(self, now_ns: int, node: NodeId) -> None:
         if node == self.node or node in self._peers:
             return
         if len(self._peers) >= self.max_members:
@@ -164,7 +166,7 @@ class BeatDetector(Detector):
         self._peers[node] = Peer(now_ns)
         self._members = tuple(sorted(self._peers))
         self.forget(node)
-        self._queue_for(node, self._peers[node])
+        self._set_timeout(node, self._peers[node])
         self._schedule()
 
     def remove(self, now_ns: int, node: NodeId) -> None:
@@ -190,8 +192,8 @@ class BeatDetector(Detector):
         peer = self._peers.get(node)
         if peer is None:
             return 2.0
-        suspect_ns, dead_ns = self.limits(node)
-        return self.accrued(node, max(0, now_ns - peer.heard_ns), suspect_ns, dead_ns)
+        suspect_ns, dead_ns = self.timeouts(node)
+        return self.accrued(node, max(0, now_ns - peer.last_contact_ns), suspect_ns, dead_ns)
 
     def accrued(self, node: NodeId, silence_ns: int, suspect_ns: int, dead_ns: int) -> float:
         """Return the suspicion level after this much silence, interpolated linearly between the timeouts."""
@@ -202,12 +204,12 @@ class BeatDetector(Detector):
     def check(self) -> None:
         queued = set(self._queue)
         for node, peer in self._peers.items():
-            suspect_ns, dead_ns = self.limits(node)
+            suspect_ns, dead_ns = self.timeouts(node)
             if not 0 < suspect_ns <= dead_ns:
                 raise self._broken(f"limits of node {node} are {suspect_ns} and {dead_ns}")
-            if (peer.due_ns == NEVER) is not (peer.status is Status.DEAD):
-                raise self._broken(f"node {node} is {peer.status.name} and queued for {peer.due_ns}")
-            if peer.due_ns != NEVER and (peer.due_ns, node) not in queued:
+            if (peer.deadline_ns == NEVER) is not (peer.status is Status.DEAD):
+                raise self._broken(f"node {node} is {peer.status.name} and queued for {peer.deadline_ns}")
+            if peer.deadline_ns != NEVER and (peer.deadline_ns, node) not in queued:
                 raise self._broken(f"node {node} is not in the queue")
         if self._queue and self.deadline_ns > self._queue[0][0]:
             raise self._broken(f"the deadline {self.deadline_ns} is after {self._queue[0]}")

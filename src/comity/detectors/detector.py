@@ -34,14 +34,14 @@ class Transition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     incarnation: int
 
 
-class Taken(msgspec.Struct, frozen=True):
+class DetectorOutput(msgspec.Struct, frozen=True):
     """A detector's output: messages that can be sent at once, and status changes in order."""
 
     send: list[Send]
     transitions: list[Transition]
 
 
-def _no_note(event: str, **fields: object) -> None:
+def _no_log(event: str, **fields: object) -> None:
     """Discard a log event."""
 
 
@@ -54,7 +54,7 @@ class Detector(abc.ABC):
 
     deadline_ns: int = NEVER
 
-    def __init__(self, node: NodeId, note: Callable[..., None] = _no_note) -> None:
+    def __init__(self, node: NodeId, note: Callable[..., None] = _no_log) -> None:
         self.node = node
         self.note = note
         self.dropped = 0
@@ -68,17 +68,17 @@ class Detector(abc.ABC):
         """Start the detector, with every member alive. Call this once, before any other method."""
 
     @abc.abstractmethod
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         """Send the messages and process the timeouts that are due."""
 
-    def take(self, now_ns: int) -> Taken:
+    def drain(self, now_ns: int) -> DetectorOutput:
         """Return and clear the pending output."""
-        taken = Taken(self._send, self._transitions)
+        taken = DetectorOutput(self._send, self._transitions)
         self._send, self._transitions = [], []
         return taken
 
     @property
-    def busy(self) -> bool:
+    def has_output(self) -> bool:
         """Whether `drain` has anything to return."""
         return bool(self._send or self._transitions)
 
@@ -89,20 +89,20 @@ class Detector(abc.ABC):
         """Process a detector message. Invalid messages are counted and dropped, and never raise."""
 
     @abc.abstractmethod
-    def heard(self, now_ns: int, node: NodeId) -> None:
+    def on_contact(self, now_ns: int, node: NodeId) -> None:
         """Record other traffic from a node as evidence that it is alive. Unknown nodes are ignored."""
 
     # -- members
 
     @abc.abstractmethod
-    def admit(self, now_ns: int, node: NodeId) -> None:
+    def add_member(self, now_ns: int, node: NodeId) -> None:
         """Add a member as alive. Raises `ValueError` beyond `max_members`."""
 
     @abc.abstractmethod
     def remove(self, now_ns: int, node: NodeId) -> None:
         """Remove a member and forget its state."""
 
-    def view(self, now_ns: int, nodes: Iterable[NodeId]) -> None:
+    def set_members(self, now_ns: int, nodes: Iterable[NodeId]) -> None:
         """Add and remove members so that they are exactly `nodes` and the local node."""
         wanted = sorted({*nodes} - {self.node})
         for node in self.members:
@@ -110,7 +110,7 @@ class Detector(abc.ABC):
                 self.remove(now_ns, node)
         for node in wanted:
             if node not in self.members:
-                self.admit(now_ns, node)
+                self.add_member(now_ns, node)
 
     @property
     @abc.abstractmethod

@@ -11,7 +11,7 @@ from comity.detectors.detector import Status
 from comity.detectors.messages import MAX_UPDATES, Update
 from comity.replica import NodeId
 
-LEAST = 5
+MIN_UPDATE_BYTES = 5
 """The encoded size of the smallest possible update."""
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -36,7 +36,7 @@ class Item:
         self.sent = 0
 
 
-class News:
+class UpdateBuffer:
     """The updates waiting to be gossiped, at most one per member and source.
 
     A newer update about a member replaces older ones. The least-sent updates go first.
@@ -76,17 +76,17 @@ class News:
             return ()
         chosen = list(first)
         room = self.max_bytes - sum(size(update) for update in first)
-        told = [(update.node, update.source) for update in first]
+        included = [(update.node, update.source) for update in first]
         moved: list[_Key] = []
         for row in self._rows:
-            if room < LEAST or len(chosen) >= MAX_UPDATES:
+            if room < MIN_UPDATE_BYTES or len(chosen) >= MAX_UPDATES:
                 break
             for key, item in row.items():
-                if item.size <= room and key not in told:
+                if item.size <= room and key not in included:
                     chosen.append(item.update)
                     moved.append(key)
                     room -= item.size
-                    if room < LEAST or len(chosen) >= MAX_UPDATES:
+                    if room < MIN_UPDATE_BYTES or len(chosen) >= MAX_UPDATES:
                         break
         for key in moved:
             self._sent(key, times)

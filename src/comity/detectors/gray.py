@@ -68,12 +68,12 @@ _Key = tuple[NodeId, Reason, NodeId]
 class _Symptom:
     """A symptom, first seen at `since_ns` and last at `seen_ns`. It is `confirmed` once it has persisted."""
 
-    __slots__ = ("counts", "detail", "seen_ns", "since_ns", "weight")
+    __slots__ = ("confirmed", "detail", "seen_ns", "since_ns", "weight")
 
     def __init__(self, now_ns: int) -> None:
         self.since_ns = now_ns
         self.seen_ns = now_ns
-        self.counts = False
+        self.confirmed = False
         self.detail = ""
         self.weight = 0
 
@@ -113,8 +113,8 @@ class GrayFailures:
 
     def findings(self, now_ns: int) -> tuple[Finding, ...]:
         """Return the current findings, sorted by node. Only the worst minority of nodes is ever blamed."""
-        self._judge(now_ns)
-        counting = [(key, symptom) for key, symptom in self._symptoms.items() if symptom.counts]
+        self._update_symptoms(now_ns)
+        counting = [(key, symptom) for key, symptom in self._symptoms.items() if symptom.confirmed]
         worst: dict[NodeId, int] = {}
         for (node, reason, _), symptom in counting:
             if reason is not Reason.ONE_WAY:
@@ -135,7 +135,7 @@ class GrayFailures:
 
     # -- the rules
 
-    def _judge(self, now_ns: int) -> None:
+    def _update_symptoms(self, now_ns: int) -> None:
         fresh = {
             node: report
             for node, (at_ns, report) in sorted(self._reports.items())
@@ -147,11 +147,11 @@ class GrayFailures:
         for key, (weight, detail) in seen.items():
             symptom = self._symptoms.setdefault(key, _Symptom(now_ns))
             symptom.seen_ns, symptom.weight, symptom.detail = now_ns, weight, detail
-            symptom.counts = symptom.counts or now_ns - symptom.since_ns >= self.options.enter_ns
+            symptom.confirmed = symptom.confirmed or now_ns - symptom.since_ns >= self.options.enter_ns
         for key, symptom in list(self._symptoms.items()):
             gone_ns = now_ns - symptom.seen_ns
             # An unconfirmed symptom resets at any break, so only a continuous one is confirmed.
-            if key not in seen and (not symptom.counts or gone_ns >= self.options.leave_ns):
+            if key not in seen and (not symptom.confirmed or gone_ns >= self.options.leave_ns):
                 del self._symptoms[key]
 
     def _slow_disks(self, fresh: Mapping[NodeId, Report], seen: dict[_Key, tuple[int, str]]) -> None:
@@ -162,7 +162,7 @@ class GrayFailures:
                 continue
             median_ns = median_without(latencies, own_ns)
             key = (node, Reason.SLOW_DISK, 0)
-            held = key in self._symptoms and self._symptoms[key].counts
+            held = key in self._symptoms and self._symptoms[key].confirmed
             factor = self.options.well_factor if held else self.options.slow_factor
             if median_ns > 0 and own_ns >= factor * median_ns:
                 detail = (

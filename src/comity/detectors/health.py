@@ -9,10 +9,10 @@ class LocalHealth:
     A slow node misses replies that were sent in time, and would otherwise suspect healthy members.
     """
 
-    __slots__ = ("most", "score")
+    __slots__ = ("max_score", "score")
 
-    def __init__(self, most: int) -> None:
-        self.most = most
+    def __init__(self, max_score: int) -> None:
+        self.max_score = max_score
         self.score = 0
 
     @property
@@ -20,10 +20,10 @@ class LocalHealth:
         """The factor for timeouts; 1 when healthy."""
         return self.score + 1
 
-    def better(self) -> None:
+    def improve(self) -> None:
         """Lower the score after a probe was acknowledged, directly or indirectly."""
         self.score = max(0, self.score - 1)
 
-    def worse(self) -> None:
+    def degrade(self) -> None:
         """Raise the score after a failed probe, a missed nack, or refuting a suspicion of this node."""
-        self.score = min(self.most, self.score + 1)
+        self.score = min(self.max_score, self.score + 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from comity.detectors.beats import BeatDetector
-from comity.detectors.detector import _no_note
+from comity.detectors.detector import _no_log
 from comity.detectors.options import HeartbeatOptions
 from comity.replica import NodeId, SeededRng
 
@@ -24,7 +24,7 @@ class HeartbeatDetector(BeatDetector):
         options: HeartbeatOptions | None = None,
         *,
         incarnation: int = 0,
-        note: Callable[..., None] = _no_note,
+        note: Callable[..., None] = _no_log,
     ) -> None:
         self.options = options or HeartbeatOptions()
         super().__init__(
@@ -38,5 +38,5 @@ class HeartbeatDetector(BeatDetector):
         )
         self._limits = (self.options.suspect_ns, self.options.dead_ns)
 
-    def limits(self, node: NodeId) -> tuple[int, int]:
+    def timeouts(self, node: NodeId) -> tuple[int, int]:
         return self._limits

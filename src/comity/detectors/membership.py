@@ -16,7 +16,7 @@ def overrides(status: int, incarnation: int, held_status: int, held_incarnation:
     return (incarnation, status) > (held_incarnation, held_status)
 
 
-class Row:
+class MemberState:
     """A member's status, and the incarnation that it applies to."""
 
     __slots__ = ("incarnation", "status")
@@ -26,7 +26,7 @@ class Row:
         self.incarnation = 0
 
 
-class Table:
+class MemberTable:
     """The other members, and the order in which they are probed.
 
     Members are probed round-robin in an order that is reshuffled each round (SWIM 4.3), so two probes of one
@@ -36,7 +36,7 @@ class Table:
 
     def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
-        self.rows: dict[NodeId, Row] = {}
+        self.rows: dict[NodeId, MemberState] = {}
         self.dead = 0
         self._order: list[NodeId] = []
         self._next = 0
@@ -44,9 +44,9 @@ class Table:
     def __len__(self) -> int:
         return len(self.rows)
 
-    def admit(self, node: NodeId) -> None:
+    def add(self, node: NodeId) -> None:
         """Add a member as alive."""
-        self.rows[node] = Row()
+        self.rows[node] = MemberState()
         self._order.append(node)
 
     def remove(self, node: NodeId) -> None:
@@ -65,7 +65,7 @@ class Table:
         row.status, row.incarnation = status, incarnation
         return True
 
-    def to_probe(self) -> NodeId | None:
+    def next_probe_target(self) -> NodeId | None:
         """Return the next member to probe that is not dead, or None if there is none."""
         for _ in range(2 * len(self._order)):
             if self._next >= len(self._order):
@@ -79,7 +79,7 @@ class Table:
                 return node
         return None
 
-    def others(self, count: int, target: NodeId) -> list[NodeId]:
+    def random_helpers(self, count: int, target: NodeId) -> list[NodeId]:
         """Return up to `count` random live members other than `target`."""
         able = [node for node in self._order if self.rows[node].status is Status.ALIVE and node != target]
         for place in range(min(count, len(able))):
@@ -87,7 +87,7 @@ class Table:
             able[place], able[other] = able[other], able[place]
         return able[:count]
 
-    def some_dead(self) -> NodeId | None:
+    def random_dead(self) -> NodeId | None:
         """Return a random dead member, or None if there is none."""
         if not self.dead:
             return None

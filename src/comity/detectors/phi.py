@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 from comity.detectors.beats import BeatDetector
-from comity.detectors.detector import _no_note
+from comity.detectors.detector import _no_log
 from comity.detectors.options import PhiOptions
 from comity.replica import NodeId, SeededRng
 
@@ -107,7 +107,7 @@ class PhiDetector(BeatDetector):
         options: PhiOptions | None = None,
         *,
         incarnation: int = 0,
-        note: Callable[..., None] = _no_note,
+        note: Callable[..., None] = _no_log,
     ) -> None:
         self.options = options or PhiOptions()
         super().__init__(
@@ -127,14 +127,14 @@ class PhiDetector(BeatDetector):
     def phi(self, now_ns: int, node: NodeId) -> float:
         """Return a member's phi, as the paper defines it. Raises `KeyError` for a non-member."""
         mean_ns, std_ns = self.estimate(node)
-        return phi_of((now_ns - self._peers[node].heard_ns - mean_ns) / std_ns)
+        return phi_of((now_ns - self._peers[node].last_contact_ns - mean_ns) / std_ns)
 
     def estimate(self, node: NodeId) -> tuple[int, int]:
         """Return the mean and standard deviation of a member's intervals, with the options' adjustments."""
         window = self._windows[node]
         return window.mean_ns + self.options.pause_ns, max(window.std_ns, self.options.min_std_ns)
 
-    def limits(self, node: NodeId) -> tuple[int, int]:
+    def timeouts(self, node: NodeId) -> tuple[int, int]:
         limits = self._limits.get(node)
         if limits is None:
             mean_ns, std_ns = self.estimate(node)

@@ -12,7 +12,7 @@ THOUSANDTHS = 1000
 MILLIONTHS = 1_000_000
 
 
-def least_timeout(options: SwimOptions, members: int) -> int:
+def min_timeout(options: SwimOptions, members: int) -> int:
     """Return alpha * max(1, log10(members)) periods, since gossip needs log(members) periods to spread."""
     return options.alpha * options.interval_ns * _decades(max(1, members)) // THOUSANDTHS
 
@@ -28,21 +28,21 @@ def _share(confirmations: int, wanted: int) -> int:
     return round(MILLIONTHS * math.log(confirmations + 1) / math.log(wanted + 1))
 
 
-def timeout(least_ns: int, most_ns: int, confirmations: int, wanted: int) -> int:
+def timeout(min_ns: int, max_ns: int, confirmations: int, wanted: int) -> int:
     """Return Lifeguard's timeout, max(Min, Max - (Max - Min) * log(C + 1) / log(K + 1)).
 
     It is long while only one member, which may itself be slow, suspects. It is shortest after `wanted`
     independent confirmations.
     """
     if confirmations >= wanted:
-        return least_ns
-    return max(least_ns, most_ns - (most_ns - least_ns) * _share(confirmations, wanted) // MILLIONTHS)
+        return min_ns
+    return max(min_ns, max_ns - (max_ns - min_ns) * _share(confirmations, wanted) // MILLIONTHS)
 
 
 class Suspicion:
     """The suspicion timer of one member. `sources` are the suspecting nodes; all but the first confirm."""
 
-    __slots__ = ("incarnation", "least_ns", "most_ns", "since_ns", "sources", "wanted")
+    __slots__ = ("incarnation", "max_ns", "min_ns", "since_ns", "sources", "wanted")
 
     def __init__(
         self,
@@ -58,27 +58,27 @@ class Suspicion:
         self.incarnation = incarnation
         self.since_ns = now_ns
         self.sources = [source]
-        self.least_ns = least_timeout(options, members)
+        self.min_ns = min_timeout(options, members)
         if options.dynamic_suspicion:
-            self.most_ns = self.least_ns * options.beta
+            self.max_ns = self.min_ns * options.beta
             # Only `members - 2` nodes can confirm, so requiring more would never reach the minimum timeout.
             self.wanted = max(0, min(options.confirmations, members - 2))
         else:
-            self.most_ns = self.least_ns
+            self.max_ns = self.min_ns
             self.wanted = 0
 
     @property
     def expires_ns(self) -> int:
         """The time at which the member is declared dead unless it refutes."""
-        return self.since_ns + timeout(self.least_ns, self.most_ns, len(self.sources) - 1, self.wanted)
+        return self.since_ns + timeout(self.min_ns, self.max_ns, len(self.sources) - 1, self.wanted)
 
-    def news(self, source: NodeId) -> bool:
+    def is_new_confirmation(self, source: NodeId) -> bool:
         """Return True if a suspicion by `source` would count. Only the first `wanted` confirmations do."""
         return len(self.sources) <= self.wanted and source not in self.sources
 
     def confirm(self, source: NodeId) -> bool:
         """Record a suspicion by `source`. Return True if it is new and should be gossiped."""
-        if not self.news(source):
+        if not self.is_new_confirmation(source):
             return False
         self.sources.append(source)
         return True

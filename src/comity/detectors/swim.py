@@ -11,10 +11,10 @@ import heapq
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from comity.detectors.detector import Detector, Status, _no_note
-from comity.detectors.dissemination import News, times_to_send
+from comity.detectors.detector import Detector, Status, _no_log
+from comity.detectors.dissemination import UpdateBuffer, times_to_send
 from comity.detectors.health import LocalHealth
-from comity.detectors.membership import Row, Table
+from comity.detectors.membership import MemberState, MemberTable
 from comity.detectors.messages import MAX_INCARNATION, Ack, Nack, Ping, PingRequest, Update
 from comity.detectors.options import SwimOptions
 from comity.detectors.probe import Probe, Relay
@@ -37,20 +37,20 @@ class Swim(Detector):
         options: SwimOptions | None = None,
         *,
         incarnation: int = 0,
-        note: Callable[..., None] = _no_note,
+        note: Callable[..., None] = _no_log,
     ) -> None:
         super().__init__(node, note)
         self.options = options or SwimOptions()
         self.incarnation = incarnation
         self.stream = stream
-        self.table = Table(stream)
-        self.news = News(self.options.max_piggyback_bytes)
+        self.table = MemberTable(stream)
+        self.updates = UpdateBuffer(self.options.max_piggyback_bytes)
         self.health = LocalHealth(self.options.health_max if self.options.local_health else 0)
         self.left = False
         self.probe: Probe | None = None
-        self._first = sorted({*members} - {node})
+        self._initial_members = sorted({*members} - {node})
         self._suspicions: dict[NodeId, Suspicion] = {}
-        self._trials: list[tuple[int, NodeId]] = []
+        self._suspicion_deadlines: list[tuple[int, NodeId]] = []
         self._relays: dict[int, Relay] = {}
         self._number = 0
         self._period = 0
@@ -59,24 +59,24 @@ class Swim(Detector):
     # -- lifecycle
 
     def start(self, now_ns: int) -> None:
-        if len(self._first) > self.options.max_members:
-            raise ValueError(f"there are {len(self._first)} other members: raise max_members")
-        for node in self._first:
+        if len(self._initial_members) > self.options.max_members:
+            raise ValueError(f"there are {len(self._initial_members)} other members: raise max_members")
+        for node in self._initial_members:
             if node not in self.table.rows:
-                self.table.admit(node)
+                self.table.add(node)
         self._period_ends_ns = now_ns + self.stream.below(self.options.interval_ns)
         self._schedule()
 
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         if self._relays:
-            self._tend_relays(now_ns)
-        if self.probe is not None and now_ns >= self.probe.help_ns:
-            self._ask_for_help(now_ns, self.probe)
-        while self._trials and self._trials[0][0] <= now_ns:
-            expires_ns, node = heapq.heappop(self._trials)
+            self._expire_relays(now_ns)
+        if self.probe is not None and now_ns >= self.probe.indirect_at_ns:
+            self._probe_indirectly(now_ns, self.probe)
+        while self._suspicion_deadlines and self._suspicion_deadlines[0][0] <= now_ns:
+            expires_ns, node = heapq.heappop(self._suspicion_deadlines)
             suspicion = self._suspicions.get(node)
             if suspicion is not None and suspicion.expires_ns == expires_ns:
-                self._learn(now_ns, Update(node, Status.DEAD, suspicion.incarnation, self.node))
+                self._apply_update(now_ns, Update(node, Status.DEAD, suspicion.incarnation, self.node))
         if now_ns >= self._period_ends_ns:
             self._end_period(now_ns)
             self._begin_period(now_ns)
@@ -85,16 +85,16 @@ class Swim(Detector):
     def leave(self, now_ns: int) -> None:
         """Leave the group (SWIM 3.2): gossip that this node is dead, and stop refuting."""
         self.left = True
-        self.news.add(Update(self.node, Status.DEAD, self.incarnation, self.node))
+        self.updates.add(Update(self.node, Status.DEAD, self.incarnation, self.node))
 
     def _schedule(self) -> None:
         deadline_ns = self._period_ends_ns
         if self.probe is not None:
-            deadline_ns = min(deadline_ns, self.probe.help_ns)
-        if self._trials:
-            deadline_ns = min(deadline_ns, self._trials[0][0])
+            deadline_ns = min(deadline_ns, self.probe.indirect_at_ns)
+        if self._suspicion_deadlines:
+            deadline_ns = min(deadline_ns, self._suspicion_deadlines[0][0])
         for relay in self._relays.values():
-            deadline_ns = min(deadline_ns, relay.nack_ns, relay.ends_ns)
+            deadline_ns = min(deadline_ns, relay.nack_ns, relay.expires_ns)
         self.deadline_ns = deadline_ns
 
     # -- the probe (SWIM 3.1, Lifeguard LHA-Probe)
@@ -102,57 +102,57 @@ class Swim(Detector):
     def _begin_period(self, now_ns: int) -> None:
         self._period += 1
         self._period_ends_ns = now_ns + self.options.interval_ns * self.health.multiplier
-        target = self.table.to_probe()
+        target = self.table.next_probe_target()
         if target is not None:
             self._number += 1
             help_ns = now_ns + self.options.timeout_ns * self.health.multiplier
             self.probe = Probe(self._number, target, help_ns)
-            self._tell(target, Ping(self._number))
+            self._send_with_updates(target, Ping(self._number))
         every = self.options.reconnect_periods
         if every and self._period % every == 0:
-            dead = self.table.some_dead()
+            dead = self.table.random_dead()
             if dead is not None:
                 self._number += 1
-                self._tell(dead, Ping(self._number))
+                self._send_with_updates(dead, Ping(self._number))
 
-    def _ask_for_help(self, now_ns: int, probe: Probe) -> None:
-        probe.help_ns = NEVER
+    def _probe_indirectly(self, now_ns: int, probe: Probe) -> None:
+        probe.indirect_at_ns = NEVER
         if probe.acknowledged:
             return
         request = PingRequest(probe.number, probe.target, self.options.local_health)
-        probe.asked = self.table.others(self.options.indirect, probe.target)
-        probe.owing = list(probe.asked)
-        for helper in probe.asked:
-            self._tell(helper, request)
+        probe.helpers = self.table.random_helpers(self.options.indirect, probe.target)
+        probe.silent_helpers = list(probe.helpers)
+        for helper in probe.helpers:
+            self._send_with_updates(helper, request)
 
     def _end_period(self, now_ns: int) -> None:
         probe, self.probe = self.probe, None
         if probe is None or probe.acknowledged or probe.target not in self.table.rows:
             return
-        self.health.worse()
+        self.health.degrade()
         if self._nacks_missed(probe):
-            self.health.worse()
+            self.health.degrade()
         self._suspect(now_ns, probe)
 
     def _nacks_missed(self, probe: Probe) -> bool:
         """Return True if a helper sent neither an ack nor a nack, which suggests a problem at this node."""
-        return bool(probe.owing)
+        return bool(probe.silent_helpers)
 
     def _suspect(self, now_ns: int, probe: Probe) -> None:
         """Suspect the target of a failed probe, at its latest known incarnation."""
         incarnation = self.table.rows[probe.target].incarnation
-        self._learn(now_ns, Update(probe.target, Status.SUSPECT, incarnation, self.node))
+        self._apply_update(now_ns, Update(probe.target, Status.SUSPECT, incarnation, self.node))
 
-    def _acknowledged(self, probe: Probe) -> None:
+    def _on_probe_acked(self, probe: Probe) -> None:
         if not probe.acknowledged:
             probe.acknowledged = True
-            probe.help_ns = NEVER
-            self.health.better()
+            probe.indirect_at_ns = NEVER
+            self.health.improve()
 
     # -- messages
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        if sender not in self.table.rows and not self._welcome(now_ns, sender):
+        if sender not in self.table.rows and not self._try_add_member(now_ns, sender):
             self.drop("not a member", sender)
             return
         if not isinstance(message, Ping | Ack | PingRequest | Nack):
@@ -161,29 +161,33 @@ class Swim(Detector):
         rows = self.table.rows
         for update in message.updates:
             row = rows.get(update.node)
-            if row is None or not self._old(update, row):
-                self._hear(now_ns, sender, update)
+            if row is None or not self._is_stale(update, row):
+                self._on_update(now_ns, sender, update)
         if isinstance(message, Ping):
-            self._tell(sender, Ack(message.number))
+            self._send_with_updates(sender, Ack(message.number))
         elif isinstance(message, Ack):
             self._on_ack(now_ns, sender, message)
         elif isinstance(message, PingRequest):
             self._on_ping_request(now_ns, sender, message)
-        elif self.probe is not None and message.number == self.probe.number and sender in self.probe.owing:
-            self.probe.owing.remove(sender)
+        elif (
+            self.probe is not None
+            and message.number == self.probe.number
+            and sender in self.probe.silent_helpers
+        ):
+            self.probe.silent_helpers.remove(sender)
         self._schedule()
 
     def _on_ack(self, now_ns: int, sender: NodeId, message: Ack) -> None:
         relay = self._relays.get(message.number)
         if relay is not None and relay.target == sender:
             del self._relays[message.number]
-            self._tell(relay.origin, Ack(relay.number))
+            self._send_with_updates(relay.origin, Ack(relay.number))
             return
         probe = self.probe
         if probe is None or message.number != probe.number:
             return
-        if sender == probe.target or sender in probe.asked:
-            self._acknowledged(probe)
+        if sender == probe.target or sender in probe.helpers:
+            self._on_probe_acked(probe)
 
     def _on_ping_request(self, now_ns: int, sender: NodeId, message: PingRequest) -> None:
         if message.target not in self.table.rows:
@@ -201,28 +205,28 @@ class Swim(Detector):
             nack_ns if message.nack else NEVER,
             now_ns + self.options.interval_ns,
         )
-        self._tell(message.target, Ping(self._number))
+        self._send_with_updates(message.target, Ping(self._number))
 
-    def _tend_relays(self, now_ns: int) -> None:
+    def _expire_relays(self, now_ns: int) -> None:
         for number, relay in list(self._relays.items()):
             if now_ns >= relay.nack_ns:
                 relay.nack_ns = NEVER
                 if relay.origin in self.table.rows:
-                    self._tell(relay.origin, Nack(relay.number))
-            if now_ns >= relay.ends_ns:
+                    self._send_with_updates(relay.origin, Nack(relay.number))
+            if now_ns >= relay.expires_ns:
                 del self._relays[number]
 
-    def heard(self, now_ns: int, node: NodeId) -> None:
+    def on_contact(self, now_ns: int, node: NodeId) -> None:
         """Count other traffic as an ack of the current probe. Only the suspect itself can refute a
         suspicion.
         """
         if self.probe is not None and node == self.probe.target:
-            self._acknowledged(self.probe)
+            self._on_probe_acked(self.probe)
             self._schedule()
 
-    def _tell(self, peer: NodeId, message: Ping | Ack | PingRequest | Nack) -> None:
-        updates = self.news.pick(
-            self._told_first(peer), times_to_send(self.options.retransmit, len(self.table) + 1)
+    def _send_with_updates(self, peer: NodeId, message: Ping | Ack | PingRequest | Nack) -> None:
+        updates = self.updates.pick(
+            self._priority_updates(peer), times_to_send(self.options.retransmit, len(self.table) + 1)
         )
         if updates:
             if isinstance(message, PingRequest):
@@ -231,7 +235,7 @@ class Swim(Detector):
                 message = type(message)(message.number, updates)
         self._send.append(Send(peer, message))
 
-    def _told_first(self, peer: NodeId) -> tuple[Update, ...]:
+    def _priority_updates(self, peer: NodeId) -> tuple[Update, ...]:
         """Return the update that tells a peer it is suspect or dead, so that it can refute quickly.
 
         For suspects, this is Lifeguard's buddy system. A dead member is always told, since gossip would not
@@ -246,15 +250,15 @@ class Swim(Detector):
 
     # -- membership updates (SWIM 4.1, 4.2; Lifeguard LHA-Suspicion)
 
-    def _hear(self, now_ns: int, sender: NodeId, update: Update) -> None:
+    def _on_update(self, now_ns: int, sender: NodeId, update: Update) -> None:
         if update.incarnation >= MAX_INCARNATION:
             self.drop("an incarnation beyond refutation", sender)
         elif update.node == self.node:
-            self._hear_of_self(update)
-        elif update.node in self.table.rows or self._introduced(now_ns, update):
-            self._learn(now_ns, update)
+            self._on_update_about_self(update)
+        elif update.node in self.table.rows or self._try_add_from_update(now_ns, update):
+            self._apply_update(now_ns, update)
 
-    def _old(self, update: Update, row: Row) -> bool:
+    def _is_stale(self, update: Update, row: MemberState) -> bool:
         """Return True if an update is neither newer than the stored state nor a new confirmation, as most
         are.
         """
@@ -262,9 +266,9 @@ class Swim(Detector):
             return update.incarnation < row.incarnation
         if update.status != row.status or row.status is not Status.SUSPECT:
             return update.status <= row.status
-        return not self._suspicions[update.node].news(update.source)
+        return not self._suspicions[update.node].is_new_confirmation(update.source)
 
-    def _hear_of_self(self, update: Update) -> None:
+    def _on_update_about_self(self, update: Update) -> None:
         if update.status == Status.ALIVE:
             # Others may remember a higher incarnation from before this node restarted.
             self.incarnation = max(self.incarnation, update.incarnation)
@@ -274,60 +278,60 @@ class Swim(Detector):
     def _refute(self, update: Update) -> None:
         """Refute a suspicion with a higher incarnation, which only the node itself may issue (SWIM 4.2)."""
         self.incarnation = update.incarnation + 1
-        self.news.add(Update(self.node, Status.ALIVE, self.incarnation, self.node))
-        self.health.worse()
+        self.updates.add(Update(self.node, Status.ALIVE, self.incarnation, self.node))
+        self.health.degrade()
         self.note("refuted", incarnation=self.incarnation, source=update.source)
 
-    def _learn(self, now_ns: int, update: Update) -> None:
+    def _apply_update(self, now_ns: int, update: Update) -> None:
         node, status = update.node, Status(update.status)
         held = self._suspicions.get(node)
         if not self.table.apply(node, status, update.incarnation):
             same = held is not None and status is Status.SUSPECT and held.incarnation == update.incarnation
             if same and held is not None and held.confirm(update.source):
-                heapq.heappush(self._trials, (held.expires_ns, node))
-                self.news.add(update)
+                heapq.heappush(self._suspicion_deadlines, (held.expires_ns, node))
+                self.updates.add(update)
             return
         self._suspicions.pop(node, None)
         if status is Status.SUSPECT:
             living = len(self.table) + 1 - self.table.dead
-            trial = Suspicion(self.options, now_ns, update.incarnation, update.source, living)
-            self._suspicions[node] = trial
-            heapq.heappush(self._trials, (trial.expires_ns, node))
-        self._tidy_trials()
-        self.news.add(update)
+            suspicion = Suspicion(self.options, now_ns, update.incarnation, update.source, living)
+            self._suspicions[node] = suspicion
+            heapq.heappush(self._suspicion_deadlines, (suspicion.expires_ns, node))
+        self._compact_deadlines()
+        self.updates.add(update)
         self._change(node, status, update.incarnation)
 
-    def _tidy_trials(self) -> None:
-        if len(self._trials) > 8 * len(self._suspicions) + 64:
-            self._trials = [(trial.expires_ns, node) for node, trial in self._suspicions.items()]
-            heapq.heapify(self._trials)
+    def _compact_deadlines(self) -> None:
+        if len(self._suspicion_deadlines) > 8 * len(self._suspicions) + 64:
+            self._suspicion_deadlines = [(trial.expires_ns, node) for node, trial in self._suspicions.items()]
+            heapq.heapify(self._suspicion_deadlines)
 
     # -- members
 
-    def _introduced(self, now_ns: int, update: Update) -> bool:
-        return update.status != Status.DEAD and self._welcome(now_ns, update.node)
+    def _try_add_from_update(self, now_ns: int, update: Update) -> bool:
+        return update.status != Status.DEAD and self._try_add_member(now_ns, update.node)
 
-    def _welcome(self, now_ns: int, node: NodeId) -> bool:
+    def _try_add_member(self, now_ns: int, node: NodeId) -> bool:
         """Add an unknown node if the group is open and not full. Return True if it was added."""
         if not self.options.open_group or node == self.node or len(self.table) >= self.options.max_members:
             return False
-        self.admit(now_ns, node)
-        self.news.add(Update(node, Status.ALIVE, 0, self.node))
+        self.add_member(now_ns, node)
+        self.updates.add(Update(node, Status.ALIVE, 0, self.node))
         self._change(node, Status.ALIVE, 0)
         return True
 
-    def admit(self, now_ns: int, node: NodeId) -> None:
+    def add_member(self, now_ns: int, node: NodeId) -> None:
         if node == self.node or node in self.table.rows:
             return
         if len(self.table) >= self.options.max_members:
             raise ValueError(f"node {node} would be member {len(self.table) + 1}: raise max_members")
-        self.table.admit(node)
+        self.table.add(node)
 
     def remove(self, now_ns: int, node: NodeId) -> None:
         if node not in self.table.rows:
             return
         self.table.remove(node)
-        self.news.forget(node)
+        self.updates.forget(node)
         self._suspicions.pop(node, None)
         if self.probe is not None and self.probe.target == node:
             self.probe = None
@@ -351,12 +355,12 @@ class Swim(Detector):
     def level(self, now_ns: int, node: NodeId) -> float:
         state = self.state(node)
         if state is Status.ALIVE:
-            asking = self.probe is not None and self.probe.target == node and bool(self.probe.asked)
+            asking = self.probe is not None and self.probe.target == node and bool(self.probe.helpers)
             return 0.5 if asking and self.probe is not None and not self.probe.acknowledged else 0.0
-        trial = self._suspicions.get(node)
-        if trial is None:
+        suspicion = self._suspicions.get(node)
+        if suspicion is None:
             return 2.0
-        return 1 + min(0.999, (now_ns - trial.since_ns) / (trial.expires_ns - trial.since_ns))
+        return 1 + min(0.999, (now_ns - suspicion.since_ns) / (suspicion.expires_ns - suspicion.since_ns))
 
     def suspects(self, now_ns: int) -> tuple[NodeId, ...]:
         return tuple(sorted(node for node, row in self.table.rows.items() if row.status is not Status.ALIVE))
@@ -366,25 +370,26 @@ class Swim(Detector):
         if self.node in rows:
             raise self._broken("the member table contains the local node")
         for node, row in rows.items():
-            trial = self._suspicions.get(node)
-            if (trial is not None) is not (row.status is Status.SUSPECT):
+            suspicion = self._suspicions.get(node)
+            if (suspicion is not None) is not (row.status is Status.SUSPECT):
                 raise self._broken(
-                    f"node {node} is {row.status.name}, suspicion timer running: {trial is not None}"
+                    f"node {node} is {row.status.name}, suspicion timer running: {suspicion is not None}"
                 )
-            if trial is not None and trial.incarnation != row.incarnation:
+            if suspicion is not None and suspicion.incarnation != row.incarnation:
                 raise self._broken(
-                    f"node {node} is suspected at incarnation {trial.incarnation} but has {row.incarnation}"
+                    f"node {node} is suspected at incarnation "
+                    f"{suspicion.incarnation} but has {row.incarnation}"
                 )
-            if trial is not None and (trial.expires_ns, node) not in self._trials:
+            if suspicion is not None and (suspicion.expires_ns, node) not in self._suspicion_deadlines:
                 raise self._broken(f"the suspicion of node {node} would never expire")
         if self.table.dead != sum(row.status is Status.DEAD for row in rows.values()):
             raise self._broken(f"the count of dead members ({self.table.dead}) is wrong")
-        for update in self.news.updates():
+        for update in self.updates.updates():
             held = rows.get(update.node)
             known = update.node == self.node and update.incarnation <= self.incarnation
             if not known and (held is None or held.incarnation != update.incarnation):
                 raise self._broken(f"it gossips {update}, which is not in its member table")
-        if not 0 <= self.health.score <= self.health.most:
+        if not 0 <= self.health.score <= self.health.max_score:
             raise self._broken(f"its health score is {self.health.score}")
         if len(self._relays) > self.options.max_relays or len(rows) > self.options.max_members:
             raise self._broken("its state exceeds the size limits")
@@ -395,7 +400,7 @@ class Swim(Detector):
             "incarnation": self.incarnation,
             "health": self.health.score,
             "dropped": self.dropped,
-            "news": len(self.news),
+            "news": len(self.updates),
             "members": {
                 str(node): {"status": row.status.name.lower(), "incarnation": row.incarnation}
                 for node, row in sorted(self.table.rows.items())

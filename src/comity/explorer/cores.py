@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 from comity.explorer.checker import REFUSED, WRITE, Call, Operation, Violation
 from comity.explorer.fingerprint import Fingerprints
 from comity.explorer.model import Bounds, Model, Node, Turn, Unexplorable
-from comity.keyspaces.options import AnyProtocol, is_chartered, is_lattice, is_log, is_viewed
+from comity.keyspaces.options import AnyProtocol, has_managed_membership, is_chartered, is_lattice, is_log
 from comity.replica import (
     LINEARIZABLE,
     NEVER,
@@ -313,7 +313,7 @@ class CoreModel(Model[HostState]):
         self.protocol, self.options, self.slow_disks = protocol, options, slow_disks
         self.build: Any = protocol.build
         # Unless the view names the leader, electing one takes a timeout.
-        self.bounds = Bounds(clients=1, timeouts=0 if is_viewed(protocol) else 1)
+        self.bounds = Bounds(clients=1, timeouts=0 if has_managed_membership(protocol) else 1)
         self.fingerprints = Fingerprints()
 
     def _after(self, turn: Turn, *calls: tuple[Any, ...]) -> HostState:

@@ -21,11 +21,11 @@ ACTIVE = "active"
 ENGINE = "engine"
 """The replication mode of keyspaces that are stored in an external backend."""
 
-MOST_KEYSPACES = 1000
-MOST_GROUPS = 4000
-MOST_DECISIONS = 50
-NAME_CHARACTERS = 64
-FIRST_NUMBER = 0x8000_0000
+MAX_KEYSPACES = 1000
+MAX_GROUPS = 4000
+MAX_DECISIONS = 50
+MAX_NAME_LENGTH = 64
+FIRST_GROUP_ID = 0x8000_0000
 
 
 class KeyspaceError(ValueError):
@@ -47,7 +47,7 @@ class GroupSpec(msgspec.Struct, frozen=True, kw_only=True):
     # The desired replica count, which may exceed the current number of members.
     replicas: int = msgspec.field(name="replicas")
     # The nodes of the view with epoch 1.
-    founders: tuple[int, ...] = msgspec.field(name="founders")
+    initial_nodes: tuple[int, ...] = msgspec.field(name="founders")
     view: View = msgspec.field(name="view")
     options: dict[str, Any] = msgspec.field(name="options", default={})
     # `state` and `since` serve earlier releases, which create and drop keyspaces in steps of their own.
@@ -87,11 +87,11 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     partition: str = msgspec.field(name="partition", default=WHOLE)
     shards: int = msgspec.field(name="shards", default=1)
     # Whether the keyspace is to be dropped.
-    gone: bool = msgspec.field(name="gone", default=False)
+    drop: bool = msgspec.field(name="gone", default=False)
     # Whether the keys of a dropped keyspace survive, as keys of `default`.
-    kept: bool = msgspec.field(name="kept", default=False)
+    keep_keys: bool = msgspec.field(name="kept", default=False)
     # The nodes that may host the keyspace; empty for any node.
-    homes: tuple[int, ...] = msgspec.field(name="homes", default=())
+    allowed_nodes: tuple[int, ...] = msgspec.field(name="homes", default=())
     # With range partitioning, the first key of each shard after the first.
     starts: tuple[bytes, ...] = msgspec.field(name="starts", default=())
     # The shards to split or merge; None if the change concerns the whole keyspace.
@@ -103,11 +103,11 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
 class Migration(msgspec.Struct, frozen=True, kw_only=True):
     """A migration in progress: keys are being moved from source groups to newly created target groups."""
 
-    wanted: DesiredState = msgspec.field(name="wanted")
+    desired: DesiredState = msgspec.field(name="wanted")
     sources: tuple[int, ...] = msgspec.field(name="sources")
     targets: tuple[int, ...] = msgspec.field(name="targets")
     # Sources that still store other keys afterwards, and so are not deleted.
-    staying: tuple[int, ...] = msgspec.field(name="staying")
+    retained_sources: tuple[int, ...] = msgspec.field(name="staying")
     # The keyspace's shard map after the cutover; None if it is being dropped.
     after: Shards | None = msgspec.field(name="after")
     # One of the stages in `migrations`.
@@ -115,7 +115,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True):
     # The catalogue version at which the stage began.
     since: int = msgspec.field(name="since")
     # Source group -> (node, incarnation) of the worker that copies it. A restart loses the worker's progress.
-    drivers: dict[int, tuple[int, int]] = msgspec.field(name="drivers", default={})
+    workers: dict[int, tuple[int, int]] = msgspec.field(name="drivers", default={})
     # Nodes that were not waited for when the sources were frozen. Their unfinished operations are void.
     absent: tuple[int, ...] = msgspec.field(name="absent", default=())
     reason: str = msgspec.field(name="reason", default="")
@@ -126,7 +126,7 @@ class Alert(msgspec.Struct, frozen=True, array_like=True):
 
     since_ms: int
     text: str
-    told: bool = False
+    notified: bool = False
 
 
 class Revision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -167,34 +167,34 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     # The version of the last ACL change, until every node has applied it; then 0.
     users_changed: int = msgspec.field(name="users_changed", default=0)
     # Whether every node knows that ACL users exist.
-    guarded: bool = msgspec.field(name="guarded", default=False)
+    acl_enforced: bool = msgspec.field(name="guarded", default=False)
     # The key that signs authentication tokens.
     token_key: str = msgspec.field(name="token_key", default="")
     # Revoked token IDs, each with the token's expiry time.
     revoked: dict[str, int] = msgspec.field(name="revoked", default={})
     # The join token of each node that may join.
-    invited: dict[int, str] = msgspec.field(name="invited", default={})
+    join_tokens: dict[int, str] = msgspec.field(name="invited", default={})
     # Shard maps by keyspace. `default` appears only if it has groups other than the metadata group.
     shards: dict[str, Shards] = msgspec.field(name="shards", default={})
     # Dropped keyspaces whose keys now belong to `default` but stay in their old groups.
-    kept: tuple[str, ...] = msgspec.field(name="kept", default=())
+    dropped_with_keys: tuple[str, ...] = msgspec.field(name="kept", default=())
     # The desired state of each keyspace that has not reached it yet.
-    wishes: dict[str, DesiredState] = msgspec.field(name="wishes", default={})
+    desired: dict[str, DesiredState] = msgspec.field(name="wishes", default={})
     # Migrations in progress, by keyspace.
-    moves: dict[str, Migration] = msgspec.field(name="moves", default={})
+    migrations: dict[str, Migration] = msgspec.field(name="moves", default={})
     # Why a desired state was abandoned, by keyspace.
-    troubles: dict[str, str] = msgspec.field(name="troubles", default={})
+    errors: dict[str, str] = msgspec.field(name="troubles", default={})
     # The location that each node has reported.
     machines: dict[int, Machine] = msgspec.field(name="machines", default={})
     # Placement constraints: the nodes that may host each restricted keyspace.
-    homes: dict[str, tuple[int, ...]] = msgspec.field(name="homes", default={})
+    allowed_nodes: dict[str, tuple[int, ...]] = msgspec.field(name="homes", default={})
     # Recent automatic actions, as (Unix milliseconds, reason).
     decisions: tuple[tuple[int, str], ...] = msgspec.field(name="decisions", default=())
     # The shard count that the operator requested, by keyspace.
-    asked: dict[str, int] = msgspec.field(name="asked", default={})
+    requested_shards: dict[str, int] = msgspec.field(name="asked", default={})
     # Active alerts, keyed by rule name and subject.
     alerts: dict[str, Alert] = msgspec.field(name="alerts", default={})
-    exceptions: dict[int, dict[str, str]] = msgspec.field(name="exceptions", default={})
+    node_overrides: dict[int, dict[str, str]] = msgspec.field(name="exceptions", default={})
     """Per-node overrides of the cluster-wide settings, by node ID."""
     revisions: tuple[Revision, ...] = msgspec.field(name="revisions", default=())
     """The most recent changes of settings, oldest first."""
@@ -207,24 +207,26 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
 
     def names_group(self, number: int) -> bool:
         """Return True if a group definition, shard map or migration refers to this group ID."""
-        maps = [*self.shards.values(), *(move.after for move in self.moves.values() if move.after)]
+        maps = [*self.shards.values(), *(move.after for move in self.migrations.values() if move.after)]
         return (
             any(group.number == number for group in self.keyspaces.values())
             or any(number in shards.groups for shards in maps)
-            or any(number in (*move.sources, *move.targets, *move.drivers) for move in self.moves.values())
+            or any(
+                number in (*move.sources, *move.targets, *move.workers) for move in self.migrations.values()
+            )
         )
 
     def has(self, name: str) -> bool:
         """Return True if a keyspace with this name exists."""
-        return name in self.placed() and name not in self.kept
+        return name in self.shard_maps() and name not in self.dropped_with_keys
 
-    def placed(self) -> dict[str, Shards]:
+    def shard_maps(self) -> dict[str, Shards]:
         """Return the shard map of each keyspace."""
         return self.shards if self.format >= WITH_SHARDS else _whole(self.keyspaces)
 
     def groups_of(self, name: str) -> list[GroupSpec]:
         """Return the groups that store the keys of a keyspace."""
-        shards = self.placed().get(name)
+        shards = self.shard_maps().get(name)
         numbers = shards.groups if shards is not None else ()
         return [group for group in self.keyspaces.values() if group.number in numbers]
 
@@ -253,7 +255,7 @@ _decode = msgspec.msgpack.Decoder(_Encoded).decode
 _decode_keyspace = msgspec.msgpack.Decoder(GroupSpec).decode
 
 
-class Reader:
+class CatalogueDecoder:
     """Decodes successive catalogues, reusing the group definitions that have not changed."""
 
     def __init__(self) -> None:
@@ -277,43 +279,43 @@ class Reader:
 
 def check_name(name: str) -> None:
     """Raise `KeyspaceError` unless `name` is valid as a keyspace name, and so as a key prefix."""
-    if not name or ":" in name or not name.isprintable() or len(name) > NAME_CHARACTERS:
+    if not name or ":" in name or not name.isprintable() or len(name) > MAX_NAME_LENGTH:
         raise KeyspaceError(
-            f"keyspace name {name!r} must be 1 to {NAME_CHARACTERS} printable characters without ':'"
+            f"keyspace name {name!r} must be 1 to {MAX_NAME_LENGTH} printable characters without ':'"
         )
 
 
 def with_groups(
-    catalogue: Catalogue, name: str, wanted: DesiredState, places: Sequence[tuple[int, ...]]
+    catalogue: Catalogue, name: str, wanted: DesiredState, placements: Sequence[tuple[int, ...]]
 ) -> tuple[Catalogue, tuple[int, ...]]:
     """Add an empty group to a keyspace for each node set in `placements`.
 
     Return the new catalogue and the new group IDs. Raises `KeyspaceError` beyond `MAX_GROUPS`.
     """
     keyspaces, first = dict(catalogue.keyspaces), catalogue.numbers
-    if len(keyspaces) + len(places) > MOST_GROUPS:
+    if len(keyspaces) + len(placements) > MAX_GROUPS:
         raise KeyspaceError(
-            f"cannot add {len(places)} shards: the cluster has {len(keyspaces)}, and the limit is "
-            f"{MOST_GROUPS}, including migration targets; request fewer shards, or drop a keyspace first"
+            f"cannot add {len(placements)} shards: the cluster has {len(keyspaces)}, and the limit is "
+            f"{MAX_GROUPS}, including migration targets; request fewer shards, or drop a keyspace first"
         )
-    for number, nodes in enumerate(places, first):
+    for number, nodes in enumerate(placements, first):
         group = GroupSpec(
             name=name if name not in keyspaces and name != DEFAULT else f"{name}:{number}",
-            number=FIRST_NUMBER + number,
+            number=FIRST_GROUP_ID + number,
             replication=wanted.replication,
             level=wanted.level,
             options=wanted.options,
             nodes=nodes,
             replicas=len(nodes),
-            founders=nodes,
+            initial_nodes=nodes,
             view=View(1, nodes),
             since=catalogue.version + 1,
             ordered=wanted.partition == RANGE,
         )
         keyspaces[group.name] = group
-    numbers = tuple(range(FIRST_NUMBER + first, FIRST_NUMBER + first + len(places)))
+    numbers = tuple(range(FIRST_GROUP_ID + first, FIRST_GROUP_ID + first + len(placements)))
     after = msgspec.structs.replace(
-        catalogue, numbers=first + len(places), keyspaces=dict(sorted(keyspaces.items()))
+        catalogue, numbers=first + len(placements), keyspaces=dict(sorted(keyspaces.items()))
     )
     return after, numbers
 
@@ -324,30 +326,30 @@ def find(catalogue: Catalogue, name: str) -> GroupSpec:
     Raises `KeyspaceError` if the keyspace does not exist.
     """
     if not catalogue.has(name):
-        others = [other for other in catalogue.placed() if catalogue.has(other) and other != DEFAULT]
+        others = [other for other in catalogue.shard_maps() if catalogue.has(other) and other != DEFAULT]
         known = ", ".join([DEFAULT, *others])
         raise KeyspaceError(f"there is no keyspace {name!r}; existing keyspaces: {known}")
     return catalogue.groups_of(name)[0]
 
 
-def named(catalogue: Catalogue, name: str) -> GroupSpec:
+def find_group(catalogue: Catalogue, name: str) -> GroupSpec:
     """Return the group with this name, or raise `KeyspaceError`."""
     if name not in catalogue.keyspaces:
         raise KeyspaceError(f"there is no shard {name!r}")
     return catalogue.keyspaces[name]
 
 
-def changed(catalogue: Catalogue, name: str, **fields: Any) -> Catalogue:
+def with_group_fields(catalogue: Catalogue, name: str, **fields: Any) -> Catalogue:
     """Return the catalogue with these fields of one group replaced."""
-    keyspace = msgspec.structs.replace(named(catalogue, name), **fields)
+    keyspace = msgspec.structs.replace(find_group(catalogue, name), **fields)
     return msgspec.structs.replace(catalogue, keyspaces={**catalogue.keyspaces, name: keyspace})
 
 
 def alter(catalogue: Catalogue, name: str, level: str, nodes: tuple[int, ...], replicas: int) -> Catalogue:
     """Return the catalogue with a new consistency level and placement for a group. Raises `KeyspaceError`."""
-    before = named(catalogue, name)
+    before = find_group(catalogue, name)
     altered = before.altered if level == before.level else catalogue.version + 1
-    return changed(catalogue, name, level=level, nodes=nodes, replicas=replicas, altered=altered)
+    return with_group_fields(catalogue, name, level=level, nodes=nodes, replicas=replicas, altered=altered)
 
 
 def without_groups(catalogue: Catalogue, numbers: Collection[int]) -> Catalogue:
@@ -355,13 +357,13 @@ def without_groups(catalogue: Catalogue, numbers: Collection[int]) -> Catalogue:
     kept = {name: group for name, group in catalogue.keyspaces.items() if group.number not in numbers}
     gone = [group for group in catalogue.keyspaces.values() if group.number in numbers and group.space]
     left = [*catalogue.leftovers.items(), *((group.space, group.options["url"]) for group in gone)]
-    return msgspec.structs.replace(catalogue, keyspaces=kept, leftovers=dict(left[-MOST_GROUPS:]))
+    return msgspec.structs.replace(catalogue, keyspaces=kept, leftovers=dict(left[-MAX_GROUPS:]))
 
 
-def with_spaces(catalogue: Catalogue, draw: Callable[[int], bytes]) -> Catalogue:
+def with_spaces(catalogue: Catalogue, random_bytes: Callable[[int], bytes]) -> Catalogue:
     """Give each new group in an external backend a random namespace, so that clusters never collide there."""
     new = {
-        name: msgspec.structs.replace(group, space=draw(10).hex())
+        name: msgspec.structs.replace(group, space=random_bytes(10).hex())
         for name, group in catalogue.keyspaces.items()
         if group.replication == ENGINE and not group.space
     }
@@ -378,10 +380,10 @@ def with_machine(catalogue: Catalogue, node: int, machine: Machine) -> Catalogue
     return msgspec.structs.replace(catalogue, machines={**catalogue.machines, node: machine})
 
 
-def decided(catalogue: Catalogue, wall_ms: int, reason: str) -> Catalogue:
+def with_decision(catalogue: Catalogue, wall_ms: int, reason: str) -> Catalogue:
     """Append the reason for an automatic action to the catalogue's bounded list of decisions."""
     return msgspec.structs.replace(
-        catalogue, decisions=(*catalogue.decisions, (wall_ms, reason))[-MOST_DECISIONS:]
+        catalogue, decisions=(*catalogue.decisions, (wall_ms, reason))[-MAX_DECISIONS:]
     )
 
 
@@ -394,16 +396,16 @@ def with_alerts(
     """Add the alerts in `begun`, remove those in `ended`, and mark those in `told` as notified."""
     alerts = {name: alert for name, alert in catalogue.alerts.items() if name not in ended}
     alerts = {
-        name: msgspec.structs.replace(alert, told=alert.told or name in told)
+        name: msgspec.structs.replace(alert, notified=alert.notified or name in told)
         for name, alert in {**begun, **alerts}.items()
     }
     return msgspec.structs.replace(catalogue, alerts=alerts) if alerts != catalogue.alerts else catalogue
 
 
-def with_homes(catalogue: Catalogue, name: str, homes: tuple[int, ...]) -> Catalogue:
+def with_allowed_nodes(catalogue: Catalogue, name: str, homes: tuple[int, ...]) -> Catalogue:
     """Restrict a keyspace to these nodes. An empty tuple removes the restriction."""
-    others = {other: nodes for other, nodes in catalogue.homes.items() if other != name}
-    return msgspec.structs.replace(catalogue, homes={**others, name: homes} if homes else others)
+    others = {other: nodes for other, nodes in catalogue.allowed_nodes.items() if other != name}
+    return msgspec.structs.replace(catalogue, allowed_nodes={**others, name: homes} if homes else others)
 
 
 def layout_of(catalogue: Catalogue) -> Layout:
@@ -418,7 +420,7 @@ def with_cluster_key(catalogue: Catalogue, cluster_key: str) -> Catalogue:
 
 def with_format(catalogue: Catalogue, number: int) -> Catalogue:
     """Return the catalogue with a newer cluster format version, which every member must support."""
-    return msgspec.structs.replace(catalogue, format=number, shards=catalogue.placed())
+    return msgspec.structs.replace(catalogue, format=number, shards=catalogue.shard_maps())
 
 
 def with_libraries(catalogue: Catalogue, libraries: dict[str, bytes]) -> Catalogue:
@@ -438,22 +440,22 @@ def with_tokens(catalogue: Catalogue, token_key: str, revoked: dict[str, int]) -
     )
 
 
-def with_invited(catalogue: Catalogue, invited: dict[int, str]) -> Catalogue:
+def with_join_tokens(catalogue: Catalogue, invited: dict[int, str]) -> Catalogue:
     """Return the catalogue with these join tokens. See `comity.node.control.join_tokens`."""
-    return msgspec.structs.replace(catalogue, invited=invited)
+    return msgspec.structs.replace(catalogue, join_tokens=invited)
 
 
 def with_users_known(catalogue: Catalogue) -> Catalogue:
     """Record that every node has applied the latest ACL change."""
-    return msgspec.structs.replace(catalogue, users_changed=0, guarded=bool(catalogue.users))
+    return msgspec.structs.replace(catalogue, users_changed=0, acl_enforced=bool(catalogue.users))
 
 
 def with_view(catalogue: Catalogue, name: str, view: View) -> Catalogue:
     """Install a group's next view. Raises `KeyspaceError` unless its epoch is the current one plus 1."""
-    keyspace = named(catalogue, name)
+    keyspace = find_group(catalogue, name)
     if view.epoch != keyspace.view.epoch + 1:
         raise KeyspaceError(f"view {view.epoch} does not follow view {keyspace.view.epoch} of {name!r}")
-    return changed(catalogue, name, view=view)
+    return with_group_fields(catalogue, name, view=view)
 
 
 def check_replicas(members: int, replicas: int) -> None:
@@ -477,4 +479,4 @@ def choose_nodes(
     ordered = sorted(members)
     start = number % len(ordered)
     layout = layout or Layout()
-    return layout.led_evenly(layout.choose(ordered[start:] + ordered[:start], replicas))
+    return layout.order_for_leadership(layout.choose(ordered[start:] + ordered[:start], replicas))

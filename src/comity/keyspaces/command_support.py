@@ -17,7 +17,7 @@ _EACH_KEY = "with several keys, the command runs separately for each key and is 
 _SEVERAL = "the command needs several keys, and this mode replicates each key independently"
 _SCRIPTS = "scripts need a log-replicated keyspace (raft, chain or primary-backup)"
 _TRANSACTIONS = "transactions need a log-replicated keyspace (raft, chain or primary-backup)"
-_SET_LOOKS = "SET with NX, XX, GET or KEEPTTL"
+_SET_THAT_READS = "SET with NX, XX, GET or KEEPTTL"
 _CONDITIONS = "SET with NX or XX"
 
 
@@ -41,7 +41,7 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
     limited: dict[str, list[str]] = {}
     refused: dict[str, list[str]] = {}
     for entry in names:
-        reason = _reason(semantics, protocol, entry)
+        reason = _rejection_reason(semantics, protocol, entry)
         if reason is not None:
             refused.setdefault(reason, []).append(entry.title)
         elif entry.title in KEY_BY_KEY and level != LINEARIZABLE:
@@ -50,7 +50,7 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
             limited.setdefault(_ONE_KEY, []).append(entry.title)
         else:
             possible.append(entry.title)
-    conditions = _conditions(semantics, protocol)
+    conditions = _unsupported_set_options(semantics, protocol)
     if conditions is not None:
         name, reason = conditions
         refused.setdefault(reason, []).append(name)
@@ -62,19 +62,19 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
     )
 
 
-def _reason(semantics: Semantics, protocol: KeyedProtocol, entry: Command) -> str | None:
+def _rejection_reason(semantics: Semantics, protocol: KeyedProtocol, entry: Command) -> str | None:
     """Return why the simplest form of a command is rejected, or None if it is supported."""
     reason = semantics.rejection(protocol.atomic, [entry.name, b"key", b"value", b"value"])
     if reason is None and "script" in entry.flags:
         return _SCRIPTS
-    if reason is None and _fewest_keys(entry) > 1:
+    if reason is None and _min_keys(entry) > 1:
         return _SEVERAL
     if reason is not None:
         return reason
     return None
 
 
-def _fewest_keys(entry: Command) -> int:
+def _min_keys(entry: Command) -> int:
     """Return the minimum number of keys that a command takes."""
     if entry.numkeys_at:
         return 1 + (entry.first_key < entry.numkeys_at)
@@ -84,9 +84,9 @@ def _fewest_keys(entry: Command) -> int:
     return len(range(entry.first_key, last + 1, entry.step))
 
 
-def _conditions(semantics: Semantics, protocol: KeyedProtocol) -> tuple[str, str] | None:
+def _unsupported_set_options(semantics: Semantics, protocol: KeyedProtocol) -> tuple[str, str] | None:
     """Return the SET options that the protocol cannot support and the reason, or None if it supports all."""
     if protocol.semantics == "lattice":
-        return _CONDITIONS, (_reason(semantics, protocol, TABLE[b"SETNX"]) or "")
+        return _CONDITIONS, (_rejection_reason(semantics, protocol, TABLE[b"SETNX"]) or "")
     reason = semantics.rejection(protocol.atomic, [b"SET", b"key", b"value", b"NX"])
-    return None if reason is None else (_SET_LOOKS, reason)
+    return None if reason is None else (_SET_THAT_READS, reason)

@@ -10,38 +10,40 @@ from comity.formats.versions import WITH_REVISIONS
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, Revision, encode
 
 ALL_NODES = 0
-MOST_SETTINGS = 1000
-MOST_REVISIONS, REVISION_BYTES = 100, 16 << 10
+MAX_SETTINGS = 1000
+MAX_REVISIONS, MAX_HISTORY_BYTES = 100, 16 << 10
 """Limits on the history, which is rewritten with every catalogue update. The newest revision is
 always kept.
 """
 
 
-def in_force(catalogue: Catalogue, node: int) -> dict[str, str]:
+def effective_settings(catalogue: Catalogue, node: int) -> dict[str, str]:
     """Return the explicitly set values that apply to a node: cluster-wide settings plus its overrides."""
-    return catalogue.settings | catalogue.exceptions.get(node, {})
+    return catalogue.settings | catalogue.node_overrides.get(node, {})
 
 
-def _given(catalogue: Catalogue, node: int) -> dict[str, str]:
-    return catalogue.settings if node == ALL_NODES else catalogue.exceptions.get(node, {})
+def _explicit_settings(catalogue: Catalogue, node: int) -> dict[str, str]:
+    return catalogue.settings if node == ALL_NODES else catalogue.node_overrides.get(node, {})
 
 
-def differing(catalogue: Catalogue, node: int, values: Mapping[str, str | None]) -> list[str]:
+def differing_settings(catalogue: Catalogue, node: int, values: Mapping[str, str | None]) -> list[str]:
     """Return the names in `values` whose current value differs, for one node or for `ALL_NODES`."""
-    given = _given(catalogue, node)
+    given = _explicit_settings(catalogue, node)
     return [name for name, value in values.items() if given.get(name) != value]
 
 
-def revised(catalogue: Catalogue, wanted: Revision, unrecorded: Collection[str]) -> Catalogue:
+def with_revision(catalogue: Catalogue, wanted: Revision, unrecorded: Collection[str]) -> Catalogue:
     """Apply a change of settings and append it to the history, filling in its `number` and `before`.
 
     Settings named in `unrecorded` are left out of the history. Raises `KeyspaceError`.
     """
-    node, before = wanted.node, _given(catalogue, wanted.node)
-    changed = differing(catalogue, node, wanted.after)
+    node, before = wanted.node, _explicit_settings(catalogue, wanted.node)
+    changed = differing_settings(catalogue, node, wanted.after)
     if not changed:
         return catalogue
-    if wanted.undoes and (since := differing(catalogue, node, numbered(catalogue, wanted.undoes).after)):
+    if wanted.undoes and (
+        since := differing_settings(catalogue, node, find_revision(catalogue, wanted.undoes).after)
+    ):
         raise KeyspaceError(
             f"{since[0]} was changed again after change {wanted.undoes}, so nothing was undone; undo the "
             "later change first, or set the value directly"
@@ -50,10 +52,10 @@ def revised(catalogue: Catalogue, wanted: Revision, unrecorded: Collection[str])
     if node == ALL_NODES:
         after = replace(catalogue, settings=given)
     else:
-        others = {other: own for other, own in catalogue.exceptions.items() if other != node}
-        after = replace(catalogue, exceptions={**others, node: given} if given else others)
-    if len(after.settings) + sum(map(len, after.exceptions.values())) > MOST_SETTINGS:
-        raise KeyspaceError(f"the limit of {MOST_SETTINGS} changed settings is reached; reset some first")
+        others = {other: own for other, own in catalogue.node_overrides.items() if other != node}
+        after = replace(catalogue, node_overrides={**others, node: given} if given else others)
+    if len(after.settings) + sum(map(len, after.node_overrides.values())) > MAX_SETTINGS:
+        raise KeyspaceError(f"the limit of {MAX_SETTINGS} changed settings is reached; reset some first")
     recorded = [name for name in changed if name not in unrecorded]
     if not recorded or catalogue.format < WITH_REVISIONS:
         return after
@@ -63,13 +65,13 @@ def revised(catalogue: Catalogue, wanted: Revision, unrecorded: Collection[str])
         before={name: before.get(name) for name in recorded},
         after={name: given.get(name) for name in recorded},
     )
-    kept = (*catalogue.revisions, newest)[-MOST_REVISIONS:]
-    while len(kept) > 1 and len(encode(kept)) > REVISION_BYTES:
+    kept = (*catalogue.revisions, newest)[-MAX_REVISIONS:]
+    while len(kept) > 1 and len(encode(kept)) > MAX_HISTORY_BYTES:
         kept = kept[1:]
     return replace(after, revisions=kept)
 
 
-def numbered(catalogue: Catalogue, number: int) -> Revision:
+def find_revision(catalogue: Catalogue, number: int) -> Revision:
     """Return the revision with this number, or raise `KeyspaceError` if it is not in the history."""
     kept = catalogue.revisions
     if not kept or not kept[0].number <= number <= kept[-1].number:

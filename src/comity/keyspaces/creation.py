@@ -9,14 +9,21 @@ import msgspec
 
 from comity.keyspaces import catalogue, migrations
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, DesiredState, GroupSpec, KeyspaceError
-from comity.keyspaces.options import LEVELS, AnyProtocol, catalogued, checked_options, chosen_level, is_log
+from comity.keyspaces.options import (
+    LEVELS,
+    AnyProtocol,
+    checked_options,
+    chosen_level,
+    find_catalogue_protocol,
+    is_log,
+)
 from comity.placement import HASH, PARTITIONS, RANGE, WHOLE
 
 Edit = Callable[[Catalogue], Catalogue]
-Drivers = dict[int, tuple[int, int]]
+Workers = dict[int, tuple[int, int]]
 """Source group -> (node, incarnation) of its migration worker."""
 
-MOST_SHARDS = 1024
+MAX_SHARDS = 1024
 
 REPLICAS_TRIED = range(1, 10)
 """The replica counts that `check` tries when a spec does not give one."""
@@ -36,25 +43,25 @@ class KeyspaceSpec(msgspec.Struct, frozen=True, kw_only=True):
     options: dict[str, str] = {}
     partition: str = ""
     shards: int = 0
-    homes: tuple[int, ...] = ()
+    allowed_nodes: tuple[int, ...] = ()
 
 
-def wanted_of(protocols: Mapping[str, AnyProtocol], members: int, wish: KeyspaceSpec) -> DesiredState:
+def desired_state_of(protocols: Mapping[str, AnyProtocol], members: int, spec: KeyspaceSpec) -> DesiredState:
     """Validate a spec and fill in its defaults. Raises `KeyspaceError`."""
-    protocol = catalogued(protocols, wish.replication)
-    options = checked_options(protocol, wish.options)
-    members = len(wish.homes) or members
-    replicas = wish.replicas or members
-    level = chosen_level(protocol, options, replicas, wish.level or None)
+    protocol = find_catalogue_protocol(protocols, spec.replication)
+    options = checked_options(protocol, spec.options)
+    members = len(spec.allowed_nodes) or members
+    replicas = spec.replicas or members
+    level = chosen_level(protocol, options, replicas, spec.level or None)
     catalogue.check_replicas(members, replicas)
     return DesiredState(
-        replication=wish.replication,
+        replication=spec.replication,
         level=level,
         options=options,
         replicas=replicas,
-        partition=checked_partition(protocol, wish.partition, wish.shards),
-        shards=max(1, wish.shards),
-        homes=wish.homes,
+        partition=checked_partition(protocol, spec.partition, spec.shards),
+        shards=max(1, spec.shards),
+        allowed_nodes=spec.allowed_nodes,
     )
 
 
@@ -71,7 +78,7 @@ def checked_partition(protocol: AnyProtocol, partition: str, shards: int, ranges
             f"{protocol.name} does not support range partitioning, because it replicates each key "
             "independently; use PARTITION hash, or a log-replicated mode such as raft or chain"
         )
-    most = {WHOLE: 1, RANGE: min(ranges, MOST_SHARDS)}.get(partition, MOST_SHARDS)
+    most = {WHOLE: 1, RANGE: min(ranges, MAX_SHARDS)}.get(partition, MAX_SHARDS)
     if shards > most:
         more = (
             "; a range-partitioned keyspace starts with one shard and can be split once it has keys"
@@ -84,78 +91,85 @@ def checked_partition(protocol: AnyProtocol, partition: str, shards: int, ranges
     return partition
 
 
-def creation(
+def creation_edit(
     protocols: Mapping[str, AnyProtocol],
     voters: Sequence[int],
     nodes: migrations.Members,
-    leader: Drivers,
-    wish: KeyspaceSpec,
+    leader: Workers,
+    spec: KeyspaceSpec,
 ) -> Edit:
     """Return the catalogue edit that starts to create a keyspace.
 
     `nodes` supplies the candidate nodes. `leader` names the metadata group's leader as migration worker, if
     that is this node. Both this function and the edit can raise `KeyspaceError`.
     """
-    wanted = wanted_of(protocols, len(voters), wish)
+    wanted = desired_state_of(protocols, len(voters), spec)
 
     def edit(catalogue: Catalogue) -> Catalogue:
-        name = wish.name
-        if name == DEFAULT or catalogue.has(name) or name in catalogue.wishes or name in catalogue.moves:
+        name = spec.name
+        if (
+            name == DEFAULT
+            or catalogue.has(name)
+            or name in catalogue.desired
+            or name in catalogue.migrations
+        ):
             raise KeyspaceError(
                 f"there is a keyspace {name!r} already; choose another name, or drop it first"
             )
-        return begun(migrations.wish(catalogue, name, wanted), name, nodes, leader)
+        return begin_if_ready(migrations.with_desired_state(catalogue, name, wanted), name, nodes, leader)
 
     return edit
 
 
-def begun(catalogue: Catalogue, name: str, nodes: migrations.Members, leader: Drivers) -> Catalogue:
+def begin_if_ready(catalogue: Catalogue, name: str, nodes: migrations.Members, leader: Workers) -> Catalogue:
     """Start the migration to a keyspace's desired state, unless it has to wait for another migration."""
     if not migrations.may_begin(catalogue, name):
         return catalogue
     return migrations.begin(catalogue, name, nodes, leader)
 
 
-def check(protocols: Mapping[str, AnyProtocol], wish: KeyspaceSpec) -> None:
+def check(protocols: Mapping[str, AnyProtocol], spec: KeyspaceSpec) -> None:
     """Raise `KeyspaceError` if the spec is invalid regardless of the cluster's size."""
-    catalogue.check_name(wish.name)
-    if wish.name == catalogue.DEFAULT:
+    catalogue.check_name(spec.name)
+    if spec.name == catalogue.DEFAULT:
         raise KeyspaceError("the keyspace 'default' always exists and always uses raft")
-    protocol = catalogued(protocols, wish.replication)
-    options = checked_options(protocol, wish.options)
-    if wish.level and wish.level not in LEVELS:
-        raise KeyspaceError(f"unknown consistency level {wish.level!r}; choose one of: {', '.join(LEVELS)}")
-    if wish.replicas < 0:
-        raise KeyspaceError(f"the number of replicas must be 1 or more, not {wish.replicas}")
-    trouble: KeyspaceError | None = None
+    protocol = find_catalogue_protocol(protocols, spec.replication)
+    options = checked_options(protocol, spec.options)
+    if spec.level and spec.level not in LEVELS:
+        raise KeyspaceError(f"unknown consistency level {spec.level!r}; choose one of: {', '.join(LEVELS)}")
+    if spec.replicas < 0:
+        raise KeyspaceError(f"the number of replicas must be 1 or more, not {spec.replicas}")
+    first_error: KeyspaceError | None = None
     # Try three replicas first, so that the error that is reported is the one for the usual size.
-    for replicas in (wish.replicas,) if wish.replicas else (3, *REPLICAS_TRIED):
+    for replicas in (spec.replicas,) if spec.replicas else (3, *REPLICAS_TRIED):
         try:
-            chosen_level(protocol, options, replicas, wish.level or None)
+            chosen_level(protocol, options, replicas, spec.level or None)
         except KeyspaceError as error:
-            trouble = trouble or error
+            first_error = first_error or error
         else:
             return
-    assert trouble is not None
-    raise trouble
+    assert first_error is not None
+    raise first_error
 
 
-def contradiction(protocols: Mapping[str, AnyProtocol], found: GroupSpec, wish: KeyspaceSpec) -> str:
+def describe_mismatch(protocols: Mapping[str, AnyProtocol], found: GroupSpec, spec: KeyspaceSpec) -> str:
     """Describe how an existing keyspace differs from the values that a spec sets; "" if it matches."""
-    said: list[str] = []
-    if wish.replication != found.replication:
-        said.append(f"is {found.replication}, not {wish.replication}")
+    differences: list[str] = []
+    if spec.replication != found.replication:
+        differences.append(f"is {found.replication}, not {spec.replication}")
     else:
-        if wish.level and wish.level != found.level:
-            said.append(f"is {found.level}, not {wish.level}")
-        said += _options(protocols, found, wish) if found.replication in protocols else []
-    if wish.replicas and wish.replicas != found.replicas:
-        said.append(f"has {found.replicas} replicas, not {wish.replicas}")
-    return " and ".join(said)
+        if spec.level and spec.level != found.level:
+            differences.append(f"is {found.level}, not {spec.level}")
+        differences += _option_mismatches(protocols, found, spec) if found.replication in protocols else []
+    if spec.replicas and spec.replicas != found.replicas:
+        differences.append(f"has {found.replicas} replicas, not {spec.replicas}")
+    return " and ".join(differences)
 
 
-def _options(protocols: Mapping[str, AnyProtocol], found: GroupSpec, wish: KeyspaceSpec) -> list[str]:
-    protocol = catalogued(protocols, wish.replication)
-    wanted: dict[str, Any] = checked_options(protocol, wish.options)
+def _option_mismatches(
+    protocols: Mapping[str, AnyProtocol], found: GroupSpec, spec: KeyspaceSpec
+) -> list[str]:
+    protocol = find_catalogue_protocol(protocols, spec.replication)
+    wanted: dict[str, Any] = checked_options(protocol, spec.options)
     has = msgspec.to_builtins(msgspec.convert(found.options, protocol.options))
     return [f"has {name}={has[name]}, not {value}" for name, value in wanted.items() if has[name] != value]

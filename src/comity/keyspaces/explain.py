@@ -13,15 +13,15 @@ from typing import Any
 
 from comity.keyspaces.catalogue import ENGINE, KeyspaceError
 from comity.keyspaces.command_support import possible_commands
-from comity.keyspaces.options import LEVELS, AnyProtocol, promise_of
+from comity.keyspaces.options import LEVELS, AnyProtocol, guarantees_of
 from comity.protocols.engine.contract import Engine
 from comity.replica import Guarantees, KeyedProtocol
 from comity.replica.guarantees import ANYWHERE, RoundTrips, counted, spelled
 
 WIDTH = 76
 """The text width. It leaves room within 80 columns for the line numbers that redis-cli adds."""
-LABEL = 14
-USERS = {
+LABEL_WIDTH = 14
+ACL_BEHAVIOUR = {
     "C": (
         "a node that cannot reach the metadata group rejects clients once its ACL lease expires, so a "
         "revoked permission stops working on every node"
@@ -45,7 +45,7 @@ def explain(
     size of the metadata group, or 0 for the same as `replicas`. Raises `KeyspaceError` if the protocol
     declares no guarantees or does not support the level.
     """
-    promise = promise_of(protocol, options, replicas)
+    promise = guarantees_of(protocol, options, replicas)
     if promise is None:
         raise KeyspaceError(
             f"{protocol.name} declares no guarantees: add a function promise(options, replicas) to its "
@@ -73,7 +73,7 @@ def explain(
         "cap": promise.partition,
         "pacelc": f"P{promise.partition}/E{promise.otherwise}",
         "reason": promise.pacelc_reason,
-        "at": {given: _at(promise, given, replicas) for given in promise.levels},
+        "at": {given: _level_details(promise, given, replicas) for given in promise.levels},
         "holders": promise.holders or replicas,
         "crash_faults": crashes,
         "byzantine_faults": promise.byzantine_faults,
@@ -101,23 +101,23 @@ def explain(
     }
 
 
-def looked_into(explained: dict[str, Any], engine: Engine) -> dict[str, Any]:
+def with_backend_findings(explained: dict[str, Any], engine: Engine) -> dict[str, Any]:
     """Extend an explanation with what the external backend's configuration implies. Raises `EngineError`."""
     found = engine.inspect()
     loss = {**explained["loss"], "possible": found.loses, "text": found.loss}
     return {**explained, "loss": loss, "engine": {**found._asdict(), "abilities": engine.abilities._asdict()}}
 
 
-def unseen(explained: dict[str, Any], error: Exception) -> dict[str, Any]:
+def with_backend_error(explained: dict[str, Any], error: Exception) -> dict[str, Any]:
     """Mark an explanation's durability as unknown, because the external backend could not be inspected."""
     text = f"unknown, because the external backend could not be inspected: {error}"
     return {**explained, "loss": {**explained["loss"], "possible": True, "text": text}}
 
 
-def _at(promise: Guarantees, level: str, replicas: int) -> dict[str, Any]:
+def _level_details(promise: Guarantees, level: str, replicas: int) -> dict[str, Any]:
     """Return the PACELC class, quorums, round trips and availability of one consistency level."""
     service = promise.at(level)
-    reads, writes = classes(promise, level)
+    reads, writes = pacelc_classes(promise, level)
     return {
         "reads": reads,
         "writes": writes,
@@ -137,7 +137,7 @@ def _at(promise: Guarantees, level: str, replicas: int) -> dict[str, Any]:
     }
 
 
-def classes(promise: Guarantees, level: str) -> tuple[str, str]:
+def pacelc_classes(promise: Guarantees, level: str) -> tuple[str, str]:
     """Return the PACELC classes of (reads, writes) at a level.
 
     They can differ: a keyspace whose writes wait for other replicas may still serve weaker reads locally.
@@ -186,12 +186,12 @@ def as_text(explained: Mapping[str, Any]) -> str:
         text = explained[side]
         lines += _row("  " + side, f"{_served(here[side])}. {text[0].upper()}{text[1:]}")
     if explained["failover_ns"]:
-        lines += _row("failover time", _gap(explained))
+        lines += _row("failover time", _failover_time(explained))
     if explained["clocks"]:
         lines += _row("clocks", f"{explained['clocks']}")
     if explained.get("trust"):
         lines += _row("trust", explained["trust"])
-    lines += _row("ACLs", USERS[explained["cap"]])
+    lines += _row("ACLs", ACL_BEHAVIOUR[explained["cap"]])
     for sentence in explained.get("ineffective_settings", ()):
         lines += _row("warning", sentence)
     lines += [
@@ -263,8 +263,8 @@ def _row(label: str, text: str) -> list[str]:
     return textwrap.wrap(
         text,
         WIDTH,
-        initial_indent=f"{label:{LABEL}} ",
-        subsequent_indent=" " * (LABEL + 1),
+        initial_indent=f"{label:{LABEL_WIDTH}} ",
+        subsequent_indent=" " * (LABEL_WIDTH + 1),
         break_on_hyphens=False,
     )
 
@@ -305,12 +305,13 @@ def _quorums(explained: Mapping[str, Any], here: Mapping[str, Any]) -> str:
 
 def _costs(here: Mapping[str, Any]) -> str:
     return (
-        f"{span(here['read_round_trips'])} per read and {span(here['write_round_trips'])} per write, "
+        f"{format_range(here['read_round_trips'])} per read and "
+        f"{format_range(here['write_round_trips'])} per write, "
         "between replicas, when no node has failed"
     )
 
 
-def span(round_trips: RoundTrips | list[float]) -> str:
+def format_range(round_trips: RoundTrips | list[float]) -> str:
     """Format a (minimum, maximum) pair as "1" or "1 to 2"."""
     least, most = round_trips
     return f"{least:g}" if least == most else f"{least:g} to {most:g}"
@@ -343,7 +344,7 @@ def _served(side: Mapping[str, str]) -> str:
     return ", ".join(words[side[what]].format(what) for what in ("reads", "writes"))
 
 
-def _gap(explained: Mapping[str, Any]) -> str:
+def _failover_time(explained: Mapping[str, Any]) -> str:
     text = f"up to about {spelled(explained['failover_ns'])}"
     if explained["control_group"]:
         text += ", after the metadata group has detected the failure"
@@ -351,7 +352,7 @@ def _gap(explained: Mapping[str, Any]) -> str:
 
 
 def _level(here: Mapping[str, Any]) -> str:
-    reads, writes = (span(here[f"{what}_round_trips"]) for what in ("read", "write"))
+    reads, writes = (format_range(here[f"{what}_round_trips"]) for what in ("read", "write"))
     stale = ", may be stale" if here["stale"] else ""
     return f"reads {here['reads']}, round trips {reads}{stale}; writes {here['writes']}, round trips {writes}"
 

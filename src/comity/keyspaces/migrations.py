@@ -26,7 +26,7 @@ from comity.formats.versions import REQUIRES_FINALIZE, WITH_ENGINES
 from comity.keyspaces.catalogue import (
     DEFAULT,
     ENGINE,
-    MOST_KEYSPACES,
+    MAX_KEYSPACES,
     Catalogue,
     DesiredState,
     KeyspaceError,
@@ -35,20 +35,20 @@ from comity.keyspaces.catalogue import (
     choose_nodes,
     find,
     layout_of,
+    with_allowed_nodes,
     with_groups,
-    with_homes,
     without_groups,
     without_settings,
 )
-from comity.placement import RANGE, WHOLE, Shards, divided
+from comity.placement import RANGE, WHOLE, Shards, initial_shards
 from comity.replica import LINEARIZABLE, View
 
 COPYING = "copying"
-SEALED = "sealed"
+FROZEN = "sealed"
 CLEARING = "clearing"
 
-AT_ONCE = 8
-CONTROL = Shards(WHOLE, (b"",), (0,))
+MAX_CONCURRENT = 8
+METADATA_SHARDS = Shards(WHOLE, (b"",), (0,))
 """The shard map of `default` while the metadata group stores all of its keys."""
 
 
@@ -62,7 +62,7 @@ def _without(found: Mapping[str, Any], name: str) -> dict[str, Any]:
 # -- desired state
 
 
-def wish(catalogue: Catalogue, name: str, wanted: DesiredState) -> Catalogue:
+def with_desired_state(catalogue: Catalogue, name: str, wanted: DesiredState) -> Catalogue:
     """Record the state that a keyspace should reach. Raises `KeyspaceError`."""
     if name != DEFAULT:
         check_name(name)
@@ -70,50 +70,48 @@ def wish(catalogue: Catalogue, name: str, wanted: DesiredState) -> Catalogue:
         raise KeyspaceError(f"a keyspace with an external backend {REQUIRES_FINALIZE}")
     # A keyspace dropped with KEEP counts, because its groups still exist. It can be created again and then
     # dropped fully.
-    known = catalogue.placed().keys() | catalogue.wishes.keys()
-    if not wanted.gone and name not in known and len(known) >= MOST_KEYSPACES:
-        raise KeyspaceError(
-            f"the cluster has reached the limit of {MOST_KEYSPACES} keyspaces; drop one first"
-        )
-    wishes = {**catalogue.wishes, name: wanted}
-    return replace(catalogue, wishes=wishes, troubles=_without(catalogue.troubles, name))
+    known = catalogue.shard_maps().keys() | catalogue.desired.keys()
+    if not wanted.drop and name not in known and len(known) >= MAX_KEYSPACES:
+        raise KeyspaceError(f"the cluster has reached the limit of {MAX_KEYSPACES} keyspaces; drop one first")
+    wishes = {**catalogue.desired, name: wanted}
+    return replace(catalogue, wishes=wishes, troubles=_without(catalogue.errors, name))
 
 
-def given_up(catalogue: Catalogue, name: str, trouble: str) -> Catalogue:
+def abort(catalogue: Catalogue, name: str, error: str) -> Catalogue:
     """Abandon a keyspace's desired state and migration, and record the error.
 
     If the desired state has changed since the migration began, only the migration is removed.
     """
-    move = catalogue.moves.get(name)
+    move = catalogue.migrations.get(name)
     if move is not None:
         catalogue = without_groups(catalogue, move.targets)
-        if catalogue.wishes.get(name, move.wanted) != move.wanted:
-            return replace(catalogue, moves=_without(catalogue.moves, name))
-    troubles = {**_without(catalogue.troubles, name), name: trouble}
+        if catalogue.desired.get(name, move.desired) != move.desired:
+            return replace(catalogue, moves=_without(catalogue.migrations, name))
+    troubles = {**_without(catalogue.errors, name), name: error}
     return replace(
         catalogue,
-        wishes=_without(catalogue.wishes, name),
-        moves=_without(catalogue.moves, name),
-        troubles=dict(list(troubles.items())[-MOST_KEYSPACES:]),
+        wishes=_without(catalogue.desired, name),
+        moves=_without(catalogue.migrations, name),
+        troubles=dict(list(troubles.items())[-MAX_KEYSPACES:]),
     )
 
 
 def sources_of(catalogue: Catalogue, name: str) -> Shards:
     """Return the shard map that now stores a keyspace's keys; that of `default` if it does not exist yet."""
-    placed = catalogue.placed()
-    return placed.get(name) or placed.get(DEFAULT) or CONTROL
+    placed = catalogue.shard_maps()
+    return placed.get(name) or placed.get(DEFAULT) or METADATA_SHARDS
 
 
-def as_it_is(catalogue: Catalogue, name: str, members: int) -> DesiredState:
+def current_spec(catalogue: Catalogue, name: str, members: int) -> DesiredState:
     """Return a keyspace's pending desired state, or else its current state in the same form.
 
     `members` is the size of the cluster. Raises `KeyspaceError` if the keyspace does not exist.
     """
-    if name in catalogue.wishes:
-        return replace(catalogue.wishes[name], part=None)
+    if name in catalogue.desired:
+        return replace(catalogue.desired[name], part=None)
     if name != DEFAULT:
         find(catalogue, name)
-    shards = catalogue.placed().get(name, CONTROL)
+    shards = catalogue.shard_maps().get(name, METADATA_SHARDS)
     group = next(iter(catalogue.groups_of(name)), None)
     return DesiredState(
         replication=group.replication if group else "raft",
@@ -123,30 +121,30 @@ def as_it_is(catalogue: Catalogue, name: str, members: int) -> DesiredState:
         partition=shards.partition,
         shards=len(shards.groups),
         starts=shards.starts[1:] if shards.partition == RANGE else (),
-        homes=catalogue.homes.get(name, ()),
+        allowed_nodes=catalogue.allowed_nodes.get(name, ()),
     )
 
 
 def may_begin(catalogue: Catalogue, name: str) -> bool:
     """Return True if the keyspace has a pending change that no running migration blocks."""
-    moves = catalogue.moves
-    if name not in catalogue.wishes or name in moves or len(moves) >= AT_ONCE:
+    moves = catalogue.migrations
+    if name not in catalogue.desired or name in moves or len(moves) >= MAX_CONCURRENT:
         return False
     # Migrating keys out of `default` and replacing the groups of `default` exclude each other.
-    own = name in catalogue.placed()
+    own = name in catalogue.shard_maps()
     if name == DEFAULT:
-        return all(other in catalogue.placed() for other in moves)
+        return all(other in catalogue.shard_maps() for other in moves)
     return own or DEFAULT not in moves
 
 
 def state_of(catalogue: Catalogue, name: str) -> str:
     """Return a keyspace's state: active, waiting, creating, moving or dropping."""
-    move, wanted = catalogue.moves.get(name), catalogue.wishes.get(name)
+    move, wanted = catalogue.migrations.get(name), catalogue.desired.get(name)
     if move is None or move.stage == CLEARING:
         return "active" if wanted is None else "waiting"
-    if move.wanted.gone:
+    if move.desired.drop:
         return "dropping"
-    return "moving" if name in catalogue.placed() or name == DEFAULT else "creating"
+    return "moving" if name in catalogue.shard_maps() or name == DEFAULT else "creating"
 
 
 # -- the stages
@@ -157,36 +155,36 @@ Members = Callable[[int], Sequence[int]]
 
 
 def begin(
-    catalogue: Catalogue, name: str, members: Members, drivers: dict[int, tuple[int, int]], reason: str = ""
+    catalogue: Catalogue, name: str, members: Members, workers: dict[int, tuple[int, int]], reason: str = ""
 ) -> Catalogue:
     """Create the target groups and start copying towards the desired state. Raises `KeyspaceError`."""
-    wanted = catalogue.wishes[name]
+    wanted = catalogue.desired[name]
     before, part = sources_of(catalogue, name), wanted.part
     sources = before.groups if part is None else part.groups
     after = None
     targets: tuple[int, ...] = ()
-    if not wanted.gone:
+    if not wanted.drop:
         if not set(sources) <= set(before.groups):
             raise KeyspaceError(f"the shards of keyspace {name!r} have changed; try again")
         catalogue, targets = _with_groups(catalogue, name, wanted, members)
         if part is None:
-            after = divided(wanted.partition, targets, wanted.starts)
+            after = initial_shards(wanted.partition, targets, wanted.starts)
         else:
             after = before.replaced(part.groups, part.starts, targets)
-    return with_move(
+    return with_migration(
         catalogue,
         name,
         Migration(
-            wanted=wanted,
+            desired=wanted,
             sources=sources,
             targets=targets,
-            staying=sources
-            if name != DEFAULT and name not in catalogue.placed()
+            retained_sources=sources
+            if name != DEFAULT and name not in catalogue.shard_maps()
             else sources[: 0 in sources],
             after=after,
             stage=COPYING,
             since=catalogue.version + 1,
-            drivers={source: driver for source, driver in drivers.items() if source in sources},
+            workers={source: driver for source, driver in workers.items() if source in sources},
             reason=reason,
         ),
     )
@@ -199,9 +197,9 @@ def _with_groups(
     before = [group for group in catalogue.groups_of(name) if len(group.nodes) == wanted.replicas]
     places: list[tuple[int, ...]] = []
     possible = members(wanted.replicas)
-    if wanted.homes:
-        present = [node for node in possible if node in wanted.homes]
-        possible = present if len(present) >= wanted.replicas else wanted.homes
+    if wanted.allowed_nodes:
+        present = [node for node in possible if node in wanted.allowed_nodes]
+        possible = present if len(present) >= wanted.replicas else wanted.allowed_nodes
     layout = layout_of(catalogue)
     for at in range(wanted.shards if wanted.part is None else len(wanted.part.starts) + 1):
         kept = before[at].nodes if wanted.shards == len(before) and wanted.part is None else ()
@@ -213,24 +211,26 @@ def _with_groups(
     return with_groups(catalogue, name, wanted, places)
 
 
-def with_move(catalogue: Catalogue, name: str, move: Migration) -> Catalogue:
+def with_migration(catalogue: Catalogue, name: str, move: Migration) -> Catalogue:
     """Return the catalogue with a keyspace's migration added or replaced."""
-    return replace(catalogue, moves={**catalogue.moves, name: move})
+    return replace(catalogue, moves={**catalogue.migrations, name: move})
 
 
-def driven(catalogue: Catalogue, name: str, drivers: dict[int, tuple[int, int]]) -> Catalogue:
+def assign_workers(catalogue: Catalogue, name: str, workers: dict[int, tuple[int, int]]) -> Catalogue:
     """Assign workers to source groups of a migration."""
-    move = catalogue.moves[name]
-    return with_move(catalogue, name, replace(move, drivers={**move.drivers, **drivers}))
+    move = catalogue.migrations[name]
+    return with_migration(catalogue, name, replace(move, drivers={**move.workers, **workers}))
 
 
-def anew(catalogue: Catalogue, name: str, members: Members) -> Catalogue:
+def restart(catalogue: Catalogue, name: str, members: Members) -> Catalogue:
     """Restart a migration with fresh targets, after a worker or target was lost. Raises `KeyspaceError`."""
-    move = catalogue.moves[name]
+    move = catalogue.migrations[name]
     catalogue = without_groups(catalogue, move.targets)
     return begin(
         replace(
-            catalogue, moves=_without(catalogue.moves, name), wishes={name: move.wanted, **catalogue.wishes}
+            catalogue,
+            moves=_without(catalogue.migrations, name),
+            wishes={name: move.desired, **catalogue.desired},
         ),
         name,
         members,
@@ -239,71 +239,74 @@ def anew(catalogue: Catalogue, name: str, members: Members) -> Catalogue:
     )
 
 
-def sealed(
+def freeze(
     catalogue: Catalogue, name: str, absent: Sequence[int] = (), fenced: Collection[int] = ()
 ) -> Catalogue:
     """Freeze a migration's sources, without waiting for the `absent` nodes.
 
     The leaderless sources in `fenced` get a new epoch, which voids operations that an absent node has begun.
     """
-    move = catalogue.moves[name]
+    move = catalogue.migrations[name]
     groups = {
         key: replace(group, view=View(group.view.epoch + 1, group.view.nodes, outgoing=group.view.outgoing))
         if group.number in fenced
         else group
         for key, group in catalogue.keyspaces.items()
     }
-    move = replace(move, stage=SEALED, since=catalogue.version + 1, absent=tuple(absent))
-    return with_move(replace(catalogue, keyspaces=groups), name, move)
+    move = replace(move, stage=FROZEN, since=catalogue.version + 1, absent=tuple(absent))
+    return with_migration(replace(catalogue, keyspaces=groups), name, move)
 
 
-def opened(catalogue: Catalogue, name: str) -> Catalogue:
+def unfreeze(catalogue: Catalogue, name: str) -> Catalogue:
     """Return a migration to the copying stage, because its freeze has lasted too long."""
-    move = replace(catalogue.moves[name], stage=COPYING, since=catalogue.version + 1, absent=())
-    return with_move(catalogue, name, move)
+    move = replace(catalogue.migrations[name], stage=COPYING, since=catalogue.version + 1, absent=())
+    return with_migration(catalogue, name, move)
 
 
-def switched(catalogue: Catalogue, name: str, floors: Mapping[int, tuple[bytes, ...]]) -> Catalogue:
+def cut_over(catalogue: Catalogue, name: str, floors: Mapping[int, tuple[bytes, ...]]) -> Catalogue:
     """Switch the shard map to a migration's targets, and start the clearing stage.
 
     `floors` has, for each target, the session tokens that its reads must cover.
     """
-    move = catalogue.moves[name]
-    placed = catalogue.placed()
+    move = catalogue.migrations[name]
+    placed = catalogue.shard_maps()
     shards = _without(placed, name) if move.after is None else {**placed, name: move.after}
     keyspaces = {
         key: replace(group, floor=floors.get(group.number, ())) if group.number in move.targets else group
         for key, group in catalogue.keyspaces.items()
     }
-    asked = _without(catalogue.asked, name) if move.after is None else catalogue.asked
-    if move.after is not None and move.wanted.part is None:
-        asked = {**asked, name: move.wanted.shards}
+    asked = _without(catalogue.requested_shards, name) if move.after is None else catalogue.requested_shards
+    if move.after is not None and move.desired.part is None:
+        asked = {**asked, name: move.desired.shards}
     over = replace(move, stage=CLEARING, since=catalogue.version + 1, after=None, targets=())
-    done = catalogue.wishes.get(name) == move.wanted
+    done = catalogue.desired.get(name) == move.desired
     return replace(
-        with_homes(catalogue, name, () if move.after is None else move.wanted.homes),
+        with_allowed_nodes(catalogue, name, () if move.after is None else move.desired.allowed_nodes),
         keyspaces=keyspaces,
         shards=shards,
         asked=asked,
-        kept=(*(other for other in catalogue.kept if other != name), *([name] if move.wanted.kept else [])),
-        moves={**catalogue.moves, name: over},
-        wishes=_without(catalogue.wishes, name) if done else catalogue.wishes,
+        kept=(
+            *(other for other in catalogue.dropped_with_keys if other != name),
+            *([name] if move.desired.keep_keys else []),
+        ),
+        moves={**catalogue.migrations, name: over},
+        wishes=_without(catalogue.desired, name) if done else catalogue.desired,
         settings=without_settings(catalogue, name) if move.after is None else catalogue.settings,
     )
 
 
-def cleared(catalogue: Catalogue, name: str) -> Catalogue:
+def finish(catalogue: Catalogue, name: str) -> Catalogue:
     """Remove a completed migration and the source groups that no longer store any keys."""
-    move = catalogue.moves[name]
-    catalogue = without_groups(catalogue, set(move.sources) - set(move.staying))
-    return replace(catalogue, moves=_without(catalogue.moves, name))
+    move = catalogue.migrations[name]
+    catalogue = without_groups(catalogue, set(move.sources) - set(move.retained_sources))
+    return replace(catalogue, moves=_without(catalogue.migrations, name))
 
 
-def kept(catalogue: Catalogue, name: str) -> Catalogue:
+def drop_keeping_keys(catalogue: Catalogue, name: str) -> Catalogue:
     """Drop a log-replicated keyspace but leave its keys in place, as keys of `default`."""
     return replace(
         catalogue,
-        kept=(*catalogue.kept, name),
-        wishes=_without(catalogue.wishes, name),
+        kept=(*catalogue.dropped_with_keys, name),
+        wishes=_without(catalogue.desired, name),
         settings=without_settings(catalogue, name),
     )

@@ -23,7 +23,7 @@ from comity.replica import (
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
 """All consistency levels, strongest first. Every log-replicated protocol can provide all of them."""
 
-MOST = 1 << 48
+MAX_OPTION_VALUE = 1 << 48
 """The limit for any numeric option: three days in nanoseconds, and more bytes than a node can store."""
 
 AnyProtocol = Protocol | KeyedProtocol
@@ -41,12 +41,12 @@ def is_lattice(protocol: AnyProtocol) -> bool:
     return isinstance(protocol, KeyedProtocol) and protocol.semantics == "lattice"
 
 
-def is_foreign(protocol: AnyProtocol) -> bool:
+def is_external(protocol: AnyProtocol) -> bool:
     """Return True if an external backend stores the keys."""
     return protocol.name == ENGINE
 
 
-def is_viewed(protocol: AnyProtocol) -> bool:
+def has_managed_membership(protocol: AnyProtocol) -> bool:
     """Return True if the metadata group, rather than the protocol itself, decides the replica set."""
     return not isinstance(protocol, Protocol) or protocol.views
 
@@ -56,7 +56,7 @@ def is_chartered(protocol: AnyProtocol) -> bool:
     return isinstance(protocol, Protocol) and protocol.chartered
 
 
-def usual_replicas(protocol: AnyProtocol) -> int:
+def default_replicas(protocol: AnyProtocol) -> int:
     """Return the number of replicas needed to tolerate one fault: 4 for Byzantine protocols, otherwise 3."""
     return 4 if is_chartered(protocol) else 3
 
@@ -66,9 +66,9 @@ def can_move(protocol: AnyProtocol) -> bool:
     return protocol.members or (isinstance(protocol, Protocol) and protocol.views)
 
 
-def one_survives(protocol: AnyProtocol) -> bool:
+def one_replica_suffices(protocol: AnyProtocol) -> bool:
     """Return True if one surviving replica is enough to migrate the data; otherwise a majority is needed."""
-    return protocol.views if isinstance(protocol, Protocol) else is_lattice(protocol) or is_foreign(protocol)
+    return protocol.views if isinstance(protocol, Protocol) else is_lattice(protocol) or is_external(protocol)
 
 
 def majority_settles(protocol: AnyProtocol) -> bool:
@@ -88,7 +88,7 @@ def is_settled(protocol: AnyProtocol, keyspace: GroupSpec) -> bool:
         keyspace.state == ACTIVE
         and not (keyspace.altered or view.joining or view.outgoing)
         and set(view.nodes) == set(keyspace.nodes)
-        and not (is_log(protocol) and is_viewed(protocol))
+        and not (is_log(protocol) and has_managed_membership(protocol))
     )
 
 
@@ -102,7 +102,7 @@ def find_protocol(protocols: Mapping[str, AnyProtocol], name: str) -> AnyProtoco
     return protocol
 
 
-def catalogued(protocols: Mapping[str, AnyProtocol], name: str) -> AnyProtocol:
+def find_catalogue_protocol(protocols: Mapping[str, AnyProtocol], name: str) -> AnyProtocol:
     """Return the protocol with this name. Raises `KeyspaceError` if it is unknown or requires a charter."""
     protocol = find_protocol(protocols, name)
     if is_chartered(protocol):
@@ -122,7 +122,7 @@ def checked_options(protocol: AnyProtocol, options: Mapping[str, str]) -> dict[s
             raise KeyspaceError(
                 f"{protocol.name} has no option {name!r}; valid options: {', '.join(known) or 'none'}"
             )
-    if is_foreign(protocol) and not options.get("url"):
+    if is_external(protocol) and not options.get("url"):
         raise KeyspaceError(
             f"the external backend needs a URL: pass URL or the option url, such as {EXAMPLES}"
         )
@@ -133,19 +133,21 @@ def checked_options(protocol: AnyProtocol, options: Mapping[str, str]) -> dict[s
     values = msgspec.to_builtins(built)
     chosen = {name: values[name] for name in options}
     for name, value in chosen.items():
-        if isinstance(value, int) and abs(value) > MOST:
-            raise KeyspaceError(f"invalid {protocol.name} options: {name} is {value}; the maximum is {MOST}")
+        if isinstance(value, int) and abs(value) > MAX_OPTION_VALUE:
+            raise KeyspaceError(
+                f"invalid {protocol.name} options: {name} is {value}; the maximum is {MAX_OPTION_VALUE}"
+            )
     return chosen
 
 
-def promise_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int) -> Guarantees | None:
+def guarantees_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int) -> Guarantees | None:
     """Return the protocol's guarantees with these options, or None if it declares none.
 
     Raises `KeyspaceError` if there are too few replicas.
     """
     if replicas < 1:
         raise KeyspaceError(f"the number of replicas must be 1 or more, not {replicas}")
-    if is_chartered(protocol) and replicas < usual_replicas(protocol):
+    if is_chartered(protocol) and replicas < default_replicas(protocol):
         raise KeyspaceError(f"a Byzantine keyspace needs at least 4 replicas, not {replicas}")
     if protocol.promise is None:
         return None
@@ -154,13 +156,13 @@ def promise_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int)
 
 def levels_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int) -> tuple[str, ...]:
     """Return the consistency levels that the protocol supports, strongest first. Raises `KeyspaceError`."""
-    promise = promise_of(protocol, options, replicas)
+    promise = guarantees_of(protocol, options, replicas)
     return LEVELS if promise is None else promise.levels
 
 
 def chosen_level(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int, wanted: str | None) -> str:
     """Return the level `wanted`, or the strongest if that is None. Raises `KeyspaceError` if unsupported."""
-    promise, levels = promise_of(protocol, options, replicas), levels_of(protocol, options, replicas)
+    promise, levels = guarantees_of(protocol, options, replicas), levels_of(protocol, options, replicas)
     if wanted is None:
         return levels[0]
     if wanted not in levels:

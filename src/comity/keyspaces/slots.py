@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
-from comity.placement import HASH, SLOTS, Shards, divided
+from comity.placement import HASH, SLOTS, Shards, initial_shards
 
 
 class SlotRange(NamedTuple):
@@ -21,12 +21,12 @@ class SlotRange(NamedTuple):
     nodes: tuple[int, ...]
 
 
-def leading(catalogue: Catalogue) -> Shards | None:
+def primary_shard_map(catalogue: Catalogue) -> Shards | None:
     """Return the shard map that the slot map follows, or None if no keyspace has several hash shards.
 
     `default` is preferred, and then the first such keyspace by name.
     """
-    placed = catalogue.placed()
+    placed = catalogue.shard_maps()
     for name in sorted(placed, key=lambda name: (name != DEFAULT, name)):
         shards = placed[name]
         if shards.partition == HASH and len(shards.groups) > 1 and catalogue.has(name):
@@ -42,9 +42,9 @@ def slot_map(catalogue: Catalogue, members: Sequence[int], living: Collection[in
     node are divided evenly. Nodes may disagree on liveness, but each redirection moves a client towards the
     front of the same list, so redirections end.
     """
-    shards = leading(catalogue)
+    shards = primary_shard_map(catalogue)
     holders = {group.number: group.nodes for group in catalogue.keyspaces.values()}
-    evenly = divided(HASH, range(len(members))).slots()
+    evenly = initial_shards(HASH, range(len(members))).slots()
     found: list[SlotRange] = []
     for first, last, number in shards.slots() if shards is not None else [(0, SLOTS - 1, 0)]:
         nodes = tuple(node for node in holders.get(number, ()) if node in living and node in members)
@@ -56,10 +56,10 @@ def slot_map(catalogue: Catalogue, members: Sequence[int], living: Collection[in
                 turned = (*members[at:], *members[:at])
                 owner = next(node for node in turned if node in living)
                 found.append(SlotRange(max(first, begin), min(last, end), (owner,)))
-    return _joined(found)
+    return _merge_adjacent(found)
 
 
-def _joined(stretches: Sequence[SlotRange]) -> list[SlotRange]:
+def _merge_adjacent(stretches: Sequence[SlotRange]) -> list[SlotRange]:
     """Merge adjacent slot ranges that have the same nodes."""
     found: list[SlotRange] = []
     for stretch in stretches:

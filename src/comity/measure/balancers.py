@@ -92,8 +92,8 @@ class _NodeView:
     def __init__(self, node: _Node) -> None:
         self.node = node
         self.name = str(node.number)
-        self.under_way = 0
-        self.took = self.takes = 0.0
+        self.in_flight = 0
+        self.observed_latency = self.reported_latency = 0.0
         self.away_until_ns = 0
 
 
@@ -111,11 +111,14 @@ class _Client:
             chosen.away_until_ns = now_ns + BACKOFF_NS
             self.send(key, cost, since_ns)
             return
-        chosen.under_way += 1
+        chosen.in_flight += 1
 
         def answered(takes: float) -> None:
-            chosen.under_way -= 1
-            chosen.takes, chosen.took = takes, ewma(chosen.took, self.world.now_ns - now_ns)
+            chosen.in_flight -= 1
+            chosen.reported_latency, chosen.observed_latency = (
+                takes,
+                ewma(chosen.observed_latency, self.world.now_ns - now_ns),
+            )
             if since_ns > WARMUP_NS:
                 self.took.append(self.world.now_ns - since_ns)
 

@@ -52,13 +52,13 @@ def level_of(event: str, fields: Mapping[str, Any] | None = None) -> str:
     return "warning" if event in WARNINGS and not (fields and fields.get("planned")) else "info"
 
 
-class Restraint:
+class EventRateLimiter:
     """Limits each kind of event to 20 per 10 seconds, so that a misbehaving peer cannot flood the log."""
 
     def __init__(self) -> None:
         self._counts: dict[str, tuple[int, int]] = {}
 
-    def passes(self, event: str, now_ns: int) -> tuple[bool, int]:
+    def admit(self, event: str, now_ns: int) -> tuple[bool, int]:
         """Count an event at the monotonic time `now_ns`.
 
         Return whether to log it and, at the start of a window, how many were suppressed in the previous one.
@@ -83,7 +83,7 @@ class EventLog:
         self._render = _json if style == "json" else _plain
         self._threshold = LEVELS[level]
         self._bound: dict[str, Any] = {}
-        self._restraint = Restraint()
+        self._limiter = EventRateLimiter()
 
     def bind(self, **fields: Any) -> None:
         """Add fields to every event from now on."""
@@ -95,7 +95,7 @@ class EventLog:
         """
         if LEVELS[level] < self._threshold:
             return
-        passes, missed = self._restraint.passes(event, now_ns)
+        passes, missed = self._limiter.admit(event, now_ns)
         if missed:
             fields["held_back"] = missed
         if passes or level == "error":
@@ -122,6 +122,6 @@ def _plain(event: dict[str, Any]) -> str:
     """Format an event like `2024-05-01T10:00:00Z info    listening redis=127.0.0.1:7001`."""
     when, level, message = event.pop("timestamp"), event.pop("level"), event.pop("message")
     del event["event"]
-    trouble = event.pop("exception", None)
+    exception = event.pop("exception", None)
     fields = " ".join(f"{key}={value}" for key, value in shown_fields(event).items())
-    return f"{when} {level:7} {message} {fields}".rstrip() + (f"\n{trouble}" if trouble else "")
+    return f"{when} {level:7} {message} {fields}".rstrip() + (f"\n{exception}" if exception else "")

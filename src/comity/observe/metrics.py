@@ -16,7 +16,7 @@ from prometheus_client.core import (
 
 from comity.observe.process import resident_bytes
 
-LEADING = frozenset({"leader", "primary", "head"})
+LEADER_ROLES = frozenset({"leader", "primary", "head"})
 """The role names that protocols give to the replica that accepts writes."""
 
 
@@ -35,7 +35,7 @@ def render(host: Any, frames_dropped: int = 0, links_refused: int = 0) -> str:
     return generate_latest(registry).decode()
 
 
-def described(host: Any) -> list[tuple[str, str, tuple[str, ...], str]]:
+def describe_metrics(host: Any) -> list[tuple[str, str, tuple[str, ...], str]]:
     """Return the name, type, labels and help text of each metric, for the generated documentation."""
     return [
         (family.name, family.type, vars(family)["_labelnames"], family.documentation)
@@ -168,9 +168,9 @@ class _Collector:
         yield ahead
         leads = GaugeMetricFamily("comity_leads", "1 if this node is the leader.", labels=["keyspace"])
         for name, status in statuses.items():
-            leads.add_metric([name], float(status.get("role") in LEADING))
+            leads.add_metric([name], float(status.get("role") in LEADER_ROLES))
         yield leads
-        told = GaugeMetricFamily(
+        statistics = GaugeMetricFamily(
             "comity_keyspace",
             "Protocol statistics from `KEYSPACE INFO`, such as `unreplicated_entries` (writes that an "
             "asynchronous primary could lose), `reads_clean` (chain), and `hints` and `tombstones` "
@@ -180,8 +180,8 @@ class _Collector:
         for name, group in self._by_name():
             if group.viewed:
                 for what, value in _numbers(statuses[name]):
-                    told.add_metric([name, group.protocol.name, what], value)
-        yield told
+                    statistics.add_metric([name, group.protocol.name, what], value)
+        yield statistics
 
     def _by_name(self) -> Iterable[tuple[str, Any]]:
         return [(group.name, group) for group in self.host.directory.replicas.values()]
@@ -200,16 +200,16 @@ class _Collector:
         yield GaugeMetricFamily(
             "comity_ready", "1 if this node can serve every keyspace.", value=float(host.health()[0])
         )
-        told = host.sights.resources()
-        yield GaugeMetricFamily("comity_disk_bytes", "Size of the data disk.", value=told.disk_bytes)
+        resources = host.sights.resources()
+        yield GaugeMetricFamily("comity_disk_bytes", "Size of the data disk.", value=resources.disk_bytes)
         yield GaugeMetricFamily(
-            "comity_disk_free_bytes", "Free space on the data disk.", value=told.disk_free_bytes
+            "comity_disk_free_bytes", "Free space on the data disk.", value=resources.disk_free_bytes
         )
-        if told.certificate_ends_s:
+        if resources.certificate_ends_s:
             yield GaugeMetricFamily(
                 "comity_certificate_ends_seconds",
                 "Expiry of this node's TLS certificate, in Unix seconds. Present only with `--secrets`.",
-                value=told.certificate_ends_s,
+                value=resources.certificate_ends_s,
             )
         yield GaugeMetricFamily(
             "comity_time_seconds",
@@ -253,7 +253,7 @@ class _Collector:
         yield CounterMetricFamily(
             "comity_processor_lacked_seconds",
             "Time this node was runnable but waiting for a CPU.",
-            value=told.lacked_ns / 1e9,
+            value=resources.lacked_ns / 1e9,
         )
         usage = resource.getrusage(resource.RUSAGE_SELF)
         yield CounterMetricFamily(

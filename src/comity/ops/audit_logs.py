@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from comity.ops.errors import CommandError
-from comity.security.chain import Kept, check
+from comity.security.chain import ChainedLine, check
 from comity.security.ciphers import Cipher
 from comity.server.audit import SUFFIX, files_in, lines_in
-from comity.server.encryption import DataKeys, is_sealed
+from comity.server.encryption import DataKeys, is_encrypted
 from comity.server.errors import StartError
 
 
@@ -18,7 +18,7 @@ def _cipher(directory: Path, key_source: str) -> Cipher | None:
     """Return the cipher that decrypts a log, or None if no key was given."""
     if not key_source:
         return None
-    keys_dir = next((each for each in (directory, directory.parent) if is_sealed(str(each))), None)
+    keys_dir = next((each for each in (directory, directory.parent) if is_encrypted(str(each))), None)
     if keys_dir is None:
         raise CommandError(
             f"no keys.json in {directory} or its parent; copy it from the node's data directory", 2
@@ -29,7 +29,7 @@ def _cipher(directory: Path, key_source: str) -> Cipher | None:
         raise CommandError(str(error), 2) from None
 
 
-def read_log(directory: Path, key_source: str = "") -> Iterator[Kept]:
+def read_log(directory: Path, key_source: str = "") -> Iterator[ChainedLine]:
     """Yield the records of the audit log in a directory. Raise `CommandError` if it cannot be read."""
     try:
         names = files_in(str(directory))

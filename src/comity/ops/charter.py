@@ -17,7 +17,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from comity.client.adapter import connect_without_client_info
-from comity.client.topology import place
+from comity.client.topology import parse_address
 from comity.keyspaces.catalogue import DEFAULT, check_name
 from comity.ops import login
 from comity.protocols.byzantine import ByzantineOptions
@@ -146,7 +146,7 @@ def _query_replica(charter: Charter, replica: Replica, *amendment: bytes) -> Rep
     options |= {"protocol": 2, "redis_connect_func": connect_without_client_info}  # SETINFO needs a login.
     try:
         with redis.Redis(
-            *place(replica.redis), socket_timeout=2.0, retry=Retry(NoBackoff(), 0), **options
+            *parse_address(replica.redis), socket_timeout=2.0, retry=Retry(NoBackoff(), 0), **options
         ) as client:
             reply = client.execute_command("COMITY.CHARTER", charter.name, *amendment)
         return msgspec.json.decode(reply, type=ReplicaStatus)

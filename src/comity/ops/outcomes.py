@@ -10,7 +10,7 @@ import redis
 from redis import exceptions
 
 from comity.checkers.history import Outcome
-from comity.client.errors import INDETERMINATE, REFUSALS, reply_code
+from comity.client.errors import DEFINITE_FAILURES, INDETERMINATE, reply_code
 
 CONFLICT = "Watched variable changed."
 """The message of `WatchError` when EXEC returned null because a watched key changed.
@@ -23,7 +23,7 @@ def outcome_of(error: BaseException) -> Outcome:
     """Return FAIL if the command was definitely not executed, and INFO if that is unknown."""
     if isinstance(error, exceptions.WatchError):
         return Outcome.FAIL if str(error) == CONFLICT else Outcome.INFO
-    return Outcome.FAIL if reply_code(error) in REFUSALS else Outcome.INFO
+    return Outcome.FAIL if reply_code(error) in DEFINITE_FAILURES else Outcome.INFO
 
 
 def unexpected(error: BaseException) -> str | None:
@@ -31,7 +31,7 @@ def unexpected(error: BaseException) -> str | None:
     if isinstance(error, exceptions.WatchError):
         return None
     code = reply_code(error)
-    if code is None or code in REFUSALS or code == INDETERMINATE:
+    if code is None or code in DEFINITE_FAILURES or code == INDETERMINATE:
         return None
     return str(error) if str(error).startswith(code) else f"{code} {error}"
 

@@ -5,21 +5,21 @@ A partitioning maps each key to a point, and a shard owns the keys between two p
 themselves.
 """
 
-from comity.placement.machines import NOWHERE, Layout, Machine, shared
-from comity.placement.shards import HASH, PARTITIONS, RANGE, WHOLE, Shards, divided
+from comity.placement.machines import UNLABELLED, Layout, Machine, shared_labels
+from comity.placement.shards import HASH, PARTITIONS, RANGE, WHOLE, Shards, initial_shards
 from comity.placement.slots import SLOTS, slot_of
 
 __all__ = [
     "HASH",
-    "NOWHERE",
     "PARTITIONS",
     "RANGE",
     "SLOTS",
+    "UNLABELLED",
     "WHOLE",
     "Layout",
     "Machine",
     "Shards",
-    "divided",
-    "shared",
+    "initial_shards",
+    "shared_labels",
     "slot_of",
 ]

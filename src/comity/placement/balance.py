@@ -15,30 +15,30 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from math import hypot
 from typing import NamedTuple
 
-from comity.placement.machines import NOWHERE, Machine
+from comity.placement.machines import UNLABELLED, Machine
 
-EMPTY = 0.05
+IDLE_REPLICAS_LOAD = 0.05
 """The utilization charged for all replicas of an average node even when idle, so that replica counts are
 balanced too. Under load it matters little.
 """
-CLEARLY = 0.3
+START_THRESHOLD = 0.3
 """The relative load difference that triggers rebalancing. Equal nodes appear to differ by a fifth if each
 measurement is off by a tenth.
 """
-STILL = 0.15
+FOLLOW_UP_THRESHOLD = 0.15
 """The lower trigger right after a rebalancing, which reveals the load that does not come from groups."""
-SLIGHTLY = 0.08
+MIN_IMBALANCE = 0.08
 """The relative load difference below which no step is ever planned."""
-LITTLE = 0.2
+MIN_GAIN = 0.2
 """A step must relieve a node by more than this fraction of its average load per group."""
-TELLING = 0.05
+MIN_SAMPLE_SHARE = 0.05
 """Below this fraction of the busiest node's command rate, overhead dominates and a node's cost is not
 measured.
 """
-MOST_STEPS = 32
+MAX_STEPS = 32
 
 
-class Placed(NamedTuple):
+class GroupLoad(NamedTuple):
     """A group's placement and its commands per second.
 
     An empty `allowed_nodes` pins the group. With `has_leader`, the first of `nodes` is the leader.
@@ -46,13 +46,13 @@ class Placed(NamedTuple):
 
     name: str
     nodes: tuple[int, ...]
-    homes: tuple[int, ...]
+    allowed_nodes: tuple[int, ...]
     commands: float
-    led: bool = True
+    has_leader: bool = True
 
     def work(self, node: int) -> float:
         """Return the group's command rate on one node, counted twice on the leader."""
-        return self.commands * (2 if self.led and node == self.nodes[0] else 1)
+        return self.commands * (2 if self.has_leader and node == self.nodes[0] else 1)
 
 
 class Step(NamedTuple):
@@ -66,17 +66,17 @@ class Step(NamedTuple):
     before: tuple[int, ...]
     nodes: tuple[int, ...]
     reason: str
-    giver: int
-    less: float
-    taker: int
-    more: float
+    source: int
+    source_relief: float
+    target: int
+    target_cost: float
 
 
 def plan(
-    groups: Sequence[Placed],
+    groups: Sequence[GroupLoad],
     busy: Mapping[int, float],
     machines: Mapping[int, Machine],
-    clearly: float = CLEARLY,
+    threshold: float = START_THRESHOLD,
 ) -> list[Step]:
     """Return the rebalancing steps, at most one per group, relieving the busiest node first.
 
@@ -88,28 +88,28 @@ def plan(
     steps: list[Step] = []
     # Busiest groups first, so that the search can prune early.
     left = sorted(groups, key=lambda group: -group.commands)
-    while len(steps) < MOST_STEPS:
-        step = _next(left, load, costs, machines, SLIGHTLY if steps else clearly)
+    while len(steps) < MAX_STEPS:
+        step = _best_step(left, load, costs, machines, MIN_IMBALANCE if steps else threshold)
         if step is None:
             break
         steps.append(step)
         left = [group for group in left if group.name != step.name]
-        load[step.giver] -= step.less
-        load[step.taker] += step.more
+        load[step.source] -= step.source_relief
+        load[step.target] += step.target_cost
     return steps
 
 
 class _Costs:
     """Estimates the utilization that groups cause on each node. `idle` is the fixed cost of a replica."""
 
-    def __init__(self, groups: Sequence[Placed], busy: Mapping[int, float]) -> None:
+    def __init__(self, groups: Sequence[GroupLoad], busy: Mapping[int, float]) -> None:
         self.counts = Counter(node for group in groups for node in group.nodes)
-        self.idle = EMPTY * len(busy) / max(1, self.counts.total())
+        self.idle = IDLE_REPLICAS_LOAD * len(busy) / max(1, self.counts.total())
         work = dict.fromkeys(busy, 0.0)
         for group in groups:
             for node in group.nodes:
                 work[node] = work.get(node, 0.0) + group.work(node)
-        least = TELLING * max(work.values(), default=0.0)
+        least = MIN_SAMPLE_SHARE * max(work.values(), default=0.0)
         self._command = {node: part / work[node] for node, part in busy.items() if work[node] > least}
         known = sorted(self._command.values())
         self._usual = known[len(known) // 2] if known else 0.0
@@ -121,36 +121,36 @@ class _Costs:
         return commands * self._command.get(node, self._usual)
 
 
-def _next(
-    groups: Sequence[Placed],
+def _best_step(
+    groups: Sequence[GroupLoad],
     load: Mapping[int, float],
     costs: _Costs,
     machines: Mapping[int, Machine],
-    clearly: float,
+    threshold: float,
 ) -> Step | None:
     """Return the best step for the busiest node that can be relieved, or None if there is none."""
     for node in sorted(load, key=lambda each: (-load[each], each)):
-        takers = {taker for taker, part in load.items() if load[node] - part > clearly * load[node]}
-        best, most = None, LITTLE * load[node] / max(1, costs.counts[node])
+        takers = {taker for taker, part in load.items() if load[node] - part > threshold * load[node]}
+        best, most = None, MIN_GAIN * load[node] / max(1, costs.counts[node])
         for group in groups if takers else ():
             if node not in group.nodes or costs.of(group.work(node), node) + costs.idle <= most:
                 continue  # Even removing the whole group would not beat the best step so far.
-            for step in _steps(group, node, takers, costs):
-                gain = min(step.less, load[node] - load[step.taker] - step.more)
-                if gain <= max(most, step.less / 4):
+            for step in _candidate_steps(group, node, takers, costs):
+                gain = min(step.source_relief, load[node] - load[step.target] - step.target_cost)
+                if gain <= max(most, step.source_relief / 4):
                     continue  # The gain is too small, or the target would become overloaded.
-                if _crowding(step.nodes, machines) <= _crowding(step.before, machines):
+                if _shared_labels(step.nodes, machines) <= _shared_labels(step.before, machines):
                     best, most = step, gain
         if best is not None:
             return best
     return None
 
 
-def _steps(group: Placed, node: int, takers: Collection[int], costs: _Costs) -> Iterator[Step]:
+def _candidate_steps(group: GroupLoad, node: int, takers: Collection[int], costs: _Costs) -> Iterator[Step]:
     """Yield every leadership transfer and replica move of a group from `node` to one of `takers`."""
-    if not group.homes:
+    if not group.allowed_nodes:
         return
-    if group.led and node == group.nodes[0]:
+    if group.has_leader and node == group.nodes[0]:
         for other in group.nodes[1:]:
             if other in takers:
                 nodes = (other, *(each for each in group.nodes if each != other))
@@ -158,7 +158,7 @@ def _steps(group: Placed, node: int, takers: Collection[int], costs: _Costs) -> 
                 less, more = costs.of(group.commands, node), costs.of(group.commands, other)
                 yield Step(group.name, group.nodes, nodes, reason, node, less, other, more)
     work = group.work(node)
-    for other in group.homes:
+    for other in group.allowed_nodes:
         if other in takers and other not in group.nodes:
             nodes = tuple(other if each == node else each for each in group.nodes)
             reason = f"moved a replica from node {node} to the less loaded node {other}"
@@ -166,7 +166,7 @@ def _steps(group: Placed, node: int, takers: Collection[int], costs: _Costs) -> 
             yield Step(group.name, group.nodes, nodes, reason, node, less, other, more)
 
 
-def _crowding(nodes: Sequence[int], machines: Mapping[int, Machine]) -> int:
+def _shared_labels(nodes: Sequence[int], machines: Mapping[int, Machine]) -> int:
     """Return how many location labels these nodes have in common, counting each repeat."""
-    labels = Counter(item for node in nodes for item in machines.get(node, NOWHERE).labels.items())
+    labels = Counter(item for node in nodes for item in machines.get(node, UNLABELLED).labels.items())
     return sum(count - 1 for count in labels.values())

@@ -11,12 +11,12 @@ from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from typing import Protocol, TypeVar
 
-VIRTUAL = 100
+VIRTUAL_NODES = 100
 """The points per node on the hash ring. With this many, the nodes' shares differ by about a tenth."""
-BOUND = 1.25
+LOAD_BOUND = 1.25
 """With consistent hashing, a node takes at most this multiple of the average load."""
 
-Draw = Callable[[], float]
+RandomSource = Callable[[], float]
 """Returns a random number in [0, 1)."""
 
 
@@ -28,15 +28,15 @@ class Candidate(Protocol):
         """A stable identifier of the node."""
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """The number of this client's unanswered requests to the node."""
 
     @property
-    def took(self) -> float:
+    def observed_latency(self) -> float:
         """The recent latency that this client has observed; 0 if there is no sample."""
 
     @property
-    def takes(self) -> float:
+    def reported_latency(self) -> float:
         """The latency that the node reports over all its clients; 0 if it has not reported."""
 
 
@@ -53,7 +53,7 @@ class Balancer(Protocol):
 class RoundRobin:
     """Chooses the nodes in turn, regardless of load."""
 
-    def __init__(self, draw: Draw) -> None:
+    def __init__(self, draw: RandomSource) -> None:
         self._next = int(1000 * draw())
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
@@ -64,12 +64,12 @@ class RoundRobin:
 class LeastConnections:
     """Chooses the node with the fewest requests in flight, breaking ties at random."""
 
-    def __init__(self, draw: Draw) -> None:
+    def __init__(self, draw: RandomSource) -> None:
         self._draw = draw
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        least = min(node.under_way for node in nodes)
-        idle = [node for node in nodes if node.under_way == least]
+        least = min(node.in_flight for node in nodes)
+        idle = [node for node in nodes if node.in_flight == least]
         return idle[int(self._draw() * len(idle))]
 
 
@@ -80,26 +80,34 @@ class TwoChoices:
     2001).
     """
 
-    def __init__(self, draw: Draw) -> None:
+    def __init__(self, draw: RandomSource) -> None:
         self._draw = draw
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        one, other = two(nodes, self._draw)
-        return other if (1 + other.under_way) * other.took < (1 + one.under_way) * one.took else one
+        one, other = pick_two(nodes, self._draw)
+        return (
+            other
+            if (1 + other.in_flight) * other.observed_latency < (1 + one.in_flight) * one.observed_latency
+            else one
+        )
 
 
 class ResourceBased:
     """Like `TwoChoices`, but uses the latency that nodes report, which reflects the load from all clients."""
 
-    def __init__(self, draw: Draw) -> None:
+    def __init__(self, draw: RandomSource) -> None:
         self._draw = draw
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        one, other = two(nodes, self._draw)
-        return other if (1 + other.under_way) * other.takes < (1 + one.under_way) * one.takes else one
+        one, other = pick_two(nodes, self._draw)
+        return (
+            other
+            if (1 + other.in_flight) * other.reported_latency < (1 + one.in_flight) * one.reported_latency
+            else one
+        )
 
 
-def two(nodes: Sequence[Node], draw: Draw) -> tuple[Node, Node]:
+def pick_two(nodes: Sequence[Node], draw: RandomSource) -> tuple[Node, Node]:
     """Return two distinct random nodes, or the same one twice if there is only one."""
     count = len(nodes)
     first = int(draw() * count)
@@ -114,7 +122,7 @@ class ConsistentHashing:
     spills over to the next (Mirrokni, Thorup and Zadimoghaddam, 2018).
     """
 
-    def __init__(self, draw: Draw) -> None:
+    def __init__(self, draw: RandomSource) -> None:
         self._names: tuple[str, ...] = ()
         self._ring: list[tuple[int, int]] = []
 
@@ -123,25 +131,25 @@ class ConsistentHashing:
         names = tuple(node.name for node in nodes)
         if names != self._names:
             self._ring = sorted(
-                (_place(f"{name} {copy}".encode()), at)
+                (_ring_position(f"{name} {copy}".encode()), at)
                 for at, name in enumerate(names)
-                for copy in range(VIRTUAL)
+                for copy in range(VIRTUAL_NODES)
             )
             self._names = names
-        most = BOUND * (1 + sum(node.under_way for node in nodes)) / len(nodes)
-        start = bisect_left(self._ring, (_place(key), 0))
+        most = LOAD_BOUND * (1 + sum(node.in_flight for node in nodes)) / len(nodes)
+        start = bisect_left(self._ring, (_ring_position(key), 0))
         for step in range(len(self._ring)):
             node = nodes[self._ring[(start + step) % len(self._ring)][1]]
-            if node.under_way < most:
+            if node.in_flight < most:
                 return node
         raise AssertionError("somebody has no more than the average")
 
 
-def _place(data: bytes) -> int:
+def _ring_position(data: bytes) -> int:
     return int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
 
 
-BALANCERS: dict[str, Callable[[Draw], Balancer]] = {
+BALANCERS: dict[str, Callable[[RandomSource], Balancer]] = {
     "round-robin": RoundRobin,
     "least-connections": LeastConnections,
     "consistent-hashing": ConsistentHashing,

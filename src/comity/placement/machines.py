@@ -19,11 +19,11 @@ class Machine(msgspec.Struct, frozen=True):
     cluster: str = msgspec.field(name="cluster", default="")
 
 
-NOWHERE = Machine()
+UNLABELLED = Machine()
 NONE: Mapping[int, Machine] = MappingProxyType({})
 
 
-def shared(one: Machine, other: Machine) -> int:
+def shared_labels(one: Machine, other: Machine) -> int:
     """Return the number of labels that two machines share, a measure of their proximity."""
     return len(one.labels.items() & other.labels.items())
 
@@ -56,8 +56,8 @@ class Layout:
         left = list(possible)
 
         def rank(node: int) -> tuple[int, int, int]:
-            here, others = self.machines.get(node, NOWHERE), (*beside, *chosen)
-            near = sum(shared(here, self.machines.get(other, NOWHERE)) for other in others)
+            here, others = self.machines.get(node, UNLABELLED), (*beside, *chosen)
+            near = sum(shared_labels(here, self.machines.get(other, UNLABELLED)) for other in others)
             return near, self._groups[node], -sum(self._together[node, other] for other in others)
 
         while left and len(chosen) < count:
@@ -66,6 +66,6 @@ class Layout:
             chosen.append(best)
         return chosen
 
-    def led_evenly(self, nodes: Iterable[int]) -> tuple[int, ...]:
+    def order_for_leadership(self, nodes: Iterable[int]) -> tuple[int, ...]:
         """Return the nodes sorted by how many groups they lead, fewest first."""
         return tuple(sorted(nodes, key=self._led.__getitem__))

@@ -76,7 +76,7 @@ class Shards(msgspec.Struct, frozen=True, array_like=True):
         return ((first + last + 1) // 2).to_bytes(SLOT_BYTES, "big") if last > first else None
 
 
-def divided(partition: str, groups: Sequence[int], starts: Sequence[bytes] = ()) -> Shards:
+def initial_shards(partition: str, groups: Sequence[int], starts: Sequence[bytes] = ()) -> Shards:
     """Return a shard map with one shard per group.
 
     Hash slots are divided evenly. Range partitioning uses the boundaries in `starts`; a new keyspace has

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
-FIRST = ""
+INITIAL_DIGEST = ""
 """The digest that precedes the first line."""
 
 
@@ -23,7 +23,7 @@ class Line(msgspec.Struct, frozen=True):
     allowed: bool = msgspec.field(name="allowed", default=True)
 
 
-class Kept(Line, frozen=True, kw_only=True):
+class ChainedLine(Line, frozen=True, kw_only=True):
     """An audit event as stored, with its sequence number and digest."""
 
     number: int = msgspec.field(name="number")
@@ -38,7 +38,7 @@ class Problem(NamedTuple):
 
 
 _encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(Kept).decode
+_decode = msgspec.json.Decoder(ChainedLine).decode
 
 
 def _digest(before: str, line: Line, number: int) -> str:
@@ -46,7 +46,7 @@ def _digest(before: str, line: Line, number: int) -> str:
     return hashlib.sha256(said).hexdigest()
 
 
-def chained(before: tuple[int, str], lines: Iterable[Line]) -> tuple[list[bytes], tuple[int, str]]:
+def append_to_chain(before: tuple[int, str], lines: Iterable[Line]) -> tuple[list[bytes], tuple[int, str]]:
     """Encode lines that follow `before`, a (number, digest) pair. Return them and the new end of
     the chain.
     """
@@ -56,23 +56,23 @@ def chained(before: tuple[int, str], lines: Iterable[Line]) -> tuple[list[bytes]
         number += 1
         digest = _digest(digest, line, number)
         fields = {name: getattr(line, name) for name in Line.__struct_fields__}
-        written.append(_encode(Kept(**fields, number=number, digest=digest)))
+        written.append(_encode(ChainedLine(**fields, number=number, digest=digest)))
     return written, (number, digest)
 
 
-def read(text: bytes) -> Kept:
+def read(text: bytes) -> ChainedLine:
     """Decode a stored line. Raises `ValueError`."""
     return _decode(text)
 
 
-def check(lines: Iterable[Kept]) -> Iterable[Problem]:
+def check(lines: Iterable[ChainedLine]) -> Iterable[Problem]:
     """Yield a problem for each gap or digest mismatch in consecutive lines."""
-    before: Kept | None = None
+    before: ChainedLine | None = None
     for line in lines:
         if before is not None and line.number != before.number + 1:
             yield Problem(line.number, f"the lines between line {before.number} and this line are missing")
         elif (before is not None or line.number == 1) and line.digest != _digest(
-            before.digest if before is not None else FIRST, line, line.number
+            before.digest if before is not None else INITIAL_DIGEST, line, line.number
         ):
             yield Problem(line.number, "hash mismatch: this line or the previous line was changed")
         before = line

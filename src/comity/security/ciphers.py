@@ -13,12 +13,12 @@ from itertools import count
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESSIV
 
-SEALED = 0xC1
+ENCRYPTED_MARKER = 0xC1
 """The first byte of encrypted data. msgpack never writes this byte."""
-KEY_BYTES, START_BYTES, COUNTER_BYTES = 32, 8, 4
-MOST_KEYS = 255
+KEY_BYTES, NONCE_PREFIX_BYTES, COUNTER_BYTES = 32, 8, 4
+MAX_KEYS = 255
 """The limit on data keys, whose ID is stored in one byte."""
-_HEAD = 2 + START_BYTES + COUNTER_BYTES
+_HEAD = 2 + NONCE_PREFIX_BYTES + COUNTER_BYTES
 
 
 class WrongKeyError(ValueError):
@@ -36,27 +36,29 @@ class Cipher:
         self._names = AESSIV(names)
         self._start = start
         self._count = count()
-        self.take(keys)
+        self.set_keys(keys)
 
-    def take(self, keys: Mapping[int, bytes]) -> None:
+    def set_keys(self, keys: Mapping[int, bytes]) -> None:
         """Replace the value keys. The one with the highest ID encrypts from now on."""
         self._keys = {number: AESGCM(key) for number, key in keys.items()}
         self._newest = max(keys)
 
-    def seal(self, data: bytes, place: bytes = b"") -> bytes:
+    def encrypt(self, data: bytes, place: bytes = b"") -> bytes:
         """Encrypt `data`, bound to the location `place` as associated data."""
         rounds, number = divmod(next(self._count), 1 << 8 * COUNTER_BYTES)
-        nonce = (self._start_of(rounds) if rounds else self._start) + number.to_bytes(COUNTER_BYTES, "big")
+        nonce = (self._nonce_prefix(rounds) if rounds else self._start) + number.to_bytes(
+            COUNTER_BYTES, "big"
+        )
         newest = self._newest  # Read once, because another thread may rotate the keys.
-        return bytes((SEALED, newest)) + nonce + self._keys[newest].encrypt(nonce, data, place)
+        return bytes((ENCRYPTED_MARKER, newest)) + nonce + self._keys[newest].encrypt(nonce, data, place)
 
-    def _start_of(self, rounds: int) -> bytes:
+    def _nonce_prefix(self, rounds: int) -> bytes:
         """Derive a new nonce prefix after the counter has wrapped `rounds` times."""
-        return blake2b(self._start + rounds.to_bytes(8, "big"), digest_size=START_BYTES).digest()
+        return blake2b(self._start + rounds.to_bytes(8, "big"), digest_size=NONCE_PREFIX_BYTES).digest()
 
-    def open(self, data: bytes, place: bytes = b"") -> bytes:
+    def decrypt(self, data: bytes, place: bytes = b"") -> bytes:
         """Decrypt and authenticate data that was encrypted for `place`. Raises `WrongKeyError`."""
-        key = self._keys.get(data[1]) if len(data) > _HEAD and data[0] == SEALED else None
+        key = self._keys.get(data[1]) if len(data) > _HEAD and data[0] == ENCRYPTED_MARKER else None
         if key is None:
             raise WrongKeyError("the data was encrypted with an unknown key")
         try:
@@ -64,13 +66,13 @@ class Cipher:
         except InvalidTag:
             raise WrongKeyError("the data was modified, or encrypted with a different key") from None
 
-    def hide(self, name: bytes) -> bytes:
+    def encrypt_name(self, name: bytes) -> bytes:
         """Encrypt a key name deterministically, which reveals only its length and equality with
         other names.
         """
         return self._names.encrypt(name, None) if name else b""
 
-    def reveal(self, hidden: bytes) -> bytes:
+    def decrypt_name(self, hidden: bytes) -> bytes:
         """Decrypt a key name. Raises `WrongKeyError`."""
         try:
             return self._names.decrypt(hidden, None) if hidden else b""

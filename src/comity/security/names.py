@@ -14,9 +14,10 @@ _WITHIN = {
 }
 """Commands that are one entry in the command table but have subcommands in ACL rules."""
 
-_ELSEWHERE = """asking debug failover lolwut migrate move pfdebug pfselftest psync readonly readwrite replconf
+_UNIMPLEMENTED = """asking debug failover lolwut migrate move pfdebug pfselftest psync readonly readwrite
+replconf
 replicaof restore-asking shutdown slaveof swapdb sync"""
-ELSEWHERE = frozenset(_ELSEWHERE.split())
+UNIMPLEMENTED = frozenset(_UNIMPLEMENTED.split())
 """Redis commands that comity lacks. Rules copied from Redis may name them, without effect."""
 
 
@@ -30,38 +31,38 @@ def _parts() -> dict[str, frozenset[str]]:
     return found
 
 
-PARTS = _parts()
+SUBCOMMANDS = _parts()
 """The full ACL names of each container command's subcommands."""
 
 COMMANDS = frozenset(entry.name.decode().lower() for entry in TABLE.values() if "internal" not in entry.flags)
-ALL = COMMANDS.union(*PARTS.values())
+ALL = COMMANDS.union(*SUBCOMMANDS.values())
 """Every command and subcommand name that a rule can allow."""
 
 
 def name_of(command: Command, args: list[bytes]) -> str:
     """Return the ACL name of a command invocation, including its subcommand if it has one."""
     name = command.name.decode().lower()
-    parts = PARTS.get(name)
+    parts = SUBCOMMANDS.get(name)
     if parts is None or len(args) < 2:
         return name
     whole = f"{name}|{args[1].decode('latin-1').lower()}"
     return whole if whole in parts else name
 
 
-def within(name: str) -> frozenset[str]:
+def with_subcommands(name: str) -> frozenset[str]:
     """Return a command's name together with the names of its subcommands."""
-    return PARTS.get(name, frozenset()) | {name}
+    return SUBCOMMANDS.get(name, frozenset()) | {name}
 
 
 def named_by(word: str) -> frozenset[str]:
     """Expand a word such as `get`, `client` or `@write` to command names; empty if it is unknown."""
     if word.startswith("@"):
         return of_category(word[1:]) or (ALL if word == "@all" else frozenset())
-    return within(word) if word in ALL else frozenset()
+    return with_subcommands(word) if word in ALL else frozenset()
 
 
 def of_category(category: str) -> frozenset[str] | None:
     """Return the command names in an ACL category, or None if the category does not exist."""
     if category not in CATEGORIES:
         return None
-    return frozenset().union(*[within(name) for name in CATEGORIES[category]])
+    return frozenset().union(*[with_subcommands(name) for name in CATEGORIES[category]])

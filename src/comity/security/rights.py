@@ -22,7 +22,7 @@ _EVERY_KEY = {b"FLUSHALL": WRITES, b"FLUSHDB": WRITES, b"RANDOMKEY": 0, b"COMITY
 _LISTS_KEYS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."
 _SPECIAL = b"*?[\\"
-_LONGEST = 1024
+_MAX_COMPARED_BYTES = 1024
 """Only this many bytes of a range's bounds are compared."""
 _CHANGES = frozenset({b"SET", b"INCRBY"})
 
@@ -41,7 +41,7 @@ Touched = list[tuple[bytes, int]]
 """A command's keys, each with its access: READS, WRITES, both, or 0 for an existence check."""
 
 
-class _Scope:
+class _CompiledSelector:
     """An ACL selector with its patterns compiled."""
 
     def __init__(self, selector: Selector) -> None:
@@ -64,54 +64,54 @@ class _Scope:
                 return Denial(COMMAND, name.encode())
         if not self.all_keys:
             for key, does in touched:
-                if not self.reaches(key, does):
+                if not self.allows_key(key, does):
                     return Denial(KEY, key)
-            if problem := self._problem_with_all(command, args):
+            if problem := self._implicit_key_denial(command, args):
                 return problem
         if not self.all_channels:
-            return self._unheard(command, args)
+            return self._channel_denial(command, args)
         return None
 
-    def reaches(self, key: bytes, does: int) -> bool:
+    def allows_key(self, key: bytes, does: int) -> bool:
         """Return True if this selector grants the access `does` to a key."""
         return any((may & does) == does and matches(key) for may, matches in self._key_matchers)
 
-    def _problem_with_all(self, command: Command, args: list[bytes]) -> Denial | None:
+    def _implicit_key_denial(self, command: Command, args: list[bytes]) -> Denial | None:
         """Return the denial, if any, for a command that reads or changes keys without naming them."""
         name = command.name
-        if name in _EVERY_KEY and not self._reaches_all(_EVERY_KEY[name]):
+        if name in _EVERY_KEY and not self._allows_all_keys(_EVERY_KEY[name]):
             return Denial(KEY, b"*")
         if name == b"KEYSPACE" and len(args) > 2 and args[1].upper() == b"DROP":
             dropped = args[2] + b":*"
-            return None if self._lists(dropped, WRITES) else Denial(KEY, dropped)
-        if name in _LISTS_KEYS and not self._lists(_pattern_of(args)):
+            return None if self._covers_pattern(dropped, WRITES) else Denial(KEY, dropped)
+        if name in _LISTS_KEYS and not self._covers_pattern(_pattern_of(args)):
             return Denial(
                 KEY,
                 _pattern_of(args),
                 "NOPERM this command could list keys outside your ACL key patterns; use a narrower pattern",
             )
-        if name in (b"SORT", b"SORT_RO") and not self._reaches_all(READS):
+        if name in (b"SORT", b"SORT_RO") and not self._allows_all_keys(READS):
             for word, value in pairwise(args[2:]):
                 option = word.upper()
                 if option == b"GET" or (option == b"BY" and b"*" in value):
                     return Denial(KEY, b"*", SORT_DENIED % option.decode())
         return None
 
-    def _reaches_all(self, does: int) -> bool:
+    def _allows_all_keys(self, does: int) -> bool:
         return any((may & does) == does and pattern == b"*" for may, pattern in self.keys)
 
-    def _lists(self, wanted: bytes, does: int = 0) -> bool:
+    def _covers_pattern(self, wanted: bytes, does: int = 0) -> bool:
         """Return True if the access `does` is certainly granted for every key that matches `wanted`."""
-        literal = _literal(wanted)
+        literal = _literal_prefix(wanted)
         for pattern in [pattern for may, pattern in self.keys if (may & does) == does]:
             if pattern in (b"*", wanted):
                 return True
-            prefix = _literal(pattern)
+            prefix = _literal_prefix(pattern)
             if pattern == prefix + b"*" and literal.startswith(prefix):
                 return True
         return False
 
-    def _unheard(self, command: Command, args: list[bytes]) -> Denial | None:
+    def _channel_denial(self, command: Command, args: list[bytes]) -> Denial | None:
         """Return a denial for the first channel of the command that this selector does not allow."""
         if "publishes" in command.flags:
             channels, as_written = args[1:2], False
@@ -120,11 +120,11 @@ class _Scope:
         else:
             return None
         for channel in channels:
-            if not self.hears(channel, as_written):
+            if not self.allows_channel(channel, as_written):
                 return Denial(CHANNEL, channel)
         return None
 
-    def hears(self, channel: bytes, as_written: bool) -> bool:
+    def allows_channel(self, channel: bytes, as_written: bool) -> bool:
         """Return True if a channel is allowed. With `as_written`, a pattern must literally match a rule."""
         if self.all_channels:
             return True
@@ -136,16 +136,16 @@ class _Scope:
 class Rights:
     """The compiled permissions of one ACL user."""
 
-    __slots__ = ("_free", "_prefixes", "_scopes", "everything", "name", "user")
+    __slots__ = ("_always_allowed", "_prefixes", "_scopes", "name", "unrestricted", "user")
 
     def __init__(self, name: bytes, user: User) -> None:
         self.name = name
         self.user = user
-        self._scopes = [_Scope(selector) for selector in (user.root, *user.selectors)]
+        self._scopes = [_CompiledSelector(selector) for selector in (user.root, *user.selectors)]
         root = user.root
-        self.everything = root.everything and not root.commands and root.all_keys and root.all_channels
+        self.unrestricted = root.everything and not root.commands and root.all_keys and root.all_channels
         """Whether the user may do everything, so that checks can be skipped."""
-        self._free: set[bytes] = set()
+        self._always_allowed: set[bytes] = set()
         """A cache of the commands that the user may run with any arguments."""
         self._prefixes: dict[bytes, tuple[bytes, ...]] = {}
         """A cache of the key prefixes for which each single-key command is allowed."""
@@ -153,14 +153,14 @@ class Rights:
     def denial(self, command: Command, args: list[bytes]) -> Denial | None:
         """Return why the user may not run a command, or None if it is allowed."""
         name = command.name
-        if name in self._free:
+        if name in self._always_allowed:
             return None
         prefixes = self._prefixes.get(name)
         if prefixes is not None and args[1].startswith(prefixes):
             return None
-        return self._judged(command, args)
+        return self._evaluate(command, args)
 
-    def _judged(self, command: Command, args: list[bytes]) -> Denial | None:
+    def _evaluate(self, command: Command, args: list[bytes]) -> Denial | None:
         inner = nested_command(args)
         entry = find(inner[0]) if inner and not nested_command(inner) else None
         if entry is not None and arity_fits(entry, len(inner)):
@@ -175,34 +175,36 @@ class Rights:
         for scope in self._scopes:
             denied = scope.denial(command, name, args, touched)
             if denied is None:
-                self._learn(command, scope)
+                self._cache_decision(command, scope)
                 return None
             if worst is None or _weight(denied, args) > _weight(worst, args):
                 worst = denied
         return worst
 
-    def _learn(self, command: Command, scope: _Scope) -> None:
+    def _cache_decision(self, command: Command, scope: _CompiledSelector) -> None:
         """Cache what an allowed command implies, to speed up later checks."""
         whole = command.name.decode().lower() in scope.names and not command.subcommands
         if not whole or command.name == b"CLIENT":
             return
         if scope.all_keys and scope.all_channels:
-            self._free.add(command.name)
+            self._always_allowed.add(command.name)
         elif (command.first_key, command.last_key, command.numkeys_at) == (1, 1, 0) and not (
             command.flags & {"streams", "stores"}
         ):
             full = [pattern for may, pattern in scope.keys if may == ANYTHING]
-            prefixes = [_literal(pattern) for pattern in full if pattern == _literal(pattern) + b"*"]
+            prefixes = [
+                _literal_prefix(pattern) for pattern in full if pattern == _literal_prefix(pattern) + b"*"
+            ]
             if prefixes and command.name not in (b"SORT", b"SORT_RO", b"COMITY.RANGE"):
                 self._prefixes[command.name] = tuple(prefixes)
 
-    def hears(self, channel: bytes, as_written: bool) -> bool:
+    def allows_channel(self, channel: bytes, as_written: bool) -> bool:
         """Return True if the user may subscribe to a channel or, with `as_written`, to a pattern."""
-        return any(scope.hears(channel, as_written) for scope in self._scopes)
+        return any(scope.allows_channel(channel, as_written) for scope in self._scopes)
 
-    def reaches(self, key: bytes) -> bool:
+    def allows_key(self, key: bytes) -> bool:
         """Return True if the user may learn that a key exists."""
-        return any(scope.all_keys or scope.reaches(key, 0) for scope in self._scopes)
+        return any(scope.all_keys or scope.allows_key(key, 0) for scope in self._scopes)
 
 
 def _weight(denied: Denial, args: list[bytes]) -> tuple[int, int]:
@@ -217,19 +219,19 @@ def touched_by(command: Command, args: list[bytes]) -> Touched:
     if not keys:
         return []
     if "variable_flags" in command.key_access[0]:
-        return [(keys[0], _of_variable(command.name, args))]
-    does = [_does(access) for access in command.key_access] or [ANYTHING]
+        return [(keys[0], _variable_access(command.name, args))]
+    does = [_access_mask(access) for access in command.key_access] or [ANYTHING]
     if "stores" in command.flags and len(does) == 1:
         does.append(WRITES)
     return [(key, does[min(place, len(does) - 1)]) for place, key in enumerate(keys)]
 
 
-def _does(access: str) -> int:
+def _access_mask(access: str) -> int:
     words = access.split()
     return READS * ("access" in words) | WRITES * (not {"insert", "update", "delete"}.isdisjoint(words))
 
 
-def _of_variable(name: bytes, args: list[bytes]) -> int:
+def _variable_access(name: bytes, args: list[bytes]) -> int:
     """Return the access that SET or BITFIELD needs, which depends on the options."""
     words = {word.upper() for word in args[3 if name == b"SET" else 2 :]}
     if name == b"SET":
@@ -243,23 +245,23 @@ def _pattern_of(args: list[bytes]) -> bytes:
     if name == b"KEYS":
         return args[1]
     if name == b"COMITY.RANGE":
-        return _within(args[1], args[2])
+        return _range_pattern(args[1], args[2])
     pairs = zip(args[2::2], args[3::2], strict=False)
     return next((value for option, value in reversed([*pairs]) if option.upper() == b"MATCH"), b"*")
 
 
-def _within(start: bytes, end: bytes) -> bytes:
+def _range_pattern(start: bytes, end: bytes) -> bytes:
     """Return a glob pattern that matches every key from `start` up to, but excluding, `end`."""
-    pairs = zip(start[:_LONGEST], end[:_LONGEST], strict=False)
+    pairs = zip(start[:_MAX_COMPARED_BYTES], end[:_MAX_COMPARED_BYTES], strict=False)
     size = next((at for at, pair in enumerate(pairs) if pair[0] != pair[1]), None)
     if size is None:
-        size = min(len(start), len(end), _LONGEST)
+        size = min(len(start), len(end), _MAX_COMPARED_BYTES)
     elif size + 1 == len(end) and start[size] + 1 == end[size]:
         size += 1  # As from `orders:` to `orders;`.
     return b"".join([b"\\%c" % byte if byte in _SPECIAL else b"%c" % byte for byte in start[:size]]) + b"*"
 
 
-def _literal(pattern: bytes) -> bytes:
+def _literal_prefix(pattern: bytes) -> bytes:
     """Return the part of a glob pattern before its first special character."""
     end = next((at for at, byte in enumerate(pattern) if byte in _SPECIAL), len(pattern))
     return pattern[:end]

@@ -14,10 +14,10 @@ from collections.abc import Mapping
 import msgspec
 
 PREFIX = b"comity_"
-SKEW_MS = 5_000
+MAX_CLOCK_SKEW_MS = 5_000
 """The tolerated clock difference between nodes. A token is accepted for this long after it expires."""
-MOST_BYTES = 1024
-MOST_LIFE_MS = 366 * 86_400_000
+MAX_TOKEN_BYTES = 1024
+MAX_LIFETIME_MS = 366 * 86_400_000
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True):
@@ -26,19 +26,19 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     user: bytes
     number: str
     """The token's ID, by which it is revoked."""
-    ends_ms: int
+    expires_ms: int
     """The expiry time, in Unix milliseconds."""
-    made_ms: int = 0
+    issued_ms: int = 0
 
 
-def of_gone(user: bytes) -> str:
+def deleted_user_key(user: bytes) -> str:
     """Return the revocation-list key that stands for all tokens of a deleted user."""
     return "=" + user.hex()
 
 
-def gone_until(revoked: Mapping[str, int], user: bytes) -> int:
+def user_deleted_at_ms(revoked: Mapping[str, int], user: bytes) -> int:
     """Return when a user of this name was last deleted, or 0. Tokens issued until then are invalid."""
-    return revoked.get(of_gone(user), MOST_LIFE_MS) - MOST_LIFE_MS
+    return revoked.get(deleted_user_key(user), MAX_LIFETIME_MS) - MAX_LIFETIME_MS
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -47,23 +47,25 @@ _decode = msgspec.msgpack.Decoder(Token).decode
 
 def issue(key: str, token: Token) -> bytes:
     """Sign a token and encode it as a password."""
-    said = base64.urlsafe_b64encode(_encode(token)).rstrip(b"=")
-    return PREFIX + said + b"." + _signature(key, said)
+    payload = base64.urlsafe_b64encode(_encode(token)).rstrip(b"=")
+    return PREFIX + payload + b"." + _signature(key, payload)
 
 
-def _signature(key: str, said: bytes) -> bytes:
-    return base64.urlsafe_b64encode(hmac.digest(key.encode(), b"comity token " + said, "sha256")).rstrip(b"=")
+def _signature(key: str, payload: bytes) -> bytes:
+    return base64.urlsafe_b64encode(hmac.digest(key.encode(), b"comity token " + payload, "sha256")).rstrip(
+        b"="
+    )
 
 
 def read(key: str, password: bytes, now_ms: int) -> Token | None:
     """Verify and decode a token. Return None if it is malformed, expired or not signed with `key`."""
-    if not key or not password.startswith(PREFIX) or len(password) > MOST_BYTES:
+    if not key or not password.startswith(PREFIX) or len(password) > MAX_TOKEN_BYTES:
         return None
-    said, _, signature = password.removeprefix(PREFIX).partition(b".")
-    if not hmac.compare_digest(signature, _signature(key, said)):
+    payload, _, signature = password.removeprefix(PREFIX).partition(b".")
+    if not hmac.compare_digest(signature, _signature(key, payload)):
         return None
     try:
-        token = _decode(base64.urlsafe_b64decode(said + b"=" * (-len(said) % 4)))
+        token = _decode(base64.urlsafe_b64decode(payload + b"=" * (-len(payload) % 4)))
     except (binascii.Error, msgspec.MsgspecError):
         return None
-    return token if now_ms <= token.ends_ms + SKEW_MS else None
+    return token if now_ms <= token.expires_ms + MAX_CLOCK_SKEW_MS else None

@@ -11,7 +11,7 @@ import re
 
 import msgspec
 
-from comity.security.names import ALL, COMMANDS, ELSEWHERE, PARTS, of_category
+from comity.security.names import ALL, COMMANDS, SUBCOMMANDS, UNIMPLEMENTED, of_category
 
 READS, WRITES = 1, 2
 """The bits of a key permission."""
@@ -20,9 +20,9 @@ ANYTHING = READS | WRITES
 UNKNOWN = "Unknown command or category name in ACL"
 SYNTAX = "Syntax error"
 NO_HASH = "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
-MOST_RULES = 1000
+MAX_RULES = 1000
 """The limit on a user's rules, because each rule is compared with all the others."""
-_MOST_COSTS = (256 << 10, 16, 16)
+_MAX_ARGON2_COSTS = (256 << 10, 16, 16)
 """The limits on an Argon2 hash's memory in KiB, passes and lanes."""
 
 _HASH = re.compile(rb"[0-9a-f]{64}")
@@ -87,29 +87,31 @@ class User(msgspec.Struct, frozen=True, kw_only=True):
     selectors: tuple[Selector, ...] = ()
 
 
-FIRST = User(enabled=True, nopass=True, root=Selector(everything=True, all_keys=True, all_channels=True))
+DEFAULT_USER = User(
+    enabled=True, nopass=True, root=Selector(everything=True, all_keys=True, all_channels=True)
+)
 """The initial `default` user, which needs no password and may do everything."""
 
 
-def hashed(password: bytes) -> str:
+def sha256_hash(password: bytes) -> str:
     """Hash a password as Redis does. This is safe only for long, randomly generated passwords."""
     return hashlib.sha256(password).hexdigest()
 
 
-def changed(user: User, rules: list[bytes]) -> User:
+def apply_rules(user: User, rules: list[bytes]) -> User:
     """Return the user with these rules applied in order. Raises `RuleError`."""
-    if sum([1 + rule.count(b" ") for rule in rules]) > MOST_RULES:
-        raise RuleError(f"A user can have at most {MOST_RULES} rules")
-    for rule in _merged(rules):
+    if sum([1 + rule.count(b" ") for rule in rules]) > MAX_RULES:
+        raise RuleError(f"A user can have at most {MAX_RULES} rules")
+    for rule in _join_selectors(rules):
         try:
-            user = _changed(user, rule)
+            user = _apply_rule(user, rule)
         except RuleError as error:
             shown = rule.decode("utf-8", "replace")
             raise RuleError(f"Error in ACL SETUSER modifier '{shown[:128]}': {error}") from None
     return user
 
 
-def _merged(rules: list[bytes]) -> list[bytes]:
+def _join_selectors(rules: list[bytes]) -> list[bytes]:
     """Rejoin each parenthesized selector that was split into several arguments at its spaces."""
     merged: list[bytes] = []
     opened = False
@@ -126,7 +128,7 @@ def _merged(rules: list[bytes]) -> list[bytes]:
     return merged
 
 
-def _changed(user: User, rule: bytes) -> User:
+def _apply_rule(user: User, rule: bytes) -> User:
     word = rule.lower()
     replace = msgspec.structs.replace
     if not rule:
@@ -140,16 +142,16 @@ def _changed(user: User, rule: bytes) -> User:
     if rule[:1] == b"(" and rule[-1:] == b")":
         selector = Selector()
         for each in rule[1:-1].split():
-            selector = _allowed(selector, each)
+            selector = _apply_selector_rule(selector, each)
         return replace(user, selectors=(*user.selectors, selector))
     if rule[:1] in b">#$":
         return replace(user, nopass=False, passwords=tuple(dict.fromkeys((*user.passwords, _password(rule)))))
     if rule[:1] in b"<!":
-        gone = hashed(rule[1:]) if rule[:1] == b"<" else rule[1:].decode("latin-1")
+        gone = sha256_hash(rule[1:]) if rule[:1] == b"<" else rule[1:].decode("latin-1")
         if gone not in user.passwords:
             raise RuleError("The password you are trying to remove from the user does not exist")
         return replace(user, passwords=tuple([each for each in user.passwords if each != gone]))
-    return replace(user, root=_allowed(user.root, rule))
+    return replace(user, root=_apply_selector_rule(user.root, rule))
 
 
 _STATES: dict[bytes, dict[str, object]] = {
@@ -165,23 +167,25 @@ _STATES: dict[bytes, dict[str, object]] = {
 def _password(rule: bytes) -> str:
     """Return the hash to store for a `>password`, `#hash` or Argon2 rule."""
     if rule[:1] == b">":
-        return hashed(rule[1:])
+        return sha256_hash(rule[1:])
     if rule[:1] == b"$":
         found = _ARGON2.fullmatch(rule)
         if found is None:
             raise RuleError("Invalid Argon2 hash; expected $argon2id$v=19$m=...")
-        if any(int(asked) > most for asked, most in zip(found.groups(), _MOST_COSTS, strict=True)):
-            raise RuleError("The Argon2 cost is too high; the maximum is m={},t={},p={}".format(*_MOST_COSTS))
+        if any(int(asked) > most for asked, most in zip(found.groups(), _MAX_ARGON2_COSTS, strict=True)):
+            raise RuleError(
+                "The Argon2 cost is too high; the maximum is m={},t={},p={}".format(*_MAX_ARGON2_COSTS)
+            )
         return rule.decode()
     if not _HASH.fullmatch(rule[1:]):
         raise RuleError(NO_HASH)
     return rule[1:].decode()
 
 
-def _allowed(selector: Selector, rule: bytes) -> Selector:
+def _apply_selector_rule(selector: Selector, rule: bytes) -> Selector:
     """Return the selector with one rule applied."""
     replace = msgspec.structs.replace
-    word = _ALSO.get(rule.lower(), rule.lower())
+    word = _ALIASES.get(rule.lower(), rule.lower())
     if word in _SCOPES:
         return replace(selector, **_SCOPES[word])
     if rule[:1] in b"~%" and rule:
@@ -214,7 +218,7 @@ _SCOPES: dict[bytes, dict[str, object]] = {
 }
 
 
-_ALSO = {b"~*": b"allkeys", b"&*": b"allchannels", b"+@all": b"allcommands", b"-@all": b"nocommands"}
+_ALIASES = {b"~*": b"allkeys", b"&*": b"allchannels", b"+@all": b"allcommands", b"-@all": b"nocommands"}
 
 
 def _with_key(selector: Selector, rule: bytes) -> Selector:
@@ -245,14 +249,14 @@ def _check_name(sign: str, name: str) -> None:
         if of_category(name[1:]) is None:
             raise RuleError(UNKNOWN)
         return
-    if name in ALL or name in ELSEWHERE:
+    if name in ALL or name in UNIMPLEMENTED:
         return
     before, bar, argument = name.rpartition("|")
     if before in ALL and "|" in before and sign == "+":
         raise RuleError("Allowing first-arg of a subcommand is not supported")
     if sign == "+" and bar and not argument:
         raise RuleError(SYNTAX)
-    if sign == "-" or not bar or before in PARTS or before not in COMMANDS | ELSEWHERE:
+    if sign == "-" or not bar or before in SUBCOMMANDS or before not in COMMANDS | UNIMPLEMENTED:
         raise RuleError(UNKNOWN)
 
 
@@ -260,10 +264,10 @@ def _named(name: str) -> frozenset[str]:
     """Return the commands that a command name or `@category` covers."""
     if name.startswith("@"):
         return of_category(name[1:]) or frozenset()
-    return PARTS.get(name, frozenset()) | ({name} & ALL)
+    return SUBCOMMANDS.get(name, frozenset()) | ({name} & ALL)
 
 
-def open_part(rule: bytes) -> bytes:
+def redact_rule(rule: bytes) -> bytes:
     """Return a rule in a form that is safe to log. Anything that may be a password keeps only its
     first byte.
     """
@@ -288,10 +292,10 @@ def described(user: User) -> bytes:
 
 def read(text: bytes) -> User:
     """Parse a user from its space-separated rules. Raises `RuleError`."""
-    return changed(User(), text.split(b" "))
+    return apply_rules(User(), text.split(b" "))
 
 
-def written(user: User) -> bytes:
+def serialize(user: User) -> bytes:
     """Return a user's rules as text. Raises `RuleError` if parsing them would not yield the same user."""
     text = described(user)
     if read(text) != user:

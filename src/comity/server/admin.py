@@ -33,10 +33,10 @@ from comity.replica import (
     ReplaceMembers,
     TransferLeadership,
 )
-from comity.security.passwords import matches_slowly
+from comity.security.passwords import matches_argon2
 from comity.security.rights import Rights
 from comity.server.dashboard.pages import pages
-from comity.server.http import HttpServer, Request, Response, json_response, refusal, text_response
+from comity.server.http import HttpServer, Request, Response, error_response, json_response, text_response
 from comity.server.listener import split_address
 from comity.server.tls import Tls
 from comity.store.command_table import find
@@ -44,19 +44,19 @@ from comity.store.command_table import find
 if TYPE_CHECKING:
     from comity.server.driver import AsyncioDriver
 
-MOST_SAID_BYTES = 256
+MAX_AUDITED_BODY_BYTES = 256
 """How much of a POST body is recorded in the audit log."""
-MOST_CHECKED = 8
+MAX_ARGON2_CHECKS = 8
 """The limit on concurrent Argon2 password checks."""
-MOST_DIGITS = 20
-ANSWER_TIMEOUT_S = 15.0
+MAX_DIGITS = 20
+REPLY_TIMEOUT_S = 15.0
 JSON = "application/json"
 PROBE_PATHS = frozenset({"/health", "/metrics"})
 """Paths that are served under any Host header, because load balancers and Prometheus send their own."""
 
 
-Answer = Callable[[Request, Rights], Awaitable[Response]]
-READ, ORDER = ("GET", "HEAD"), ("POST",)
+RouteHandler = Callable[[Request, Rights], Awaitable[Response]]
+READ_METHODS, WRITE_METHODS = ("GET", "HEAD"), ("POST",)
 
 
 class KeyspaceRequest(msgspec.Struct):
@@ -68,12 +68,12 @@ class KeyspaceRequest(msgspec.Struct):
 class AdminRoute(NamedTuple):
     """An HTTP route. `handler` is None for a static file. The user's ACL must allow `required_command`."""
 
-    answer: Answer | None
-    methods: tuple[str, ...] = READ
-    needs: tuple[bytes, ...] = (b"PING",)
+    handler: RouteHandler | None
+    methods: tuple[str, ...] = READ_METHODS
+    required_command: tuple[bytes, ...] = (b"PING",)
 
 
-PAGE = AdminRoute(None, needs=(b"COMITY.CLUSTER",))
+PAGE = AdminRoute(None, required_command=(b"COMITY.CLUSTER",))
 
 
 class AdminPort:
@@ -81,25 +81,25 @@ class AdminPort:
 
     def __init__(
         self,
-        shell: AsyncioDriver,
+        driver: AsyncioDriver,
         sockets: list[socket.socket],
         tls: Tls | None = None,
         allowed_hosts: Collection[str] = (),
     ) -> None:
-        self.shell = shell
+        self.driver = driver
         self.allowed_hosts = frozenset(map(_host_name, allowed_hosts))
         self.tls = tls
         self._checking: set[asyncio.Future[bool]] = set()
-        self.doors = {
+        self.routes = {
             "/health": AdminRoute(self.health),
-            "/status": AdminRoute(self.status, needs=(b"COMITY.STATUS",)),
-            "/cluster": AdminRoute(self.cluster, needs=(b"COMITY.CLUSTER",)),
-            "/trace": AdminRoute(self.trace, needs=(b"COMITY.SPANS",)),
-            "/metrics": AdminRoute(self.metrics, needs=(b"INFO",)),
-            "/members": AdminRoute(self.members, ORDER, (b"KEYSPACE", b"ALTER", b"default")),
-            "/keyspaces": AdminRoute(self.keyspaces, ORDER),
+            "/status": AdminRoute(self.status, required_command=(b"COMITY.STATUS",)),
+            "/cluster": AdminRoute(self.cluster, required_command=(b"COMITY.CLUSTER",)),
+            "/trace": AdminRoute(self.trace, required_command=(b"COMITY.SPANS",)),
+            "/metrics": AdminRoute(self.metrics, required_command=(b"INFO",)),
+            "/members": AdminRoute(self.members, WRITE_METHODS, (b"KEYSPACE", b"ALTER", b"default")),
+            "/keyspaces": AdminRoute(self.keyspaces, WRITE_METHODS),
         }
-        self.server = HttpServer(sockets, self.respond, shell.note, tls)
+        self.server = HttpServer(sockets, self.respond, driver.note, tls)
 
     def close(self) -> None:
         """Stop serving."""
@@ -107,84 +107,84 @@ class AdminPort:
 
     async def respond(self, request: Request) -> Response:
         """Authenticate, authorize and dispatch one request."""
-        if not self.shell.host.clients.limits.allows(request.remote):
-            return refusal(403, "your address is not in the comity-allow list")
-        rights, audit = await self._rights(request), self.shell.host.clients.audit
+        if not self.driver.host.clients.limits.allows(request.remote):
+            return error_response(403, "your address is not in the comity-allow list")
+        rights, audit = await self._authenticate(request), self.driver.host.clients.audit
         address = f"{request.remote}:admin"
         if rights is None:
-            self.shell.enter(lambda: audit.note(LOGIN, b"", address, request.path, allowed=False))
-            return refusal(401, "Authentication required (Basic or Bearer).")
-        door = self.doors.get(request.path) or (PAGE if request.path in pages() else None)
-        command, *arguments = door.needs if door is not None else (b"PING",)
+            self.driver.enter(lambda: audit.note(LOGIN, b"", address, request.path, allowed=False))
+            return error_response(401, "Authentication required (Basic or Bearer).")
+        route = self.routes.get(request.path) or (PAGE if request.path in pages() else None)
+        command, *arguments = route.required_command if route is not None else (b"PING",)
         entry = find(command)
         assert entry is not None
         if rights.denial(entry, [command, *arguments]) is not None:
-            self.shell.enter(lambda: audit.note(DENIED, rights.name, address, request.path, allowed=False))
-            return refusal(
+            self.driver.enter(lambda: audit.note(DENIED, rights.name, address, request.path, allowed=False))
+            return error_response(
                 403, f"permission denied: this request requires {b' '.join((command, *arguments)).decode()}"
             )
-        if objection := objection_to(request, rights.user.nopass, self.allowed_hosts):
-            return objection
-        if door is None:
-            return refusal(404, f"not found; available paths: /, {', '.join(self.doors)}")
-        if request.method not in door.methods:
-            return refusal(405, f"method not allowed; use {door.methods[0]}")
-        if door.answer is None:
+        if rejection := check_browser_request(request, rights.user.nopass, self.allowed_hosts):
+            return rejection
+        if route is None:
+            return error_response(404, f"not found; available paths: /, {', '.join(self.routes)}")
+        if request.method not in route.methods:
+            return error_response(405, f"method not allowed; use {route.methods[0]}")
+        if route.handler is None:
             return pages()[request.path]
-        if door.methods == ORDER:
-            said = request.body[:MOST_SAID_BYTES].decode("utf-8", "backslashreplace")
-            words = f"{request.path[1:]} {said}"
-            self.shell.enter(lambda: audit.note(ADMINISTRATION, rights.name, address, words))
-        return await door.answer(request, rights)
+        if route.methods == WRITE_METHODS:
+            body = request.body[:MAX_AUDITED_BODY_BYTES].decode("utf-8", "backslashreplace")
+            words = f"{request.path[1:]} {body}"
+            self.driver.enter(lambda: audit.note(ADMINISTRATION, rights.name, address, words))
+        return await route.handler(request, rights)
 
-    async def _rights(self, request: Request) -> Rights | None:
+    async def _authenticate(self, request: Request) -> Rights | None:
         """Return the permissions of the request's user, or None if authentication fails."""
-        host = self.shell.host
-        kind, _, said = request.headers.get("authorization", "").partition(" ")
+        host = self.driver.host
+        kind, _, credentials = request.headers.get("authorization", "").partition(" ")
         if not kind:
             default = host.access.users[DEFAULT]
             return default if default.user.enabled and default.user.nopass else None
-        name, password = DEFAULT, said.strip().encode("latin-1")
+        name, password = DEFAULT, credentials.strip().encode("latin-1")
         if kind.lower() == "basic":
             try:
                 name, _, password = base64.b64decode(password, validate=True).partition(b":")
             except binascii.Error:
                 return None
-        found = self.shell.enter(host.logins.recognise, request.remote, name, password)
+        found = self.driver.enter(host.logins.recognise, request.remote, name, password)
         if found is None or found.refusal:
             return None
         rights = found.rights
         if found.slow:
-            if len(self._checking) >= MOST_CHECKED:
+            if len(self._checking) >= MAX_ARGON2_CHECKS:
                 return None
-            checked = asyncio.get_running_loop().run_in_executor(None, matches_slowly, found.slow, password)
+            checked = asyncio.get_running_loop().run_in_executor(None, matches_argon2, found.slow, password)
             self._checking.add(checked)
             checked.add_done_callback(self._checking.discard)
             rights = host.logins.entered(name, found.slow) if await checked else None
             if rights is not None:
-                self.shell.enter(host.logins.remember, name, found.slow, password)
-        self.shell.enter(lambda: host.logins.judge(request.remote, name, right=rights is not None))
+                self.driver.enter(host.logins.remember, name, found.slow, password)
+        self.driver.enter(lambda: host.logins.judge(request.remote, name, right=rights is not None))
         return rights
 
     async def health(self, request: Request, rights: Rights) -> Response:
         """Respond with 200 if this node can serve every keyspace, and otherwise with 503 and the reason."""
-        healthy, text = self.shell.host.health()
+        healthy, text = self.driver.host.health()
         return text_response(text + "\n", 200 if healthy else 503)
 
     async def status(self, request: Request, rights: Rights) -> Response:
         """Respond with the JSON that `comity status` shows."""
-        status = self.shell.host.status()
+        status = self.driver.host.status()
         own = status.get("addresses", {}).get(status["node"])
         if own is not None and not own["redis"]:
             # A member can be added without a Redis address. Its own settings still have one.
-            members = self.shell.host.config.members
+            members = self.driver.host.config.members
             own["redis"] = next((each.redis for each in members if each.node == status["node"]), "")
         return json_response(status)
 
     async def metrics(self, request: Request, rights: Rights) -> Response:
         """Respond with the metrics in the Prometheus text format."""
-        peers = self.shell.peers
-        text = render(self.shell.host, peers.introductions.dropped, peers.refused)
+        peers = self.driver.peers
+        text = render(self.driver.host, peers.auth.dropped, peers.refused)
         return text_response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
     async def cluster(self, request: Request, rights: Rights) -> Response:
@@ -192,21 +192,21 @@ class AdminPort:
 
         The key `user` is set only for a user who logged in, and only then does the page offer changes.
         """
-        since, sights = request.query.removeprefix("since="), self.shell.host.sights
-        self.shell.tell(sights.look)
+        since, sights = request.query.removeprefix("since="), self.driver.host.sights
+        self.driver.deliver(sights.look)
         # Called outside `enter`, so that an error here fails only this request and not the node.
-        told = sights.cluster(int(since) if since.isdecimal() and len(since) < MOST_DIGITS else 0)
+        status = sights.cluster(int(since) if since.isdecimal() and len(since) < MAX_DIGITS else 0)
         known = "authorization" in request.headers and not rights.user.nopass
         user = rights.name.decode(errors="replace") if known else ""
-        return json_response({"user": user, "anybody": rights.user.nopass, **told})
+        return json_response({"user": user, "anybody": rights.user.nopass, **status})
 
     async def trace(self, request: Request, rights: Rights) -> Response:
         """Respond with the spans of the trace `?id=`, collected from all nodes."""
         name = request.query.removeprefix("id=")
         if not is_trace(name):
-            return refusal(400, "?id= must be a trace ID of 32 hexadecimal digits")
-        together = self.shell.host.together
-        self.shell.tell(together.ask, name)
+            return error_response(400, "?id= must be a trace ID of 32 hexadecimal digits")
+        together = self.driver.host.together
+        self.driver.deliver(together.ask, name)
         return json_response(together.trace(name))
 
     async def keyspaces(self, request: Request, rights: Rights) -> Response:
@@ -214,29 +214,29 @@ class AdminPort:
         try:
             words = msgspec.json.decode(request.body, type=KeyspaceRequest).words
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            return refusal(400, f"invalid request: {error}")
+            return error_response(400, f"invalid request: {error}")
         reader = hiredis.Reader()
-        answered: asyncio.Future[object] = self.shell.loop.create_future()
+        answered: asyncio.Future[object] = self.driver.loop.create_future()
 
         def receive(data: bytes) -> None:
             reader.feed(data)
             if not answered.done() and (answer := reader.gets()) is not False:
                 answered.set_result(answer)
 
-        client = self.shell.clients.loopback(receive, rights.name)
+        client = self.driver.clients.loopback(receive, rights.name)
         try:
             client.send(hiredis.pack_command(("KEYSPACE", *words)))  # type: ignore[arg-type]
-            answer = await asyncio.wait_for(answered, ANSWER_TIMEOUT_S)
+            answer = await asyncio.wait_for(answered, REPLY_TIMEOUT_S)
         except TimeoutError:
-            return refusal(
+            return error_response(
                 504,
-                f"timed out after {ANSWER_TIMEOUT_S:g} s; the command may have taken effect, so check "
+                f"timed out after {REPLY_TIMEOUT_S:g} s; the command may have taken effect, so check "
                 "before retrying",
             )
         finally:
             client.close()
         if isinstance(answer, hiredis.ReplyError):
-            return refusal(409, str(answer))
+            return error_response(409, str(answer))
         return json_response({"done": True})
 
     async def members(self, request: Request, rights: Rights) -> Response:
@@ -245,22 +245,22 @@ class AdminPort:
         The body is `{"action": add|promote|remove|replace|transfer, "node": N, "peer": ..., "redis": ...}`.
         """
         try:
-            order: dict[str, Any] = msgspec.json.decode(request.body, type=dict[str, Any])
-            operation = _operation(order)
-            group = str(order.get("keyspace", "default"))
+            body: dict[str, Any] = msgspec.json.decode(request.body, type=dict[str, Any])
+            operation = _operation(body)
+            group = str(body.get("keyspace", "default"))
             outcome = await self._administer(group, operation)
         except (msgspec.DecodeError, UnicodeDecodeError, KeyError, ValueError, TypeError) as error:
-            return refusal(400, f"invalid request: {error}")
+            return error_response(400, f"invalid request: {error}")
         except TimeoutError:
-            return refusal(
+            return error_response(
                 504,
-                f"timed out after {ANSWER_TIMEOUT_S:g} s; the change may have taken effect, so check "
+                f"timed out after {REPLY_TIMEOUT_S:g} s; the change may have taken effect, so check "
                 "/status before retrying",
             )
         if isinstance(outcome, Done):
             return json_response({"done": True})
         if isinstance(outcome, Refused):
-            leader = self.shell.host.peers.member(outcome.leader) if outcome.leader else None
+            leader = self.driver.host.peers.member(outcome.leader) if outcome.leader else None
             return json_response(
                 {
                     "error": outcome.detail or outcome.reason,
@@ -270,23 +270,23 @@ class AdminPort:
                 },
                 409,
             )
-        return refusal(500, f"the outcome is unknown: {outcome}")
+        return error_response(500, f"the outcome is unknown: {outcome}")
 
     async def _administer(self, group: str, operation: Operation) -> Outcome:
-        host = self.shell.host
+        host = self.driver.host
         if group.encode() not in host.directory.by_name:
             raise ValueError(f"unknown keyspace {group!r}")
-        future: asyncio.Future[Outcome] = self.shell.loop.create_future()
+        future: asyncio.Future[Outcome] = self.driver.loop.create_future()
 
         def done(outcome: Outcome) -> None:
             if not future.done():
                 future.set_result(outcome)
 
-        self.shell.tell(host.administer, group, operation, done)
-        return await asyncio.wait_for(future, ANSWER_TIMEOUT_S)
+        self.driver.deliver(host.administer, group, operation, done)
+        return await asyncio.wait_for(future, REPLY_TIMEOUT_S)
 
 
-def objection_to(
+def check_browser_request(
     request: Request, anybody: bool = False, allowed_hosts: Collection[str] = ()
 ) -> Response | None:
     """Return an error response for a possible CSRF or DNS rebinding request, and otherwise None.
@@ -299,15 +299,15 @@ def objection_to(
     if "origin" in headers:
         # Browsers send Origin with every state-changing or cross-origin request.
         if headers["origin"].partition("://")[2] != host:
-            return refusal(
+            return error_response(
                 403, f"cross-origin requests are not allowed; this request is from {headers['origin']}"
             )
         if request.method == "POST" and (anybody or "authorization" not in headers):
-            return refusal(403, "changes from a browser require a user with a password")
+            return error_response(403, "changes from a browser require a user with a password")
     exempt = request.path in PROBE_PATHS or _host_name(host) in allowed_hosts
-    if not exempt and _is_loopback(request.local) and not _names_no_site(host):
+    if not exempt and _is_loopback(request.local) and not _is_not_a_domain(host):
         # A page's own domain can be repointed to 127.0.0.1 after the page has loaded (DNS rebinding).
-        return refusal(
+        return error_response(
             421,
             f"the host {host!r} is not allowed on this port; use the address {request.local}, "
             "or add the name to the setting admin_hosts",
@@ -315,7 +315,7 @@ def objection_to(
     if request.method == "POST":
         media_type = headers.get("content-type", "").partition(";")[0].strip().lower()
         if media_type != JSON:
-            return refusal(415, f"the body must be JSON, with Content-Type: {JSON}")
+            return error_response(415, f"the body must be JSON, with Content-Type: {JSON}")
     return None
 
 
@@ -332,7 +332,7 @@ def _host_name(host: str) -> str:
     return (name if colon and port.isdigit() else host).lower().removesuffix(".")
 
 
-def _names_no_site(host: str) -> bool:
+def _is_not_a_domain(host: str) -> bool:
     """Return True if a Host header has an IP address or a local name, which no public site can use."""
     name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
     try:
@@ -342,25 +342,25 @@ def _names_no_site(host: str) -> bool:
     return True
 
 
-def _operation(order: dict[str, Any]) -> Operation:
-    action = order["action"]
+def _operation(body: dict[str, Any]) -> Operation:
+    action = body["action"]
     if action == "add":
-        peer, redis = str(order["peer"]), str(order.get("redis", ""))
+        peer, redis = str(body["peer"]), str(body.get("redis", ""))
         split_address(peer)
-        return AddMember(Member(_node(order), peer, redis))
+        return AddMember(Member(_node(body), peer, redis))
     if action == "promote":
-        return PromoteMember(_node(order))
+        return PromoteMember(_node(body))
     if action == "remove":
-        return RemoveMember(_node(order))
+        return RemoveMember(_node(body))
     if action == "replace":
-        return ReplaceMembers(tuple(sorted(int(node) for node in order["voters"])))
+        return ReplaceMembers(tuple(sorted(int(node) for node in body["voters"])))
     if action == "transfer":
-        return TransferLeadership(int(order.get("node", 0)))
+        return TransferLeadership(int(body.get("node", 0)))
     raise ValueError(f"unknown action {action!r}; use add, promote, remove, replace or transfer")
 
 
-def _node(order: dict[str, Any]) -> int:
-    node = int(order["node"])
+def _node(body: dict[str, Any]) -> int:
+    node = int(body["node"])
     if not 1 <= node < 1 << 31:
         raise ValueError(f"node IDs must be between 1 and {(1 << 31) - 1}")
     return node

@@ -6,12 +6,12 @@ import base64
 import os
 from collections.abc import Iterator, Sequence
 
-from comity.security.chain import FIRST, Kept, Line, chained, read
+from comity.security.chain import INITIAL_DIGEST, ChainedLine, Line, append_to_chain, read
 from comity.security.ciphers import Cipher
 
 FILE_BYTES = 16 << 20
 PIECE_BYTES = 1 << 16
-USUAL_BYTES = 1 << 30
+DEFAULT_MAX_BYTES = 1 << 30
 """The default limit on the total size of the files."""
 SUFFIX = ".log"
 
@@ -21,11 +21,13 @@ class AuditLog:
     thread.
     """
 
-    def __init__(self, directory: str, most_bytes: int = USUAL_BYTES, cipher: Cipher | None = None) -> None:
+    def __init__(
+        self, directory: str, max_bytes: int = DEFAULT_MAX_BYTES, cipher: Cipher | None = None
+    ) -> None:
         self.directory = directory
         self.cipher = cipher
-        self.most_bytes = most_bytes
-        self.head = (0, FIRST)
+        self.max_bytes = max_bytes
+        self.head = (0, INITIAL_DIGEST)
         """The sequence number and digest of the last line."""
         self._fd = -1
         self._size = 0
@@ -34,9 +36,9 @@ class AuditLog:
         """Append lines durably and return the new `head`. On `OSError`, none of them was written."""
         if self._fd < 0:
             self._open()
-        written, head = chained(self.head, lines)
+        written, head = append_to_chain(self.head, lines)
         if self.cipher is not None:
-            written = [base64.b64encode(self.cipher.seal(line)) for line in written]
+            written = [base64.b64encode(self.cipher.encrypt(line)) for line in written]
         data = b"\n".join([*written, b""])
         begins = self._size
         try:
@@ -68,10 +70,10 @@ class AuditLog:
         name = f"{self.head[0] + 1:020d}{SUFFIX}" if full else names[-1]
         path = os.path.join(self.directory, name)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o640)
-        self._size = self._whole()
+        self._size = self._truncate_torn_line()
         self._remove_oldest(names)
 
-    def _whole(self) -> int:
+    def _truncate_torn_line(self) -> int:
         """Remove a partial last line that a crash left behind, and return the file's size."""
         size = whole = os.fstat(self._fd).st_size
         while whole:
@@ -86,7 +88,7 @@ class AuditLog:
 
     def _remove_oldest(self, names: list[str]) -> None:
         sizes = [os.path.getsize(os.path.join(self.directory, name)) for name in names]
-        while len(names) > 1 and sum(sizes) > self.most_bytes:
+        while len(names) > 1 and sum(sizes) > self.max_bytes:
             os.unlink(os.path.join(self.directory, names.pop(0)))
             sizes.pop(0)
 
@@ -101,15 +103,15 @@ def files_in(directory: str) -> list[str]:
     return sorted(name for name in os.listdir(directory) if name.endswith(SUFFIX))
 
 
-def lines_in(path: str, cipher: Cipher | None = None) -> Iterator[Kept]:
+def lines_in(path: str, cipher: Cipher | None = None) -> Iterator[ChainedLine]:
     """Yield the lines of a file, ignoring a partial last one. Raises `ValueError` for a malformed line."""
     with open(path, "rb") as file:
         for text in file:
             if text.endswith(b"\n"):
-                yield read(text if text.startswith(b"{") else _opened(text, cipher))
+                yield read(text if text.startswith(b"{") else _decrypt_line(text, cipher))
 
 
-def _opened(text: bytes, cipher: Cipher | None) -> bytes:
+def _decrypt_line(text: bytes, cipher: Cipher | None) -> bytes:
     if cipher is None:
         raise ValueError("the audit log is encrypted; pass its key with --encryption-key")
-    return cipher.open(base64.b64decode(text))
+    return cipher.decrypt(base64.b64decode(text))

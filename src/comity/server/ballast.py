@@ -9,9 +9,9 @@ import os
 import threading
 
 RESERVE_BYTES = 32 << 20
-SHARE = 16
+DISK_DIVISOR = 16
 """The ballast takes at most 1/16 of the disk."""
-LAST = 8
+SMALL_WRITE_DIVISOR = 8
 """The last 1/8 of the ballast is kept for startup and for small writes, such as votes."""
 SMALL_BYTES = 64 << 10
 
@@ -22,20 +22,20 @@ class BallastFile:
     It is thread-safe. `fill` blocks.
     """
 
-    def __init__(self, path: str, most: int = RESERVE_BYTES) -> None:
+    def __init__(self, path: str, max_bytes: int = RESERVE_BYTES) -> None:
         self._path = path
         self._changing = threading.Lock()
         disk = os.statvfs(os.path.dirname(path))
-        self._whole = min(most, disk.f_blocks * disk.f_frsize // SHARE)
+        self._full_size = min(max_bytes, disk.f_blocks * disk.f_frsize // DISK_DIVISOR)
 
-    def give(self, wanted: int = 0) -> bool:
+    def shrink(self, wanted: int = 0) -> bool:
         """Release half of the remaining ballast for a write of `wanted` bytes. Return False if none is
         available.
         """
         with self._changing:
             try:
                 size = os.stat(self._path).st_size
-                if wanted > SMALL_BYTES and size <= self._whole // LAST:
+                if wanted > SMALL_BYTES and size <= self._full_size // SMALL_WRITE_DIVISOR:
                     return False
                 os.truncate(self._path, size // 2 if size > SMALL_BYTES else 0)
             except OSError:
@@ -49,12 +49,12 @@ class BallastFile:
             try:
                 size = os.fstat(fd).st_size
                 disk = os.fstatvfs(fd)
-                if size >= self._whole:
+                if size >= self._full_size:
                     return True
-                if disk.f_bavail * disk.f_frsize < 2 * self._whole - size:
+                if disk.f_bavail * disk.f_frsize < 2 * self._full_size - size:
                     return False
                 try:
-                    os.posix_fallocate(fd, 0, self._whole)
+                    os.posix_fallocate(fd, 0, self._full_size)
                 except OSError:
                     os.ftruncate(fd, size)  # A failed fallocate may still have extended the file.
                     return False

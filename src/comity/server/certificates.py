@@ -20,12 +20,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 NODE, USER = "node", "user"
 AUTHORITY_DAYS = 3650
-USUAL_DAYS = 365
+DEFAULT_DAYS = 365
 BACKDATED = timedelta(minutes=5)
 """Certificates are valid from this long before their creation, to tolerate clock skew."""
 
 
-class Signed(NamedTuple):
+class CertificatePair(NamedTuple):
     """A certificate and its private key, in PEM."""
 
     certificate: bytes
@@ -40,11 +40,11 @@ class Identity(NamedTuple):
     name: str
 
 
-def authority(cluster: str, now: datetime) -> Signed:
+def create_authority(cluster: str, now: datetime) -> CertificatePair:
     """Create a self-signed CA for a cluster."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"comity cluster {cluster}"[:64])])
-    builder = _begun(name, name, key, now, AUTHORITY_DAYS)
+    builder = _new_builder(name, name, key, now, AUTHORITY_DAYS)
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(_usage(signs=True), critical=True)
     builder = builder.add_extension(
@@ -54,16 +54,16 @@ def authority(cluster: str, now: datetime) -> Signed:
 
 
 def issue(
-    by: Signed, who: Identity, now: datetime, days: int = USUAL_DAYS, hosts: Sequence[str] = ()
-) -> Signed:
+    by: CertificatePair, who: Identity, now: datetime, days: int = DEFAULT_DAYS, hosts: Sequence[str] = ()
+) -> CertificatePair:
     """Issue a certificate for `who`, signed by the CA `by`. `hosts` are a node's DNS names and addresses."""
     issuer, issuer_key = x509.load_pem_x509_certificate(by.certificate), _key(by.key)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{who.kind} {who.name}"[:64])])
-    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(address_of(who))]
+    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity_uri(who))]
     names += [_host(host) for host in dict.fromkeys(hosts)]
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if who.kind == NODE else [])]
-    builder = _begun(subject, issuer.subject, key, now, days)
+    builder = _new_builder(subject, issuer.subject, key, now, days)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     builder = builder.add_extension(_usage(signs=False), critical=True)
     builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -74,7 +74,7 @@ def issue(
     return _signed(builder, issuer_key, key)
 
 
-def _begun(
+def _new_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime, days: int
 ) -> x509.CertificateBuilder:
     builder = x509.CertificateBuilder().subject_name(subject).issuer_name(issuer).public_key(key.public_key())
@@ -98,12 +98,12 @@ def _usage(*, signs: bool) -> x509.KeyUsage:
 
 def _signed(
     builder: x509.CertificateBuilder, by: ec.EllipticCurvePrivateKey, key: ec.EllipticCurvePrivateKey
-) -> Signed:
+) -> CertificatePair:
     certificate = builder.sign(by, hashes.SHA256())
     secret = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    return Signed(certificate.public_bytes(serialization.Encoding.PEM), secret)
+    return CertificatePair(certificate.public_bytes(serialization.Encoding.PEM), secret)
 
 
 def _key(pem: bytes) -> ec.EllipticCurvePrivateKey:
@@ -123,7 +123,7 @@ def _host(host: str) -> x509.GeneralName:
 # -- identities
 
 
-def address_of(who: Identity) -> str:
+def identity_uri(who: Identity) -> str:
     """Return the `comity://` URI for an identity."""
     return "comity://" + "/".join(quote(part, safe="") for part in who)
 
@@ -137,7 +137,7 @@ def identity_in(addresses: Iterable[str]) -> Identity | None:
     return None
 
 
-class Described(NamedTuple):
+class CertificateInfo(NamedTuple):
     """A certificate's identity, serial number and expiry time."""
 
     identity: Identity | None
@@ -145,7 +145,7 @@ class Described(NamedTuple):
     ends: datetime
 
 
-def describe(certificate: bytes) -> Described:
+def describe(certificate: bytes) -> CertificateInfo:
     """Parse a PEM certificate. Raises `ValueError` if it is invalid."""
     found = x509.load_pem_x509_certificate(certificate)
     try:
@@ -153,13 +153,13 @@ def describe(certificate: bytes) -> Described:
         identity = identity_in(names.get_values_for_type(x509.UniformResourceIdentifier))
     except x509.ExtensionNotFound:
         identity = None
-    return Described(identity, f"{found.serial_number:x}", found.not_valid_after_utc)
+    return CertificateInfo(identity, f"{found.serial_number:x}", found.not_valid_after_utc)
 
 
 # -- revocation
 
 
-def revoke(by: Signed, serials: Iterable[str], now: datetime) -> bytes:
+def revoke(by: CertificatePair, serials: Iterable[str], now: datetime) -> bytes:
     """Return a certificate revocation list (CRL) with these serial numbers, signed by the CA, in PEM."""
     issuer = x509.load_pem_x509_certificate(by.certificate)
     builder = x509.CertificateRevocationListBuilder().issuer_name(issuer.subject)

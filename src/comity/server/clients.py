@@ -19,14 +19,14 @@ from comity.server.tls import Tls
 
 HIGH_WATER_BYTES = 1 << 20
 LOW_WATER_BYTES = 256 << 10
-CLIENT_SILENCE_S = 300
+KEEPALIVE_IDLE_S = 300
 """The TCP keepalive time, as in Redis. It detects a dead client in minutes instead of two hours."""
-REFUSED_AT_ONCE = 16
+MAX_OVER_LIMIT_CLIENTS = 16
 """Connections accepted beyond the client limit, so that they can be sent an error."""
-LOOK_S = 0.5
-LOOK_BYTES = 16 << 20
+CHECK_INTERVAL_S = 0.5
+CHECK_INTERVAL_BYTES = 16 << 20
 """Slow readers are checked after this time, or after this many further bytes were written to them."""
-STOPPED_S = 1.0
+STALLED_AFTER_S = 1.0
 """A client that has read nothing for this long is the first to be dropped when buffers are full."""
 
 
@@ -39,53 +39,53 @@ class Client(asyncio.Protocol):
         self.clustered = clustered
         """Whether the client connected to the Redis Cluster port."""
         self.transport: asyncio.Transport | None = None
-        self.given = 0
+        self.written_bytes = 0
         """The total reply bytes passed to the transport."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self.transport.set_write_buffer_limits(HIGH_WATER_BYTES, LOW_WATER_BYTES)
-        self.port.connected(self)
+        self.port.on_connect(self)
 
     def data_received(self, data: bytes) -> None:
         """Pass input to the node, and pause at once if it asks: the loop could read megabytes
         before a turn.
         """
-        shell = self.port.shell
-        if shell.tell(shell.host.client_input.data, self.number, data) and self.transport is not None:
+        driver = self.port.driver
+        if driver.deliver(driver.host.client_input.data, self.number, data) and self.transport is not None:
             self.transport.pause_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.port.lost(self)
+        self.port.on_disconnect(self)
 
     def pause_writing(self) -> None:
-        self.port.slow(self)
+        self.port.on_buffer_full(self)
 
     def resume_writing(self) -> None:
-        self.port.quick(self)
+        self.port.on_buffer_drained(self)
 
     @property
-    def waiting_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """The reply bytes in the transport's write buffer."""
         return self.transport.get_write_buffer_size() if self.transport is not None else 0
 
 
-class Pace:
+class SlowReader:
     """Tracks the progress of a client whose write buffer is above the high-water mark."""
 
-    __slots__ = ("client", "since_s", "taken")
+    __slots__ = ("client", "read_bytes", "since_s")
 
     def __init__(self, client: Client, now_s: float) -> None:
         self.client = client
-        self.taken = client.given - client.waiting_bytes
+        self.read_bytes = client.written_bytes - client.buffered_bytes
         self.since_s = now_s
         """When the client was last seen to make progress."""
 
-    def standstill_s(self, now_s: float) -> float:
+    def stalled_s(self, now_s: float) -> float:
         """Return the seconds since the client last read anything."""
-        taken = self.client.given - self.client.waiting_bytes
-        if taken > self.taken:
-            self.taken, self.since_s = taken, now_s
+        taken = self.client.written_bytes - self.client.buffered_bytes
+        if taken > self.read_bytes:
+            self.read_bytes, self.since_s = taken, now_s
         return now_s - self.since_s
 
 
@@ -95,7 +95,7 @@ class Loopback:
     def __init__(self, port: ClientPort, number: int, receive: Callable[[bytes], None]) -> None:
         self.port = port
         self.number = number
-        self.given = 0
+        self.written_bytes = 0
         self.transport = self
         self.write = receive
         self._held: list[bytes] | None = None
@@ -105,8 +105,8 @@ class Loopback:
         if self._held is not None:
             self._held.append(data)
             return
-        shell = self.port.shell
-        if shell.tell(shell.host.client_input.data, self.number, data):
+        driver = self.port.driver
+        if driver.deliver(driver.host.client_input.data, self.number, data):
             self.pause_reading()
 
     def pause_reading(self) -> None:
@@ -121,32 +121,32 @@ class Loopback:
             self.send(b"".join(held))
 
     def close(self) -> None:
-        self.port.lost(self)
+        self.port.on_disconnect(self)
 
     def abort(self) -> None:
-        self.port.lost(self)
+        self.port.on_disconnect(self)
 
 
 class ClientPort:
     """Accepts and manages all client connections of a node."""
 
-    def __init__(self, shell: HostLoop) -> None:
-        self.shell = shell
-        self.bounds = shell.host.config.bounds
+    def __init__(self, driver: HostLoop) -> None:
+        self.driver = driver
+        self.bounds = driver.host.config.bounds
         self.clients: dict[int, Client | Loopback] = {}
-        self.paces: dict[int, Pace] = {}
+        self.slow_readers: dict[int, SlowReader] = {}
         """The clients whose write buffers are full, by connection ID."""
         self._next = 1
-        self._unseen_bytes = 0
+        self._unchecked_bytes = 0
         """The bytes written to slow readers since the last check."""
-        self._look: asyncio.TimerHandle | None = None
+        self._check_timer: asyncio.TimerHandle | None = None
         self._listeners: list[Listener] = []
         self.tls: Tls | None = None
 
     def listen(self, address: str, tls: Tls | None = None) -> int:
         """Listen for clients on host:port, and return the bound port. Raises `AddressError`."""
         if tls is not None:
-            tls.changed.append(self._close_revoked)
+            tls.on_reload.append(self._close_revoked)
         self.tls = tls
         return self._listen(bind(address, "Redis", "--redis"), clustered=False)
 
@@ -159,8 +159,8 @@ class ClientPort:
         listener = Listener(
             sockets,
             partial(self._accepted, clustered),
-            self._room,
-            self.shell.note,
+            self._free_slots,
+            self.driver.note,
             (lambda: tls.clients) if tls is not None else None,
             tls is not None and tls.optional,
         )
@@ -174,8 +174,8 @@ class ClientPort:
             if isinstance(client, Client) and client.transport and self.tls.is_revoked(client.transport):
                 client.transport.abort()
 
-    def _room(self) -> int:
-        return self.bounds.connections + REFUSED_AT_ONCE - len(self.clients)
+    def _free_slots(self) -> int:
+        return self.bounds.connections + MAX_OVER_LIMIT_CLIENTS - len(self.clients)
 
     def _accepted(self, clustered: bool = False) -> Client:
         number = self._next
@@ -190,27 +190,29 @@ class ClientPort:
         number = self._next
         self._next += 1
         client = self.clients[number] = Loopback(self, number, receive)
-        self.shell.tell(self.shell.host.client_input.connected, number, "", user)
+        self.driver.deliver(self.driver.host.client_input.connected, number, "", user)
         return client
 
-    def connected(self, client: Client) -> None:
+    def on_connect(self, client: Client) -> None:
         """Configure a new client's socket, and register the client with the node."""
         assert client.transport is not None
         self.clients[client.number] = client
         connection = client.transport.get_extra_info("socket")
         if connection is not None and connection.family != socket.AF_UNIX:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            keep_alive(connection, CLIENT_SILENCE_S)
+            keep_alive(connection, KEEPALIVE_IDLE_S)
         address = client.transport.get_extra_info("peername")
         name = f"{address[0]}:{address[1]}" if address else ""
         user = self.tls.user(client.transport) if self.tls is not None else b""
-        self.shell.tell(self.shell.host.client_input.connected, client.number, name, user, client.clustered)
+        self.driver.deliver(
+            self.driver.host.client_input.connected, client.number, name, user, client.clustered
+        )
 
-    def lost(self, client: Client | Loopback) -> None:
+    def on_disconnect(self, client: Client | Loopback) -> None:
         """Unregister a closed client."""
-        self.paces.pop(client.number, None)
+        self.slow_readers.pop(client.number, None)
         if self.clients.pop(client.number, None) is not None:
-            self.shell.enter(self.shell.host.client_input.disconnected, client.number)
+            self.driver.enter(self.driver.host.client_input.disconnected, client.number)
 
     # -- replies
 
@@ -219,67 +221,68 @@ class ClientPort:
         client = self.clients.get(number)
         if client is None or client.transport is None:
             return
-        client.given += len(data)
+        client.written_bytes += len(data)
         client.transport.write(data)
-        if number in self.paces:
-            self._unseen_bytes += len(data)
-            if self._unseen_bytes > LOOK_BYTES:
-                self._look_at_paces()
+        if number in self.slow_readers:
+            self._unchecked_bytes += len(data)
+            if self._unchecked_bytes > CHECK_INTERVAL_BYTES:
+                self._check_slow_readers()
 
-    def slow(self, client: Client) -> None:
+    def on_buffer_full(self, client: Client) -> None:
         """Apply backpressure: stop reading from a client and executing its commands, and watch its
         progress.
         """
-        self.paces[client.number] = Pace(client, self.shell.loop.time())
-        if self._look is None:
-            self._look = self.shell.loop.call_later(LOOK_S, self._look_again)
+        self.slow_readers[client.number] = SlowReader(client, self.driver.loop.time())
+        if self._check_timer is None:
+            self._check_timer = self.driver.loop.call_later(CHECK_INTERVAL_S, self._on_check_timer)
         assert client.transport is not None
         client.transport.pause_reading()
-        self.shell.tell(self.shell.host.client_input.writable, client.number, False)
+        self.driver.deliver(self.driver.host.client_input.writable, client.number, False)
 
-    def quick(self, client: Client) -> None:
+    def on_buffer_drained(self, client: Client) -> None:
         """Lift the backpressure on a client whose write buffer has drained."""
-        self.paces.pop(client.number, None)
-        self.shell.tell(self.shell.host.client_input.writable, client.number, True)
+        self.slow_readers.pop(client.number, None)
+        self.driver.deliver(self.driver.host.client_input.writable, client.number, True)
 
-    def _look_again(self) -> None:
-        self._look = None
-        self._look_at_paces()
-        if self.paces:
-            self._look = self.shell.loop.call_later(LOOK_S, self._look_again)
+    def _on_check_timer(self) -> None:
+        self._check_timer = None
+        self._check_slow_readers()
+        if self.slow_readers:
+            self._check_timer = self.driver.loop.call_later(CHECK_INTERVAL_S, self._on_check_timer)
 
-    def _look_at_paces(self) -> None:
+    def _check_slow_readers(self) -> None:
         """Disconnect clients that have stopped reading, and enforce the limit on all buffers together.
 
         Above that limit, stalled clients are dropped first, and then those with the largest buffers.
         """
-        self._unseen_bytes = 0
-        now_s = self.shell.loop.time()
-        patience_s = self.bounds.output_patience_ns / 1e9
+        self._unchecked_bytes = 0
+        now_s = self.driver.loop.time()
+        timeout_s = self.bounds.output_patience_ns / 1e9
         waiting: dict[int, tuple[bool, int]] = {}
-        for number, pace in list(self.paces.items()):
-            size = pace.client.waiting_bytes
-            standstill_s = pace.standstill_s(now_s)
-            if size > self.bounds.connection_output_bytes and standstill_s >= patience_s:
-                self._drop(pace.client, f"the client has read nothing for {standstill_s:.0f} s")
+        for number, reader in list(self.slow_readers.items()):
+            size = reader.client.buffered_bytes
+            stalled_s = reader.stalled_s(now_s)
+            if size > self.bounds.connection_output_bytes and stalled_s >= timeout_s:
+                self._drop(reader.client, f"the client has read nothing for {stalled_s:.0f} s")
             else:
-                waiting[number] = (standstill_s > STOPPED_S, size)
+                waiting[number] = (stalled_s > STALLED_AFTER_S, size)
         total = sum(size for _, size in waiting.values())
         while total > self.bounds.output_bytes:
             most = max(waiting, key=waiting.__getitem__)
             self._drop(
-                self.paces[most].client, f"output buffers hold {total} bytes, and this client has the largest"
+                self.slow_readers[most].client,
+                f"output buffers hold {total} bytes, and this client has the largest",
             )
             total -= waiting.pop(most)[1]
 
     def _drop(self, client: Client, reason: str) -> None:
-        self.shell.note(
+        self.driver.note(
             "client closed: it does not take its answers",
             connection=client.number,
             reason=reason,
-            waiting_bytes=client.waiting_bytes,
+            waiting_bytes=client.buffered_bytes,
         )
-        del self.paces[client.number]
+        del self.slow_readers[client.number]
         assert client.transport is not None
         client.transport.abort()
 
@@ -301,8 +304,8 @@ class ClientPort:
         """Close the port and every client."""
         for listener in self._listeners:
             listener.close()
-        if self._look is not None:
-            self._look.cancel()
+        if self._check_timer is not None:
+            self._check_timer.cancel()
         for client in list(self.clients.values()):
             if client.transport is not None:
                 client.transport.close()

@@ -12,14 +12,14 @@ import os
 from comity.server.errors import SettingsError
 
 NAME = "cluster.key"
-LEAST_CHARACTERS = 32
+MIN_KEY_LENGTH = 32
 
 
 class ClusterKeyFile:
     """A node's copy of the cluster key. `text` is empty until the key is known."""
 
     def __init__(self, file: str = "") -> None:
-        self.given = bool(file)
+        self.configured = bool(file)
         """Whether the settings name the key file. Such a key never changes and is never sent to
         other nodes.
         """
@@ -27,11 +27,11 @@ class ClusterKeyFile:
         self.path = ""
         """The file in which a learned key is saved; "" for none."""
 
-    def keep_in(self, directory: str) -> None:
+    def use_directory(self, directory: str) -> None:
         """Load the key from a data directory, and save it there from now on, unless it is configured."""
-        if not self.given:
+        if not self.configured:
             self.path = os.path.join(directory, NAME)
-            self.text = _kept(self.path)
+            self.text = _read_stored(self.path)
 
     @property
     def key(self) -> bytes:
@@ -61,19 +61,19 @@ def _from_settings(file: str) -> str:
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not ASCII text"
         raise SettingsError(f"cluster key file {file} cannot be read: {reason}") from error
-    if len(text) < LEAST_CHARACTERS:
+    if len(text) < MIN_KEY_LENGTH:
         raise SettingsError(
-            f"cluster key file {file} has {len(text)} characters; the minimum is {LEAST_CHARACTERS}",
+            f"cluster key file {file} has {len(text)} characters; the minimum is {MIN_KEY_LENGTH}",
             f"generate one with: openssl rand -hex 32 > {file}",
         )
     return text
 
 
-def _kept(path: str) -> str:
+def _read_stored(path: str) -> str:
     """Return the saved key, or "" if it is missing or damaged. The metadata log then supplies it again."""
     try:
         with open(path, encoding="ascii") as file:
             text = file.read().strip()
     except (OSError, UnicodeDecodeError):
         return ""
-    return text if len(text) >= LEAST_CHARACTERS else ""
+    return text if len(text) >= MIN_KEY_LENGTH else ""

@@ -17,14 +17,14 @@ from comity.node import ConfigError, HostConfig, KeyspaceConfig, NodeLimits
 from comity.placement import Machine
 from comity.protocols.raft import RaftOptions
 from comity.replica import Member
-from comity.security.users import RuleError, User, changed, written
+from comity.security.users import RuleError, User, apply_rules, serialize
 from comity.server.ballast import RESERVE_BYTES
 from comity.server.charters import charters_in
 from comity.server.datadir import Bootstrap
 from comity.server.errors import SettingsError
-from comity.server.keyspace_config import wish, wishes_from
+from comity.server.keyspace_config import keyspace_spec, parse_keyspace_tables
 from comity.server.listener import split_address
-from comity.server.replacement import successor_in
+from comity.server.replacement import read_replacement
 from comity.server.tls import CLUSTER_KEY, USERS
 
 ENGINES = ("rocksdb", "memory")
@@ -33,7 +33,7 @@ NO_SETTINGS = frozenset({"COMITY_CONFIG", "COMITY_URL", "COMITY_CA", "COMITY_AUT
 """Environment variables that configure the command line rather than a node."""
 ALIASES = {"join_token": "invitation", "cluster_key_file": "key_file"}
 """The documented name of a setting -> its field in `ServerConfig`. Both names are accepted."""
-SERVED_RAFT: dict[str, Any] = {"eager_commit": False}
+SERVER_RAFT_DEFAULTS: dict[str, Any] = {"eager_commit": False}
 """The server's overrides of Raft's defaults. A busy leader's next Append carries the commit index soon enough
 for followers that have no waiting clients.
 """
@@ -114,7 +114,9 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
                 members=members,
                 joining=self.joining,
                 keyspaces=self._keyspaces(),
-                wanted=tuple(wish(name, table, self.protocol) for name, table in self.keyspace.items()),
+                wanted=tuple(
+                    keyspace_spec(name, table, self.protocol) for name, table in self.keyspace.items()
+                ),
                 bounds=msgspec.convert(self.bounds, NodeLimits),
                 version=version,
                 admin=self.admin,
@@ -163,18 +165,18 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     def _own(self) -> Member:
         return Member(self.node, self.peer, self.redis)
 
-    def numbers(self) -> list[int]:
+    def member_ids(self) -> list[int]:
         """Return the configured member IDs; none for a joining node, which learns them from the cluster."""
         return [] if self.joining or not self.members else sorted(each.node for each in self.membership())
 
-    def beginning(self) -> Bootstrap:
+    def bootstrap(self) -> Bootstrap:
         """Return the initial membership that a new data directory records."""
         members = (f"{member.node}={member.peer}/{member.redis}" for member in self.membership())
         return Bootstrap(",".join(members), self.joining)
 
-    def rebuilt(self) -> ServerConfig:
+    def for_replacement(self) -> ServerConfig:
         """Return the settings adjusted for the replacement node that `comity rebuild` has set up, if any."""
-        successor = successor_in(self.data) if self.engine != "memory" else None
+        successor = read_replacement(self.data) if self.engine != "memory" else None
         if successor is None or self.node not in (successor.place, successor.node):
             return self
         members = {member.node: member for member in map(_member, successor.members.split(","))}
@@ -186,7 +188,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
             self, node=successor.node, members=text, joining=True, invitation=successor.invitation
         )
 
-    def since(self, began: Bootstrap | None) -> ServerConfig:
+    def with_bootstrap(self, began: Bootstrap | None) -> ServerConfig:
         """Return the settings adjusted for the membership recorded at the first start; `began` is None if
         new.
 
@@ -205,7 +207,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     def _keyspaces(self) -> tuple[KeyspaceConfig, ...]:
         names = ["default", *(name.strip() for name in self.keyspaces.split(",") if name.strip())]
-        options = {**SERVED_RAFT, **self.raft}
+        options = {**SERVER_RAFT_DEFAULTS, **self.raft}
         return tuple(KeyspaceConfig(name=name, options=options) for name in dict.fromkeys(names))
 
 
@@ -252,13 +254,13 @@ def users_in(path: str) -> dict[bytes, bytes]:
                 raise RuleError("it must be 'user NAME RULES'")
             if name in found:
                 raise RuleError(f"user {name.decode('utf-8', 'replace')!r} is defined twice")
-            found[name] = written(changed(User(), rules.split()))
+            found[name] = serialize(apply_rules(User(), rules.split()))
         except RuleError as error:
             raise SettingsError(f"secrets: {path}, line {number}: {error}") from None
     return found
 
 
-def is_open(address: str) -> bool:
+def is_externally_reachable(address: str) -> bool:
     """Return True unless host:port is a loopback address."""
     host = address.rpartition(":")[0].strip("[]")
     try:
@@ -290,7 +292,7 @@ def load(
         for name, value in _by_field(found).items():
             if name == "keyspace" or (name == "keyspaces" and not isinstance(value, str)):
                 # [keyspaces.NAME] in a file, --keyspace on the command line: by name, the latter wins.
-                values["keyspace"] = {**values.get("keyspace", {}), **wishes_from(value, source)}
+                values["keyspace"] = {**values.get("keyspace", {}), **parse_keyspace_tables(value, source)}
                 sources["keyspace"] = source
                 continue
             if isinstance(value, dict) and isinstance(values.get(name), dict):
@@ -397,7 +399,7 @@ def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
     if settings.log_format not in ("auto", "json", "console"):
         raise SettingsError(f"log_format is {settings.log_format!r}; use auto, json or console")
     for name, table in settings.keyspace.items():
-        wish(name, table, settings.protocol)
+        keyspace_spec(name, table, settings.protocol)
     for name in ("redis", "peer", "admin"):
         text = getattr(settings, name)
         if text or name != "admin":
@@ -406,7 +408,7 @@ def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
             text
             and not (settings.secrets and settings.tls == "on")
             and not settings.insecure
-            and is_open(text)
+            and is_externally_reachable(text)
         ):
             raise SettingsError(
                 f"--{name} {text} is reachable from other machines, but TLS is not required; run "

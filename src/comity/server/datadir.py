@@ -26,7 +26,7 @@ import msgspec
 
 from comity.node import NodeLimits
 from comity.server.errors import CorruptDataError, DataDirectoryError
-from comity.server.replacement import successor_in, sync_directory
+from comity.server.replacement import read_replacement, sync_directory
 from comity.store.errors import REPLACE
 
 FORMAT = 1
@@ -34,9 +34,9 @@ _IDENTITY = "identity.json"
 _LOCK = "lock"
 _SEGMENT_SUFFIX = ".wal"
 _SEGMENT_DIGITS = 20
-FLUSH_SHARE = 64
+FLUSH_DISK_DIVISOR = 64
 """One flush writes at most about 1/64 of the disk, which keeps compactions small on a small disk."""
-LOG_SHARE = 4
+LOG_DISK_DIVISOR = 4
 """The WAL takes at most 1/4 of the disk."""
 
 
@@ -59,7 +59,7 @@ class Bootstrap(NamedTuple):
 ALONE = Bootstrap("", joining=False)
 
 
-def beginning(path: str, node: int) -> Bootstrap | None:
+def read_bootstrap(path: str, node: int) -> Bootstrap | None:
     """Return the initial membership that a directory records for this node.
 
     Return None for a new directory, and for a foreign or unreadable one, which `DataDirectory` rejects.
@@ -86,7 +86,7 @@ def first_addresses(path: str) -> list[str]:
     return [address for member in members if (address := member.partition("/")[2])]
 
 
-def written_in(path: str) -> int:
+def durable_sequence_in(path: str) -> int:
     """Return the sequence number of a WAL frame that is known to be durable, or 0."""
     try:
         with open(os.path.join(path, "written"), "rb") as file:
@@ -95,7 +95,7 @@ def written_in(path: str) -> int:
         return 0
 
 
-def user_of(path: str, lock_name: str = _LOCK) -> int:
+def lock_holder(path: str, lock_name: str = _LOCK) -> int:
     """Return the pid of the process that has a data directory's lock file open, or 0.
 
     The pid in the file is not enough: it survives a kill, and may have been reused.
@@ -106,12 +106,12 @@ def user_of(path: str, lock_name: str = _LOCK) -> int:
             process = int(file.read())
             mine = os.fstat(file.fileno())
         files = f"/proc/{process}/fd"
-        return process if any(_is(f"{files}/{name}", mine) for name in os.listdir(files)) else 0
+        return process if any(_is_same_file(f"{files}/{name}", mine) for name in os.listdir(files)) else 0
     except (OSError, ValueError):
         return 0
 
 
-def _is(path: str, file: os.stat_result) -> bool:
+def _is_same_file(path: str, file: os.stat_result) -> bool:
     try:
         return os.path.samestat(os.stat(path), file)
     except OSError:
@@ -137,12 +137,12 @@ class DataDirectory:
         self.name = ""
         """A random ID that distinguishes this directory from any other of the same node; "" in old files."""
         self._make()
-        self._refuse_foreign()
+        self._reject_foreign()
         self._lock()
         try:
-            self._succeed(node)
+            self._apply_replacement(node)
             self._identify(cluster, node, began)
-            self._make_rooms()
+            self._make_subdirectories()
         except BaseException:
             self.close()
             raise
@@ -164,9 +164,9 @@ class DataDirectory:
                 ) from error
         return found
 
-    def written(self) -> int:
+    def durable_sequence(self) -> int:
         """Return the sequence number of a WAL frame that is known to be durable, or 0."""
-        return written_in(self.path)
+        return durable_sequence_in(self.path)
 
     def segment_names(self) -> list[str]:
         """Return the names of the WAL segments, oldest first. Fails if the WAL directory has any
@@ -216,7 +216,7 @@ class DataDirectory:
         except OSError as error:
             raise self._unusable(path, error) from error
 
-    def corrupt(self, segment: str, offset: int, reason: str) -> CorruptDataError:
+    def corruption_error(self, segment: str, offset: int, reason: str) -> CorruptDataError:
         """Return the error for corruption in the middle of the WAL."""
         return CorruptDataError(
             f"log segment {os.path.join(self.wal_path, segment)} is corrupt at byte {offset}: {reason}",
@@ -224,7 +224,7 @@ class DataDirectory:
             "restore a backup if this is a single-node cluster",
         )
 
-    def cut_short(self, segment: str, reason: str) -> CorruptDataError:
+    def truncation_error(self, segment: str, reason: str) -> CorruptDataError:
         """Return the error for a WAL that has lost a durable tail."""
         return CorruptDataError(
             f"log segment {os.path.join(self.wal_path, segment)} is truncated: {reason}",
@@ -232,15 +232,15 @@ class DataDirectory:
             f"single-node cluster, remove {self.written_path} and restart",
         )
 
-    def fit(self, bounds: NodeLimits) -> NodeLimits:
+    def fit_limits(self, bounds: NodeLimits) -> NodeLimits:
         """Return the limits, lowered so that the WAL alone cannot fill this disk."""
         disk = os.statvfs(self.path)
         size = disk.f_blocks * disk.f_frsize
         return msgspec.structs.replace(
             bounds,
-            log_bytes=min(bounds.log_bytes, size // LOG_SHARE),
-            segment_bytes=min(bounds.segment_bytes, size // LOG_SHARE // 4),
-            flush_bytes=min(bounds.flush_bytes, size // FLUSH_SHARE),
+            log_bytes=min(bounds.log_bytes, size // LOG_DISK_DIVISOR),
+            segment_bytes=min(bounds.segment_bytes, size // LOG_DISK_DIVISOR // 4),
+            flush_bytes=min(bounds.flush_bytes, size // FLUSH_DISK_DIVISOR),
         )
 
     def close(self) -> None:
@@ -271,11 +271,11 @@ class DataDirectory:
                 "choose another with --data, or change its owner",
             )
 
-    def _refuse_foreign(self) -> None:
+    def _reject_foreign(self) -> None:
         present = sorted(os.listdir(self.path))
         if _IDENTITY in present:
             return
-        successor = successor_in(self.path)
+        successor = read_replacement(self.path)
         if successor is not None and not (successor.begun and {"wal", "state"} & set(present)):
             return
         strange = [name for name in present if name not in {_LOCK, _IDENTITY + ".new", "lost+found"}]
@@ -312,8 +312,8 @@ class DataDirectory:
                 self.close()
                 raise self._unusable(path, error) from error
 
-    def _succeed(self, node: int) -> None:
-        successor = successor_in(self.path)
+    def _apply_replacement(self, node: int) -> None:
+        successor = read_replacement(self.path)
         if successor is None or successor.begun:
             return
         if successor.node != node:
@@ -322,7 +322,7 @@ class DataDirectory:
                 f"restart the node with --node {successor.place}",
             )
         try:
-            successor.begin(Path(self.path))
+            successor.move_old_files_aside(Path(self.path))
         except OSError as error:
             raise self._unusable(error.filename or self.path, error) from error
 
@@ -381,7 +381,7 @@ class DataDirectory:
         except OSError as error:
             raise self._unusable(path, error) from error
 
-    def _make_rooms(self) -> None:
+    def _make_subdirectories(self) -> None:
         for path in (self.wal_path, self.state_path):
             if os.path.isdir(path):
                 continue

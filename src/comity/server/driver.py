@@ -18,7 +18,7 @@ from comity.server.tls import Tls
 from comity.server.wal_files import DiskFailedError, DiskFullError, NoFiles, WalFiles
 
 RETRY_FULL_DISK_S = 1.0
-SPARED_BYTES = 1 << 20
+ENGINE_WRITE_BYTES = 1 << 20
 """The assumed size of a storage engine write. It is too large to use the ballast kept for small writes."""
 WORKER_STOP_S = 5.0
 INLINE_SYNC_NS = 2_000_000
@@ -53,17 +53,17 @@ class AsyncioDriver(HostLoop):
         self.clients = ClientPort(self)
         self._secret = secret or ClusterKeyFile()
         self.peers = PeerPort(self, self._secret, advertised, tls, peer_addresses)
-        self.settled = False
+        self.workers_stopped = False
         """Whether `close` has stopped every thread that uses the storage engine or the WAL files."""
         self._journal = Worker(self.loop, "comity-journal")
         self._checks = Worker(self.loop, "comity-checks")
-        self._records = Worker(self.loop, "comity-audit")
-        self._errands = EngineCallPool(self)
+        self._audit_worker = Worker(self.loop, "comity-audit")
+        self._engine_calls = EngineCallPool(self)
         self._audit = audit
         self._sync_ns = 0
         self._average_ns = 0
-        self._making_room = False
-        self._low = False
+        self._preallocating = False
+        self._low_on_space = False
         """Whether disk space is low, with a timer pending to check it again."""
         self._closed = False
 
@@ -71,9 +71,9 @@ class AsyncioDriver(HostLoop):
         """Start the host and run its first turn."""
         self.enter(self.host.start)
         self.flush()
-        self._restore()
+        self._refill_ballast()
 
-    def carry_out(self, turn: Turn) -> None:
+    def execute_turn(self, turn: Turn) -> None:
         """Send a turn's frames and replies, and start its disk writes and background work."""
         # Send frames first, so that the followers write to disk in parallel with this node.
         self.peers.send(turn.frames)
@@ -87,17 +87,19 @@ class AsyncioDriver(HostLoop):
         for job in turn.jobs:
             self._run(job)
         for number, work in turn.work:
-            self._checks.submit(work, partial(self._worked, number))
-        for errand in turn.errands:
-            self._errands.submit(errand)
+            self._checks.submit(work, partial(self._on_work_done, number))
+        for call in turn.errands:
+            self._engine_calls.submit(call)
         if turn.audit and self._audit is not None:
             audit, lines = self._audit, turn.audit
-            self._records.submit(lambda: audit.append(lines), partial(self._audited, audit, len(lines)))
+            self._audit_worker.submit(
+                lambda: audit.append(lines), partial(self._on_audit_written, audit, len(lines))
+            )
         if turn.links is not None:
-            self.peers.keep(turn.links)
+            self.peers.set_peers(turn.links)
         if turn.cluster_key and not (self.host.chartered and self._secret.text):
             # A Byzantine metadata leader could give each node a different key, and so break all connections.
-            self.peers.introductions.adopt(turn.cluster_key)
+            self.peers.auth.save_cluster_key(turn.cluster_key)
         host = self.host
         if host.fatal is not None:
             self.fail(host.fatal)
@@ -110,56 +112,56 @@ class AsyncioDriver(HostLoop):
             else:
                 self._append(turn.journal)
         if self.fatal is None and not host.stopped:
-            self.arm(host.deadline_ns)
+            self.set_timer(host.deadline_ns)
 
     # -- disk
 
-    def _append(self, order: JournalWrite) -> None:
+    def _append(self, write: JournalWrite) -> None:
         """Append to the WAL, inline if the disk is fast and no segment is created, and otherwise on
         a thread.
         """
         if self.fatal is not None or self._closed:
             return
         quick = self._sync_ns < INLINE_SYNC_NS or (
-            len(order.data) >= LARGE_WRITE_BYTES and self._average_ns < LARGE_INLINE_SYNC_NS
+            len(write.data) >= LARGE_WRITE_BYTES and self._average_ns < LARGE_INLINE_SYNC_NS
         )
-        if quick and not order.creates and not self._journal.waiting:
+        if quick and not write.creates and not self._journal.waiting:
             try:
-                self.files.append(order)
+                self.files.append(write)
             except Exception as error:  # noqa: BLE001  # Handled like an error from the WAL thread.
-                self._appended(order, error)
+                self._on_appended(write, error)
             else:
-                self._appended(order, None)
+                self._on_appended(write, None)
             return
-        self._journal.submit(lambda: self.files.append(order), lambda error: self._appended(order, error))
+        self._journal.submit(lambda: self.files.append(write), lambda error: self._on_appended(write, error))
 
-    def _appended(self, order: JournalWrite, error: BaseException | None) -> None:
+    def _on_appended(self, write: JournalWrite, error: BaseException | None) -> None:
         if self.fatal is not None:
             return
         if error is None:
             took_ns = self.files.sync_ns
             self.host.metrics.observe_sync(took_ns)
-            if not order.creates:
+            if not write.creates:
                 # Rise at once and decay slowly, so that a bad disk rarely blocks the event loop.
                 self._sync_ns = max(took_ns, self._sync_ns - (self._sync_ns - took_ns) // 64)
                 self._average_ns += (took_ns - self._average_ns) // SYNCS_TO_AVERAGE
-            if order.removes:
-                self._engine.submit(lambda: self.files.remove(order.removes), self._removed)
-            if self.files.short:
-                self._ran_low(self.files.short)
-            elif self.headroom is not None and (shortage := self.headroom.logged(len(order.data))):
-                self._ran_low(shortage)
-            if self.files.wants_room and not self._making_room:
-                self._making_room = True
-                self._engine.submit(self.files.extend, self._made_room)
+            if write.removes:
+                self._engine.submit(lambda: self.files.remove(write.removes), self._on_removed)
+            if self.files.low_space_reason:
+                self._on_low_space(self.files.low_space_reason)
+            elif self.headroom is not None and (shortage := self.headroom.logged(len(write.data))):
+                self._on_low_space(shortage)
+            if self.files.needs_preallocation and not self._preallocating:
+                self._preallocating = True
+                self._engine.submit(self.files.extend, self._on_preallocated)
             # Run the turn immediately, because acknowledgements are waiting for this write.
-            if self.enter(self._written, order.sequence):
+            if self.enter(self._written, write.sequence):
                 self.flush()
             elif self.fatal is None:
-                self.arm(self.host.deadline_ns)
+                self.set_timer(self.host.deadline_ns)
         elif isinstance(error, DiskFullError):
-            self.tell(self.host.journal_failed, order.sequence, str(error))
-            self.loop.call_later(RETRY_FULL_DISK_S, self._append, order)
+            self.deliver(self.host.journal_failed, write.sequence, str(error))
+            self.loop.call_later(RETRY_FULL_DISK_S, self._append, write)
         elif isinstance(error, DiskFailedError):
             self.fail(str(error))
         else:
@@ -169,71 +171,71 @@ class AsyncioDriver(HostLoop):
         self.host.journal_written(sequence)
         return self.host.wants_turn()
 
-    def _removed(self, error: BaseException | None) -> None:
+    def _on_removed(self, error: BaseException | None) -> None:
         if error is not None:
             self.fail(str(error))
 
-    def _made_room(self, error: BaseException | None) -> None:
+    def _on_preallocated(self, error: BaseException | None) -> None:
         # An error is harmless, since appends extend the file too.
-        self._making_room = False
+        self._preallocating = False
 
-    def _ran_low(self, reason: str) -> None:
+    def _on_low_space(self, reason: str) -> None:
         """Make the host reject new data until the ballast file and the headroom are restored."""
-        self.tell(self.host.disk.ran_low, reason)
-        if not self._low:
-            self._low = True
-            self.loop.call_later(RETRY_FULL_DISK_S, self._restore)
+        self.deliver(self.host.disk.ran_low, reason)
+        if not self._low_on_space:
+            self._low_on_space = True
+            self.loop.call_later(RETRY_FULL_DISK_S, self._refill_ballast)
 
-    def _restore(self) -> None:
+    def _refill_ballast(self) -> None:
         if not self._closed:
-            self._engine.submit(self.files.restore, self._restored)
+            self._engine.submit(self.files.refill_ballast, self._on_refilled)
 
-    def _restored(self, error: BaseException | None) -> None:
-        was_low, self._low = self._low, False
-        reason = self.files.short
+    def _on_refilled(self, error: BaseException | None) -> None:
+        was_low, self._low_on_space = self._low_on_space, False
+        reason = self.files.low_space_reason
         if not reason and self.headroom is not None and not self._closed:
             reason = self.headroom.shortage(resuming=was_low)
         if reason:
-            self._ran_low(reason)
+            self._on_low_space(reason)
         elif was_low:
-            self.tell(self.host.disk_has_room)
+            self.deliver(self.host.disk_has_room)
 
-    def _audited(self, audit: AuditLog, count: int, error: BaseException | None) -> None:
-        self.tell(self.host.audit.written, count, audit.head, "" if error is None else str(error))
+    def _on_audit_written(self, audit: AuditLog, count: int, error: BaseException | None) -> None:
+        self.deliver(self.host.audit.written, count, audit.head, "" if error is None else str(error))
 
-    def _worked(self, number: int, error: BaseException | None) -> None:
-        self.tell(self.host.worked, number)
+    def _on_work_done(self, number: int, error: BaseException | None) -> None:
+        self.deliver(self.host.worked, number)
 
     def _run(self, job: Job) -> None:
-        self._engine.submit(job.run, lambda error: self._ran(job, error))
+        self._engine.submit(job.run, lambda error: self._on_job_done(job, error))
 
-    def _ran(self, job: Job, error: BaseException | None) -> None:
-        self.tell(
+    def _on_job_done(self, job: Job, error: BaseException | None) -> None:
+        self.deliver(
             self.host.job_done, job.number, None if error is None else f"{type(error).__name__}: {error}"
         )
-        if self.host.jobs.lacks_room and self.files.spare(
-            SPARED_BYTES, "the storage engine is out of disk space"
+        if self.host.jobs.lacks_room and self.files.release_ballast(
+            ENGINE_WRITE_BYTES, "the storage engine is out of disk space"
         ):
-            self._ran_low(self.files.short)
+            self._on_low_space(self.files.low_space_reason)
 
     # -- shutdown
 
     def stop(self) -> None:
         """Begin a graceful stop; `ended` is set when it is done."""
-        self.tell(self.host.stop)
+        self.deliver(self.host.stop)
 
     async def close(self) -> None:
         """Close all sockets and stop all threads, briefly flushing pending replies."""
         await self.clients.shut()
         self.peers.shut()
-        self._errands.close()
+        self._engine_calls.close()
         if self._timer is not None:
             self._timer.cancel()
         self._closed = True  # A queued or retried write must not reopen the files.
-        workers = (self._journal, self._engine, self._checks, self._records)
+        workers = (self._journal, self._engine, self._checks, self._audit_worker)
         ended = [worker.stop(WORKER_STOP_S) for worker in workers]
-        self.settled = all(ended)
-        if self.settled:
+        self.workers_stopped = all(ended)
+        if self.workers_stopped:
             self.files.close()
             if self._audit is not None:
                 self._audit.close()

@@ -75,11 +75,11 @@ class Session:
 
         Raises `CommandError` for an error reply, and `IndeterminateError` if the outcome is unknown.
         """
-        return _one(self.submit([command]).result()[0])
+        return _raise_if_error(self.submit([command]).result()[0])
 
     async def aexecute(self, *command: Argument) -> Any:
         """The asyncio version of `execute`."""
-        return _one((await asyncio.wrap_future(self.submit([command])))[0])
+        return _raise_if_error((await asyncio.wrap_future(self.submit([command])))[0])
 
     def submit(self, commands: Iterable[Command]) -> Future[list[Any]]:
         """Pipeline commands and return a future of their replies. Errors are returned, not raised."""
@@ -112,8 +112,8 @@ class Session:
             future.set_exception(reason)
             return
         if self._loopback is None:
-            assert self._store.node.shell is not None
-            self._loopback = self._store.node.shell.clients.loopback(self._received)
+            assert self._store.node.driver is not None
+            self._loopback = self._store.node.driver.clients.loopback(self._received)
             self._store.sessions.add(self)
         self._waiting.append((count, [], future))
         self._loopback.send(data)
@@ -151,7 +151,7 @@ class Embedded:
     def __init__(self, path: str, settings: Mapping[str, Any]) -> None:
         loaded = load(None, {"data": path, "admin": "", **settings}, {})
         self.path = path
-        self.node = Node(loaded, _note)
+        self.node = Node(loaded, _log_event)
         self.over: CommandError | None = None
         """The error that commands fail with once the store has closed or failed; None while it is open."""
         self.sessions: set[Session] = set()
@@ -178,12 +178,12 @@ class Embedded:
         Raises `CommandError` for an error reply, and `IndeterminateError` if the outcome is unknown. Raises
         `ValueError` for MULTI, EXEC, DISCARD, WATCH and UNWATCH (use `session`), and HELLO, RESET and QUIT.
         """
-        _refuse_stateful(command)
+        _reject_stateful(command)
         return self._shared.execute(*command)
 
     async def aexecute(self, *command: Argument) -> Any:
         """The asyncio version of `execute`."""
-        _refuse_stateful(command)
+        _reject_stateful(command)
         return await self._shared.aexecute(*command)
 
     def execute_many(
@@ -197,7 +197,7 @@ class Embedded:
         """
         given = [tuple(command) for command in commands]
         for command in given:
-            _refuse_stateful(command)
+            _reject_stateful(command)
         if atomic and given:
             answers = self._shared.submit([("MULTI",), *given, ("EXEC",)]).result()
             result = answers[-1]
@@ -208,7 +208,7 @@ class Embedded:
             result = self._shared.submit(given).result()
         if not errors:
             for answer in result:
-                _one(answer)
+                _raise_if_error(answer)
         return list(result)
 
     def session(self) -> Session:
@@ -363,22 +363,22 @@ class Embedded:
         self._ended = asyncio.Event()
         node = self.node
         try:
-            shell = await node.open(listen=False)
-            await asyncio.wait_for(node.serving(), READY_TIMEOUT_S)
-            await asyncio.wait_for(_keyspaces_of_settings(shell.host), READY_TIMEOUT_S)
+            driver = await node.open(listen=False)
+            await asyncio.wait_for(node.wait_until_ready(), READY_TIMEOUT_S)
+            await asyncio.wait_for(_wait_for_configured_keyspaces(driver.host), READY_TIMEOUT_S)
             self._ready.set_result(None)
-            failed = self._loop.create_task(shell.ended.wait())
+            failed = self._loop.create_task(driver.ended.wait())
             closed = self._loop.create_task(self._ended.wait())
             await asyncio.wait((failed, closed), return_when=asyncio.FIRST_COMPLETED)
-            if shell.fatal is not None:
-                self.over = CommandError(f"FAILED the embedded node failed: {shell.fatal}: nothing was done")
+            if driver.fatal is not None:
+                self.over = CommandError(f"FAILED the embedded node failed: {driver.fatal}: nothing was done")
             else:
                 self.over = _closed()
                 await node.stop()
             failed.cancel()
             closed.cancel()
         except TimeoutError:
-            reason = node.shell.host.health()[1] if node.shell is not None else "not started"
+            reason = node.driver.host.health()[1] if node.driver is not None else "not started"
             raise StartError(
                 f"the store in {self.path} is not ready after {READY_TIMEOUT_S:g} s: {reason}",
                 "if the directory belongs to a node of a cluster, start that cluster instead",
@@ -389,7 +389,7 @@ class Embedded:
             await node.close()
 
 
-async def _keyspaces_of_settings(host: Host) -> None:
+async def _wait_for_configured_keyspaces(host: Host) -> None:
     """Wait until the configured keyspaces are active. Raises `SettingsError` if one cannot be."""
     while not host.control.ready:
         await asyncio.sleep(0.002)
@@ -406,7 +406,7 @@ async def _keyspaces_of_settings(host: Host) -> None:
 _LOG = logging.getLogger("comity")
 
 
-def _note(event: str, **fields: Any) -> None:
+def _log_event(event: str, **fields: Any) -> None:
     error = fields.pop("exc_info", None)
     level = logging.ERROR if "failed" in event else logging.INFO
     if _LOG.isEnabledFor(level):
@@ -418,13 +418,13 @@ def _closed() -> ClosedError:
     return ClosedError("CLOSED the store is closed: nothing was done")
 
 
-def _one(answer: Any) -> Any:
+def _raise_if_error(answer: Any) -> Any:
     if isinstance(answer, CommandError):
         raise answer
     return answer
 
 
-def _refuse_stateful(command: Command) -> None:
+def _reject_stateful(command: Command) -> None:
     name = _bytes(command[0]).upper() if command else b""
     if name in _SESSION_COMMANDS:
         raise ValueError(

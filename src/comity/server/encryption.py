@@ -17,18 +17,18 @@ import subprocess
 from collections.abc import Callable
 from typing import Any
 
-from comity.security.ciphers import KEY_BYTES, MOST_KEYS, START_BYTES, Cipher, WrongKeyError
+from comity.security.ciphers import KEY_BYTES, MAX_KEYS, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
 from comity.server.errors import DataDirectoryError, SettingsError, StartError
 
 NAME = "keys.json"
 NAMES_KEY_BYTES = 64
-COMMAND_S = 30.0
-LOOK_S = 1.0
+COMMAND_TIMEOUT_S = 30.0
+POLL_INTERVAL_S = 1.0
 NAMES = "names"
 SOURCES = "file:PATH, env:NAME or command:COMMAND"
 
 
-def outer_key(source: str) -> bytes:
+def load_master_key(source: str) -> bytes:
     """Load the 32-byte master key, in hex or base64, from `source`. Raises `SettingsError`."""
     kind, _, rest = source.partition(":")
     try:
@@ -39,7 +39,7 @@ def outer_key(source: str) -> bytes:
             text = os.environ.get(rest, "")
         elif kind == "command":
             done = subprocess.run(  # noqa: S603  # The operator configures this command.
-                shlex.split(rest), capture_output=True, text=True, timeout=COMMAND_S, check=True
+                shlex.split(rest), capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=True
             )
             text = done.stdout
         else:
@@ -78,17 +78,17 @@ class DataKeys:
                 )
             self._keys = {1: secrets.token_bytes(KEY_BYTES)}
             self._names = secrets.token_bytes(NAMES_KEY_BYTES)
-            self._write(outer_key(source))
+            self._write(load_master_key(source))
         else:
             self._read()
 
     def _read(self) -> None:
-        outer = _cipher_of(outer_key(self._source))
+        outer = _cipher_of(load_master_key(self._source))
         try:
             with open(self.path, encoding="utf-8") as file:
                 found: dict[str, Any] = json.load(file)
             opened = {
-                name: outer.open(base64.b64decode(sealed), name.encode()) for name, sealed in found.items()
+                name: outer.decrypt(base64.b64decode(sealed), name.encode()) for name, sealed in found.items()
             }
             self._names = opened.pop(NAMES)
             self._keys = {int(number): key for number, key in opened.items()}
@@ -103,11 +103,11 @@ class DataKeys:
                 f"{self.path} cannot be read: {error}", "restore it from a copy"
             ) from error
 
-    def _write(self, outer_key_: bytes) -> None:
-        outer = _cipher_of(outer_key_)
+    def _write(self, master_key: bytes) -> None:
+        outer = _cipher_of(master_key)
         held = {str(number): key for number, key in self._keys.items()} | {NAMES: self._names}
         sealed = {
-            name: base64.b64encode(outer.seal(key, name.encode())).decode() for name, key in held.items()
+            name: base64.b64encode(outer.encrypt(key, name.encode())).decode() for name, key in held.items()
         }
         draft = self.path + ".new"
         with open(
@@ -120,29 +120,29 @@ class DataKeys:
 
     def cipher(self) -> Cipher:
         """Return a new cipher with its own nonce prefix. It follows key rotations while `watch` runs."""
-        cipher = Cipher(self._keys, self._names, secrets.token_bytes(START_BYTES))
+        cipher = Cipher(self._keys, self._names, secrets.token_bytes(NONCE_PREFIX_BYTES))
         self._ciphers.append(cipher)
         return cipher
 
-    def change(self, to: str = "") -> int:
+    def rotate(self, to: str = "") -> int:
         """Add a data key for new writes, and return its ID. With `to`, also switch to that master
         key source.
         """
         number = max(self._keys) + 1
-        if number > MOST_KEYS:
+        if number > MAX_KEYS:
             raise DataDirectoryError(
-                f"{self.path} has reached the limit of {MOST_KEYS} data keys",
+                f"{self.path} has reached the limit of {MAX_KEYS} data keys",
                 "rebuild the node from the other nodes with comity rebuild",
             )
         self._keys[number] = secrets.token_bytes(KEY_BYTES)
-        self._write(outer_key(to or self._source))
+        self._write(load_master_key(to or self._source))
         return number
 
     async def watch(self, note: Callable[..., None]) -> None:
         """Poll the key file, and load rotated keys if this node's master key can decrypt them."""
         seen = self._stamp()
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             stamp = self._stamp()
             if stamp == seen:
                 continue
@@ -156,7 +156,7 @@ class DataKeys:
                 )
                 continue
             for cipher in self._ciphers:
-                cipher.take(self._keys)
+                cipher.set_keys(self._keys)
             note("data keys taken up", newest=max(self._keys))
 
     def _stamp(self) -> int:
@@ -166,10 +166,10 @@ class DataKeys:
             return 0
 
 
-def is_sealed(directory: str) -> bool:
+def is_encrypted(directory: str) -> bool:
     """Return True if a data directory is encrypted."""
     return os.path.exists(os.path.join(directory, NAME))
 
 
 def _cipher_of(key: bytes) -> Cipher:
-    return Cipher({0: key}, key * 2, secrets.token_bytes(START_BYTES))
+    return Cipher({0: key}, key * 2, secrets.token_bytes(NONCE_PREFIX_BYTES))

@@ -16,52 +16,52 @@ from comity.protocols.engine.contract import PATIENCE_S, Engine, EngineError, Un
 from comity.server.external import connect
 from comity.server.host_loop import HostLoop
 
-THREADS = 8
-MOST_ENGINES = 64
-IDLE_S = 60.0
+MAX_THREADS = 8
+MAX_BACKENDS = 64
+IDLE_TIMEOUT_S = 60.0
 
 
 class EngineWorker:
     """The thread pool and connection for one external backend."""
 
-    def __init__(self, shell: HostLoop, url: str) -> None:
-        self.shell, self.url = shell, url
+    def __init__(self, driver: HostLoop, url: str) -> None:
+        self.driver, self.url = driver, url
         self.waiting = self.threads = 0
         self.used_s = 0.0
         self._queue: SimpleQueue[tuple[float, EngineCall] | None] = SimpleQueue()
         self._engine: Engine | None = None
         self._connecting = threading.Lock()
 
-    def submit(self, errand: EngineCall) -> None:
+    def submit(self, call: EngineCall) -> None:
         """Queue a call, and start another thread if all are busy."""
         self.waiting += 1
         self.used_s = time.monotonic()
-        self._queue.put((self.used_s, errand))
-        if self.threads < min(self.waiting, THREADS):
+        self._queue.put((self.used_s, call))
+        if self.threads < min(self.waiting, MAX_THREADS):
             self.threads += 1
             threading.Thread(target=self._work, name="comity-errands", daemon=True).start()
 
     def _work(self) -> None:
         while (found := self._queue.get()) is not None:
             with suppress(RuntimeError):  # The loop is closed.
-                self.shell.loop.call_soon_threadsafe(self._tell, *self._call(*found))
+                self.driver.loop.call_soon_threadsafe(self._deliver, *self._call(*found))
 
-    def _call(self, since_s: float, errand: EngineCall) -> tuple[Callable[[Any], None], Any]:
+    def _call(self, since_s: float, call: EngineCall) -> tuple[Callable[[Any], None], Any]:
         if time.monotonic() - since_s > PATIENCE_S:
-            return errand.failed, Unavailable("too many pending calls to the external backend")
+            return call.failed, Unavailable("too many pending calls to the external backend")
         try:
             with self._connecting:
                 engine = self._engine = self._engine or connect(self.url)
-            return errand.done, errand.call(engine)
+            return call.done, call.call(engine)
         except EngineError as error:
-            return errand.failed, error
+            return call.failed, error
         except Exception as error:  # noqa: BLE001  # No driver bug or bad reply may stop the node.
-            return errand.failed, EngineError(f"the backend driver failed: {error!r}"[:500])
+            return call.failed, EngineError(f"the backend driver failed: {error!r}"[:500])
 
-    def _tell(self, then: Callable[[Any], None], result: Any) -> None:
+    def _deliver(self, then: Callable[[Any], None], result: Any) -> None:
         self.waiting -= 1
         if self.threads:
-            self.shell.tell(then, result)
+            self.driver.deliver(then, result)
 
     def close(self) -> None:
         """Stop the threads and close the backend. Pending calls get no callback."""
@@ -75,29 +75,29 @@ class EngineWorker:
 class EngineCallPool:
     """Dispatches calls to one `EngineWorker` per backend URL, and closes idle workers."""
 
-    def __init__(self, shell: HostLoop) -> None:
-        self.shell = shell
-        self._lines: dict[str, EngineWorker] = {}
+    def __init__(self, driver: HostLoop) -> None:
+        self.driver = driver
+        self._workers: dict[str, EngineWorker] = {}
 
-    def submit(self, errand: EngineCall) -> None:
+    def submit(self, call: EngineCall) -> None:
         """Queue a call on its backend's worker, creating the worker if necessary."""
-        lines, loop = self._lines, self.shell.loop
-        if errand.url not in lines:
-            if len(lines) >= MOST_ENGINES:
-                error = Unavailable(f"this node has reached its limit of {MOST_ENGINES} external backends")
-                loop.call_soon(lambda: self.shell.tell(errand.failed, error))
+        workers, loop = self._workers, self.driver.loop
+        if call.url not in workers:
+            if len(workers) >= MAX_BACKENDS:
+                error = Unavailable(f"this node has reached its limit of {MAX_BACKENDS} external backends")
+                loop.call_soon(lambda: self.driver.deliver(call.failed, error))
                 return
-            lines[errand.url] = EngineWorker(self.shell, errand.url)
-            loop.call_later(IDLE_S, self._look_at, lines[errand.url])
-        lines[errand.url].submit(errand)
+            workers[call.url] = EngineWorker(self.driver, call.url)
+            loop.call_later(IDLE_TIMEOUT_S, self._close_if_idle, workers[call.url])
+        workers[call.url].submit(call)
 
-    def _look_at(self, line: EngineWorker) -> None:
-        if line.waiting or time.monotonic() - line.used_s < IDLE_S / 2:
-            self.shell.loop.call_later(IDLE_S, self._look_at, line)
-        elif line.threads:
-            self._lines.pop(line.url).close()
+    def _close_if_idle(self, worker: EngineWorker) -> None:
+        if worker.waiting or time.monotonic() - worker.used_s < IDLE_TIMEOUT_S / 2:
+            self.driver.loop.call_later(IDLE_TIMEOUT_S, self._close_if_idle, worker)
+        elif worker.threads:
+            self._workers.pop(worker.url).close()
 
     def close(self) -> None:
         """Close all workers."""
-        while self._lines:
-            self._lines.popitem()[1].close()
+        while self._workers:
+            self._workers.popitem()[1].close()

@@ -19,8 +19,8 @@ from comity.elapsed import elapsed_ns
 from comity.node import Host, Turn
 from comity.server.threads import Worker
 
-Given = TypeVarTuple("Given")
-Answer = TypeVar("Answer")
+Args = TypeVarTuple("Args")
+Result = TypeVar("Result")
 
 
 class HostLoop(ABC):
@@ -36,41 +36,41 @@ class HostLoop(ABC):
         self._engine = Worker(self.loop, "comity-engine")
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = 0
-        self._flushing = False
-        self._due: asyncio.Handle | None = None
+        self._turn_scheduled = False
+        self._immediate: asyncio.Handle | None = None
 
     @abstractmethod
-    def carry_out(self, turn: Turn) -> None:
+    def execute_turn(self, turn: Turn) -> None:
         """Perform the I/O that a turn requests."""
 
-    def enter(self, stimulus: Callable[[*Given], Answer], *given: *Given) -> Answer | None:
+    def enter(self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
         """Update the host's clock and call `handler`. Return its result, or None if the node has failed."""
         if self.fatal is not None:
             return None
         self.host.at(elapsed_ns(), time.time_ns() // 1_000_000)
         try:
-            return stimulus(*given)
+            return handler(*args)
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
             self.fail(f"{type(error).__name__}: {error}", error)
             return None
 
-    def tell(self, stimulus: Callable[[*Given], Answer], *given: *Given) -> Answer | None:
+    def deliver(self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
         """Call `handler` through `enter`, and schedule a turn if the host now has work."""
-        return self.enter(self._stimulate, stimulus, given)
+        return self.enter(self._deliver_and_schedule, handler, args)
 
-    def _stimulate(self, stimulus: Callable[[*Given], Answer], given: tuple[*Given]) -> Answer:
-        answer = stimulus(*given)
-        if not self._flushing:
+    def _deliver_and_schedule(self, handler: Callable[[*Args], Result], args: tuple[*Args]) -> Result:
+        answer = handler(*args)
+        if not self._turn_scheduled:
             if self.host.wants_turn():
-                self._flushing = True
+                self._turn_scheduled = True
                 self.loop.call_soon(self.flush)
             else:
-                self.arm(self.host.deadline_ns)
+                self.set_timer(self.host.deadline_ns)
         return answer
 
     def flush(self) -> None:
         """Run one turn of the host."""
-        self._flushing = False
+        self._turn_scheduled = False
         self.enter(self._turn)
 
     def _turn(self) -> None:
@@ -79,18 +79,18 @@ class HostLoop(ABC):
             # Under continuous writes, each completion postpones `_immediate`, so timers must also fire here.
             host.wake()
         # This runs inside `enter`: a half-executed turn would leave the node waiting for a write forever.
-        self.carry_out(host.turn())
+        self.execute_turn(host.turn())
 
-    def arm(self, deadline_ns: int) -> None:
+    def set_timer(self, deadline_ns: int) -> None:
         """Wake the host by the deadline. An earlier timer is kept, which is cheaper than re-arming every
         turn.
         """
         now_ns = elapsed_ns()
         if deadline_ns <= now_ns:
             # Reschedule each time, so that this turn's socket writes leave before the next turn starts.
-            if self._due is not None:
-                self._due.cancel()
-            self._due = self.loop.call_soon(self._on_due)
+            if self._immediate is not None:
+                self._immediate.cancel()
+            self._immediate = self.loop.call_soon(self._on_immediate)
             return
         if self._timer is not None:
             if self._timer_ns <= deadline_ns:
@@ -101,8 +101,8 @@ class HostLoop(ABC):
         delay_s = min((deadline_ns - now_ns) // 1_000_000 + 1, 3_600_000) / 1000
         self._timer = self.loop.call_later(delay_s, self._on_timer)
 
-    def _on_due(self) -> None:
-        self._due = None
+    def _on_immediate(self) -> None:
+        self._immediate = None
         self._wake()
 
     def _on_timer(self) -> None:
@@ -113,9 +113,9 @@ class HostLoop(ABC):
         if self.enter(self.host.wake):
             self.flush()
         elif self.fatal is None:
-            self.arm(self.host.deadline_ns)
+            self.set_timer(self.host.deadline_ns)
 
-    def work(self, work: Callable[[], object], done: Callable[[BaseException | None], None]) -> None:
+    def run_in_thread(self, work: Callable[[], object], done: Callable[[BaseException | None], None]) -> None:
         """Run blocking disk work on a thread, then call `done` on the loop with its exception or None."""
         self._engine.submit(work, done)
 

@@ -18,15 +18,15 @@ import msgspec
 from comity.server.listener import Listener, PendingConnections
 from comity.server.tls import Tls
 
-HEAD_BYTES = 16 << 10
-BODY_BYTES = 64 << 10
+MAX_HEAD_BYTES = 16 << 10
+MAX_BODY_BYTES = 64 << 10
 """The size limits of a request. An admin request needs only a few hundred bytes."""
-NEWCOMERS = 16
-CONNECTIONS = 24
+MAX_PENDING = 16
+MAX_CONNECTIONS = 24
 """The limits on connections that have not sent a complete request yet, and on all connections."""
-REQUEST_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 """The time limit for receiving a request."""
-ANSWER_S = 30.0
+CONNECTION_TIMEOUT_S = 30.0
 """The time limit for receiving a request and responding to it."""
 LINGER_S = 5.0
 """How long further input is drained after the response. Closing with unread input would discard the
@@ -65,7 +65,7 @@ def text_response(text: str, status: int = 200, media_type: str = "text/plain; c
     return Response(status, text.encode(), media_type)
 
 
-def refusal(status: int, reason: str) -> Response:
+def error_response(status: int, reason: str) -> Response:
     """Return a JSON response with an error message."""
     return json_response({"error": reason}, status)
 
@@ -79,7 +79,7 @@ class Exchange(asyncio.Protocol):
     def __init__(self, server: HttpServer) -> None:
         self.server = server
         self.transport: asyncio.Transport | None = None
-        self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES)
+        self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
         self._request: h11.Request | None = None
         self._body = bytearray()
         self._answering: asyncio.Task[None] | None = None
@@ -89,8 +89,8 @@ class Exchange(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self.server.exchanges.add(self)
-        self.server.newcomers.add(self.transport)
-        self._abort_in(ANSWER_S)
+        self.server.pending.add(self.transport)
+        self._abort_in(CONNECTION_TIMEOUT_S)
 
     def _abort_in(self, delay_s: float) -> None:
         assert self.transport is not None
@@ -106,7 +106,7 @@ class Exchange(asyncio.Protocol):
             self._parser.receive_data(data)
             self._read()
         except h11.RemoteProtocolError as error:
-            self._answer(refusal(error.error_status_hint, f"malformed HTTP request: {error}"))
+            self._answer(error_response(error.error_status_hint, f"malformed HTTP request: {error}"))
 
     def _read(self) -> None:
         while True:
@@ -114,25 +114,25 @@ class Exchange(asyncio.Protocol):
             if isinstance(event, h11.Request):
                 self._request = event
                 length = dict(event.headers).get(b"content-length", b"0")
-                if int(length) > BODY_BYTES:
+                if int(length) > MAX_BODY_BYTES:
                     break
                 if self._parser.they_are_waiting_for_100_continue:
                     self._write(h11.InformationalResponse(status_code=100, headers=[]))
             elif isinstance(event, h11.Data):
                 self._body += event.data
-                if len(self._body) > BODY_BYTES:
+                if len(self._body) > MAX_BODY_BYTES:
                     break
             elif isinstance(event, h11.EndOfMessage):
                 self._answering = asyncio.get_running_loop().create_task(self._respond())
                 return
             else:
                 return
-        self._answer(refusal(413, f"the request body exceeds the limit of {BODY_BYTES} bytes"))
+        self._answer(error_response(413, f"the request body exceeds the limit of {MAX_BODY_BYTES} bytes"))
 
     async def _respond(self) -> None:
         assert self.transport is not None
         assert self._request is not None
-        self.server.newcomers.remove(self.transport)
+        self.server.pending.remove(self.transport)
         local = self.transport.get_extra_info("sockname")
         remote = self.transport.get_extra_info("peername")
         path, _, query = self._request.target.decode("ascii").partition("?")
@@ -149,14 +149,14 @@ class Exchange(asyncio.Protocol):
             response = await self.server.handler(request)
         except Exception as error:  # noqa: BLE001  # A failing admin request must not stop the node.
             self.server.note("admin request failed", path=request.path, exc_info=error)
-            response = refusal(500, f"{type(error).__name__}: {error}; see the log of this node")
+            response = error_response(500, f"{type(error).__name__}: {error}; see the log of this node")
         self._answer(response)
 
     def _answer(self, response: Response) -> None:
         """Send the response and start closing the connection."""
         assert self.transport is not None
         self._answered = True
-        self.server.newcomers.remove(self.transport)
+        self.server.pending.remove(self.transport)
         if self.transport.is_closing():
             return
         headers = [
@@ -190,7 +190,7 @@ class Exchange(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         assert self.transport is not None
         self.server.exchanges.discard(self)
-        self.server.newcomers.remove(self.transport)
+        self.server.pending.remove(self.transport)
         if self._end is not None:
             self._end.cancel()
 
@@ -208,18 +208,18 @@ class HttpServer:
         self.handler = handler
         self.note = note
         self.exchanges: set[Exchange] = set()
-        self.newcomers = PendingConnections(NEWCOMERS, REQUEST_S)
+        self.pending = PendingConnections(MAX_PENDING, REQUEST_TIMEOUT_S)
         self.listener = Listener(
             sockets,
             lambda: Exchange(self),
-            self._room,
+            self._free_slots,
             note,
             (lambda: tls.admin) if tls is not None else None,
             tls is not None and tls.optional,
         )
 
-    def _room(self) -> int:
-        return CONNECTIONS - len(self.exchanges)
+    def _free_slots(self) -> int:
+        return MAX_CONNECTIONS - len(self.exchanges)
 
     def close(self) -> None:
         """Stop listening, and abort all open connections."""

@@ -14,7 +14,7 @@ FORM = "NAME=REPLICATION or NAME=REPLICATION:CONSISTENCY, such as carts=gossip:c
 FIELDS = ("replication", "consistency", "replicas", "options")
 
 
-def wishes_from(value: object, source: str) -> dict[str, dict[str, Any]]:
+def parse_keyspace_tables(value: object, source: str) -> dict[str, dict[str, Any]]:
     """Convert either form to a table of settings for each keyspace name. Raises `SettingsError`."""
     if isinstance(value, str):
         return _from_words(value.split(","), source)
@@ -67,13 +67,13 @@ def _table(name: str, table: object, source: str) -> dict[str, Any]:
     return dict(table)
 
 
-def wish(name: str, table: Mapping[str, Any], sources: Sequence[str]) -> KeyspaceSpec:
+def keyspace_spec(name: str, table: Mapping[str, Any], sources: Sequence[str]) -> KeyspaceSpec:
     """Convert a table to a spec. `sources` are the protocol plugins. Raises `SettingsError` if it
     is invalid.
     """
     from comity.protocols.plugins import with_outside
 
-    asked = KeyspaceSpec(
+    spec = KeyspaceSpec(
         name=name,
         replication=table.get("replication", "raft").lower(),
         level=table.get("consistency", "").lower(),
@@ -83,11 +83,11 @@ def wish(name: str, table: Mapping[str, Any], sources: Sequence[str]) -> Keyspac
             for option, value in table.get("options", {}).items()
         },
     )
-    protocols, troubles = with_outside(sources)
-    if troubles and asked.replication not in protocols:
-        return asked  # Its protocol may be the plugin that failed to load, which must not prevent startup.
+    protocols, load_errors = with_outside(sources)
+    if load_errors and spec.replication not in protocols:
+        return spec  # Its protocol may be the plugin that failed to load, which must not prevent startup.
     try:
-        check(protocols, asked)
+        check(protocols, spec)
     except KeyspaceError as error:
         raise SettingsError(f"configured keyspace {name!r} is invalid: {error}") from error
-    return asked
+    return spec

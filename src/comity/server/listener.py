@@ -19,20 +19,20 @@ from typing import Any, NamedTuple
 from comity.server.errors import AddressError, StartError
 
 BACKLOG = 1024
-ACCEPTED_AT_ONCE = 64
+ACCEPT_BATCH = 64
 """The most connections accepted in one callback, so that other work is not starved."""
-HANDSHAKES = 256
+MAX_HANDSHAKES = 256
 """The limit on concurrent TLS handshakes on one port."""
-HANDSHAKE_S = 5.0
+HANDSHAKE_TIMEOUT_S = 5.0
 TLS_HELLO = b"\x16"
 FULL_PAUSE_S = 0.05
-TROUBLE_PAUSE_S = 0.5
+ERROR_PAUSE_S = 0.5
 
 OWN_DESCRIPTORS = 128
 """Descriptors reserved for peer connections, the admin port, the WAL and RocksDB's non-table files."""
-LEAST_TABLES = 32
-MOST_TABLES = 512
-LEAST_CLIENTS = 16
+MIN_TABLES = 32
+MAX_TABLES = 512
+MIN_CLIENTS = 16
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -49,16 +49,16 @@ class FdBudget(NamedTuple):
     limit: int
     clients: int
     """The maximum number of client connections."""
-    tables: int = MOST_TABLES
+    tables: int = MAX_TABLES
     """The maximum number of table files that the storage engine keeps open."""
 
 
 def descriptors_for(clients: int) -> int:
     """Return the number of file descriptors that a node needs for this many clients."""
-    return OWN_DESCRIPTORS + MOST_TABLES + clients + ACCEPTED_AT_ONCE
+    return OWN_DESCRIPTORS + MAX_TABLES + clients + ACCEPT_BATCH
 
 
-def share_descriptors(clients: int) -> FdBudget:
+def allocate_descriptors(clients: int) -> FdBudget:
     """Raise the open file limit to fit `clients` connections if possible, and divide what is available.
 
     Raises `StartError` if too few descriptors remain for clients.
@@ -71,9 +71,9 @@ def share_descriptors(clients: int) -> FdBudget:
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return FdBudget(wanted, clients)
     free = soft - OWN_DESCRIPTORS
-    tables = min(MOST_TABLES, max(LEAST_TABLES, free // 4))
-    room = free - tables - min(ACCEPTED_AT_ONCE, free // 8)
-    if room < LEAST_CLIENTS:
+    tables = min(MAX_TABLES, max(MIN_TABLES, free // 4))
+    room = free - tables - min(ACCEPT_BATCH, free // 8)
+    if room < MIN_CLIENTS:
         raise StartError(
             f"the open file limit of {soft} is too low",
             f"raise it (ulimit -n, or LimitNOFILE= in systemd); {wanted} is enough for the "
@@ -86,13 +86,13 @@ def bind(address: str, what: str, option: str) -> list[socket.socket]:
     """Listen on each address of host:port; port 0 picks a free one. Raises `AddressError`."""
     host, _, port = address.rpartition(":")
     sockets: list[socket.socket] = []
-    trouble: OSError | None = None
+    last_error: OSError | None = None
     try:
         found = socket.getaddrinfo(
             host.strip("[]") or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except OSError as error:
-        found, trouble = [], error
+        found, last_error = [], error
     for family, kind, protocol, _, place in dict.fromkeys(found):
         listener = None
         try:
@@ -107,7 +107,7 @@ def bind(address: str, what: str, option: str) -> list[socket.socket]:
         except OSError as error:
             if listener is not None:
                 listener.close()
-            trouble = error
+            last_error = error
             if error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}:
                 # An unsupported address family is skipped, but any other error, such as a port in use, is
                 # fatal.
@@ -117,12 +117,12 @@ def bind(address: str, what: str, option: str) -> list[socket.socket]:
             return sockets
     for listener in sockets:
         listener.close()
-    assert trouble is not None
-    reason = trouble.strerror or os.strerror(trouble.errno or 0)
+    assert last_error is not None
+    reason = last_error.strerror or os.strerror(last_error.errno or 0)
     raise AddressError(
         f"cannot listen on the {what} port {address}: {reason}",
         f"stop the process that uses it, or choose another address with {option}",
-    ) from trouble
+    ) from last_error
 
 
 class Listener:
@@ -136,7 +136,7 @@ class Listener:
         self,
         sockets: list[socket.socket],
         connection: Callable[[], asyncio.Protocol],
-        room: Callable[[], int],
+        free_slots: Callable[[], int],
         note: Callable[..., None],
         tls: Callable[[], ssl.SSLContext] | None = None,
         optional: bool = False,
@@ -148,7 +148,7 @@ class Listener:
         self._tls = tls
         self._optional = optional
         self._connection = connection
-        self._room = room
+        self._free_slots = free_slots
         self._note = note
         self._pause: asyncio.TimerHandle | None = None
         self._listen()
@@ -163,16 +163,16 @@ class Listener:
         for listener in self.sockets:
             self.loop.add_reader(listener, self._accept, listener)
 
-    def _rest(self, pause_s: float) -> None:
+    def _pause_accepting(self, pause_s: float) -> None:
         """Stop accepting for a while, to avoid a busy loop."""
         for listener in self.sockets:
             self.loop.remove_reader(listener)
         self._pause = self.loop.call_later(pause_s, self._listen)
 
     def _accept(self, listener: socket.socket) -> None:
-        for _ in range(ACCEPTED_AT_ONCE):
-            if self._room() <= len(self.opening):
-                self._rest(FULL_PAUSE_S)
+        for _ in range(ACCEPT_BATCH):
+            if self._free_slots() <= len(self.opening):
+                self._pause_accepting(FULL_PAUSE_S)
                 return
             try:
                 accepted, _ = listener.accept()
@@ -180,10 +180,10 @@ class Listener:
                 return
             except OSError as error:
                 self._note("connections are not accepted for now", port=self.port, error=error.strerror)
-                self._rest(TROUBLE_PAUSE_S)
+                self._pause_accepting(ERROR_PAUSE_S)
                 return
             accepted.setblocking(False)
-            if self._tls is not None and len(self.opening) >= HANDSHAKES:
+            if self._tls is not None and len(self.opening) >= MAX_HANDSHAKES:
                 next(iter(self.opening)).cancel()
             opening = self.loop.create_task(self._open(accepted))
             self.opening[opening] = None
@@ -196,7 +196,7 @@ class Listener:
                 await loop.connect_accepted_socket(self._connection, accepted)
             else:
                 await loop.connect_accepted_socket(
-                    self._connection, accepted, ssl=tls(), ssl_handshake_timeout=HANDSHAKE_S
+                    self._connection, accepted, ssl=tls(), ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
                 )
         except (OSError, TimeoutError):
             accepted.close()  # The client disconnected, or its TLS handshake failed.
@@ -219,19 +219,19 @@ class Listener:
 async def _speaks_tls(accepted: socket.socket) -> bool:
     """Return True if a connection starts with a TLS handshake record, without consuming any input."""
     loop = asyncio.get_running_loop()
-    async with asyncio.timeout(HANDSHAKE_S):
-        said: asyncio.Future[None] = loop.create_future()
-        loop.add_reader(accepted, _told, said)
+    async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+        readable: asyncio.Future[None] = loop.create_future()
+        loop.add_reader(accepted, _set_ready, readable)
         try:
-            await said
+            await readable
         finally:
             loop.remove_reader(accepted)
     return accepted.recv(1, socket.MSG_PEEK) == TLS_HELLO
 
 
-def _told(said: asyncio.Future[None]) -> None:
-    if not said.done():
-        said.set_result(None)
+def _set_ready(readable: asyncio.Future[None]) -> None:
+    if not readable.done():
+        readable.set_result(None)
 
 
 class PendingConnections:
@@ -240,9 +240,9 @@ class PendingConnections:
     A new connection at the limit evicts the oldest, so idle connections cannot lock others out.
     """
 
-    def __init__(self, most: int, patience_s: float) -> None:
-        self.most = most
-        self.patience_s = patience_s
+    def __init__(self, capacity: int, timeout_s: float) -> None:
+        self.capacity = capacity
+        self.timeout_s = timeout_s
         self._timers: dict[asyncio.Transport, asyncio.TimerHandle] = {}
 
     def __len__(self) -> int:
@@ -250,10 +250,10 @@ class PendingConnections:
 
     def add(self, transport: asyncio.Transport) -> None:
         """Track a new connection and start its timeout."""
-        if len(self._timers) >= self.most:
+        if len(self._timers) >= self.capacity:
             self._expire(next(iter(self._timers)))
         loop = asyncio.get_running_loop()
-        self._timers[transport] = loop.call_later(self.patience_s, self._expire, transport)
+        self._timers[transport] = loop.call_later(self.timeout_s, self._expire, transport)
 
     def remove(self, transport: asyncio.Transport) -> None:
         """Stop tracking a connection that has completed its handshake or request, or has closed."""

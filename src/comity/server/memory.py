@@ -5,15 +5,15 @@ from __future__ import annotations
 import ctypes
 import gc
 
-KEPT_BYTES = 64 << 20
+TRIM_THRESHOLD_BYTES = 64 << 20
 """The amount of freed memory that malloc keeps instead of returning it to the system."""
-MAPPED_BYTES = 32 << 20
+MMAP_THRESHOLD_BYTES = 32 << 20
 """The smallest allocation that gets its own mmap. This is the largest value that glibc allows."""
 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
 
 
-def settle_memory() -> None:
+def tune_gc() -> None:
     """Freeze the objects created at startup and make collections rare, because each one pauses the loop."""
     gc.collect()
     gc.freeze()
@@ -26,5 +26,5 @@ def keep_freed_memory() -> None:
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:  # Only some allocators have mallopt.
-        mallopt(_TRIM_THRESHOLD, KEPT_BYTES)
-        mallopt(_MMAP_THRESHOLD, MAPPED_BYTES)
+        mallopt(_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
+        mallopt(_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)

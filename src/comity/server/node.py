@@ -25,15 +25,15 @@ from comity.server.bootstrap_wait import hold_until_members_are_known
 from comity.server.certificates import NODE, Identity
 from comity.server.cluster_key import ClusterKeyFile
 from comity.server.config import ServerConfig
-from comity.server.datadir import Bootstrap, DataDirectory, beginning
+from comity.server.datadir import Bootstrap, DataDirectory, read_bootstrap
 from comity.server.driver import AsyncioDriver
-from comity.server.encryption import DataKeys, is_sealed, outer_key
+from comity.server.encryption import DataKeys, is_encrypted, load_master_key
 from comity.server.errors import CorruptDataError, DataDirectoryError, SettingsError, StartError
 from comity.server.headroom import Headroom
-from comity.server.listener import MOST_TABLES, bind, share_descriptors
-from comity.server.memory import keep_freed_memory, settle_memory
+from comity.server.listener import MAX_TABLES, allocate_descriptors, bind
+from comity.server.memory import keep_freed_memory, tune_gc
 from comity.server.notifier import AlertNotifier
-from comity.server.resources import resources_of
+from comity.server.resources import resource_reader
 from comity.server.tls import CERTIFICATE, Tls
 from comity.server.tracing import Exporter
 from comity.server.wal_files import NoFiles, WalFiles
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from comity.store.engines import Engine
     from comity.store.engines.rocksdb import RocksEngine
 
-ADMIN_AFTER_S = 1.0
+MAX_ADMIN_DELAY_S = 1.0
 """The admin port starts once the node is ready, or after this time. Its slow imports would delay clients."""
 
 SWITCH_INTERVAL_S = 0.0005
@@ -58,7 +58,7 @@ class Node:
     def __init__(self, settings: ServerConfig, note: Callable[..., None]) -> None:
         self.settings = settings
         self.note = note
-        self.shell: AsyncioDriver | None = None
+        self.driver: AsyncioDriver | None = None
         self.building = False
         """True while the host is being built from the data on disk, and after that has failed."""
         self.redis_port = 0
@@ -67,15 +67,15 @@ class Node:
         self.admin_port = 0
         self._directory: DataDirectory | None = None
         self._engine: Engine | None = None
-        self._tables: RocksEngine | None = None
+        self._rocksdb: RocksEngine | None = None
         self._notifier: AlertNotifier | None = None
         self._admin: Any = None
-        self._open_tables = MOST_TABLES
+        self._open_tables = MAX_TABLES
         self._tls: Tls | None = None
         self._keys: DataKeys | None = None
         self._bootstrap_wait: asyncio.Task[None] | None = None
-        self._watching: asyncio.Task[None] | None = None
-        self._bound: list[socket.socket] = []
+        self._key_watcher: asyncio.Task[None] | None = None
+        self._admin_sockets: list[socket.socket] = []
 
     async def open(self, *, listen: bool = True) -> AsyncioDriver:
         """Recover the data directory, start the host and, with `listen`, open the ports. Raises
@@ -83,9 +83,9 @@ class Node:
         """
         settings = self.settings
         if settings.engine != "memory":
-            settings = settings.since(beginning(settings.data, settings.node))
-            given = self.settings.numbers()
-            if given and given != settings.numbers():
+            settings = settings.with_bootstrap(read_bootstrap(settings.data, settings.node))
+            given = self.settings.member_ids()
+            if given and given != settings.member_ids():
                 # The members of an existing cluster are changed with `comity member`.
                 self.note("members of the settings are for a new node only", given=given)
         config = settings.host_config(__version__)
@@ -98,15 +98,15 @@ class Node:
             self._tls.watch()
         if settings.encryption_key and not os.path.exists(settings.data):
             # Check the key before creating a directory that would need it.
-            outer_key(settings.encryption_key)
+            load_master_key(settings.encryption_key)
         secret = ClusterKeyFile(settings.key_path())
-        files, journal = self._recover(config, settings.beginning(), settings.reserve_bytes if listen else 0)
+        files, journal = self._recover(config, settings.bootstrap(), settings.reserve_bytes if listen else 0)
         if self._directory is not None:
-            secret.keep_in(self._directory.path)
+            secret.use_directory(self._directory.path)
             config = msgspec.structs.replace(
-                config, directory=self._directory.name, bounds=self._directory.fit(config.bounds)
+                config, directory=self._directory.name, bounds=self._directory.fit_limits(config.bounds)
             )
-        if listen and not secret.given:
+        if listen and not secret.configured:
             cluster_key = secret.text or secrets.token_hex(32)
             config = msgspec.structs.replace(config, cluster_key=cluster_key)
         path = settings.audit_path() if listen else ""
@@ -121,47 +121,47 @@ class Node:
         path = self._directory.path if self._directory is not None else ""
         hooks = DriverHooks(
             cpu_time_ns=time.process_time_ns,
-            resources=resources_of(path, lambda: self._tls.ends_s if self._tls is not None else 0),
+            resources=resource_reader(path, lambda: self._tls.expires_s if self._tls is not None else 0),
             send_alert=self._send_alert,
         )
         host = self._build(config, journal, files, hooks)
         headroom = None
-        if (tables := self._tables) is not None:
+        if (tables := self._rocksdb) is not None:
             headroom = Headroom(path, lambda: tables.headroom_bytes() + host.jobs.pending_bytes)
         addresses = {each.node: each.peer for each in settings.membership() if each.peer}
-        shell = self.shell = AsyncioDriver(
+        driver = self.driver = AsyncioDriver(
             host, files, host.context.note, settings.peer, secret, self._tls, audit, headroom, addresses
         )
         if listen:
-            self._notifier = AlertNotifier(config.cluster, shell)
-            Exporter(config.cluster, shell).start()
-            self.peer_port = shell.peers.listen(settings.peer)
-            self.redis_port = shell.clients.listen(settings.redis, self._tls)
+            self._notifier = AlertNotifier(config.cluster, driver)
+            Exporter(config.cluster, driver).start()
+            self.peer_port = driver.peers.listen(settings.peer)
+            self.redis_port = driver.clients.listen(settings.redis, self._tls)
             if settings.cluster_address:
-                self.cluster_port = shell.clients.listen_to_cluster(settings.cluster_address)
+                self.cluster_port = driver.clients.listen_to_cluster(settings.cluster_address)
             if settings.admin:
-                self._bound = bind(settings.admin, "admin", "--admin")
+                self._admin_sockets = bind(settings.admin, "admin", "--admin")
         self._bootstrap_wait = hold_until_members_are_known(host)
-        shell.start()
+        driver.start()
         if tables is not None:
             host.reclaimer.attach(tables)
         if self._keys is not None:
-            self._watching = asyncio.get_running_loop().create_task(self._keys.watch(self.note))
-        return shell
+            self._key_watcher = asyncio.get_running_loop().create_task(self._keys.watch(self.note))
+        return driver
 
     def _send_alert(self, urls: str, body: bytes, done: Callable[[bool], None]) -> None:
         """Send an alert notification, unless this node is embedded and so has no notifier."""
         if self._notifier is not None:
-            self._notifier.tell(urls, body, done)
+            self._notifier.notify(urls, body, done)
 
     def _build(
         self, config: HostConfig, journal: WriteAheadLog, files: WalFiles | NoFiles, hooks: DriverHooks | None
     ) -> Host:
         settings = self.settings
         self._engine = self._open_engine(files)
-        protocols, troubles = with_outside(settings.protocol)
-        for trouble in troubles:
-            self.note("protocol failed to load", reason=trouble)
+        protocols, load_errors = with_outside(settings.protocol)
+        for load_error in load_errors:
+            self.note("protocol failed to load", reason=load_error)
         self.building = True
         try:
             host = Host(
@@ -185,13 +185,13 @@ class Node:
         self.building = False
         return host
 
-    def read(self, hooks: DriverHooks | None = None) -> Host:
+    def open_offline(self, hooks: DriverHooks | None = None) -> Host:
         """Recover the data directory into a host without an I/O driver. Raises `StartError`; call `close`
         later.
         """
-        settings = self.settings.since(beginning(self.settings.data, self.settings.node))
+        settings = self.settings.with_bootstrap(read_bootstrap(self.settings.data, self.settings.node))
         config = settings.host_config(__version__)
-        files, journal = self._recover(config, settings.beginning(), 0)
+        files, journal = self._recover(config, settings.bootstrap(), 0)
         try:
             return self._build(config, journal, files, hooks)
         finally:
@@ -212,30 +212,30 @@ class Node:
                 f"issue a certificate for this node with `comity certs issue {wanted.name}=HOST`",
             )
 
-    async def serving(self) -> None:
+    async def wait_until_ready(self) -> None:
         """Wait until this node can serve every keyspace, or has failed."""
-        assert self.shell is not None
-        host = self.shell.host
+        assert self.driver is not None
+        host = self.driver.host
         began = time.monotonic()
-        while not host.health()[0] and not self.shell.ended.is_set():
+        while not host.health()[0] and not self.driver.ended.is_set():
             await asyncio.sleep(0.002 if time.monotonic() - began < 2 else 0.1)
 
     async def open_admin(self) -> None:
         """Serve the admin port, which `open` has bound. Its slow imports run in a thread."""
-        if not self._bound:
+        if not self._admin_sockets:
             return
-        assert self.shell is not None
+        assert self.driver is not None
         await asyncio.get_running_loop().run_in_executor(None, importlib.import_module, "comity.server.admin")
         from comity.server.admin import AdminPort
 
-        self._admin = AdminPort(self.shell, self._bound, self._tls, self.settings.admin_hosts)
+        self._admin = AdminPort(self.driver, self._admin_sockets, self._tls, self.settings.admin_hosts)
         self.admin_port = self._admin.server.listener.port
-        self._bound = []
+        self._admin_sockets = []
 
     def _fit_descriptors(self, config: HostConfig) -> HostConfig:
         """Lower the client limit if the open file limit is too small for it."""
         wanted = config.bounds.connections
-        limit, clients, self._open_tables = share_descriptors(wanted)
+        limit, clients, self._open_tables = allocate_descriptors(wanted)
         if clients == wanted:
             return config
         self.note(
@@ -257,15 +257,15 @@ class Node:
         directory = self._directory = DataDirectory(self.settings.data, config.cluster, config.node, began)
         if self.settings.encryption_key:
             self._keys = DataKeys(directory.path, self.settings.encryption_key, created=directory.created)
-        elif is_sealed(directory.path):
+        elif is_encrypted(directory.path):
             raise DataDirectoryError(f"{directory.path} is encrypted", "pass its key with --encryption-key")
         try:
             segments = directory.segments()
-            journal = WriteAheadLog.recover(segments, directory.written(), self.cipher())
+            journal = WriteAheadLog.recover(segments, directory.durable_sequence(), self.cipher())
         except TruncatedLog as error:
-            raise directory.cut_short(error.name, error.reason) from error
+            raise directory.truncation_error(error.name, error.reason) from error
         except CorruptLog as error:
-            raise directory.corrupt(error.name, error.offset, error.reason) from error
+            raise directory.corruption_error(error.name, error.offset, error.reason) from error
         sizes = dict(segments)
         for name, valid in journal.truncations:
             torn = sizes[name][valid:].rstrip(b"\0")
@@ -290,50 +290,53 @@ class Node:
         assert self._directory is not None
         while True:
             try:
-                engine = self._tables = RocksEngine(
+                engine = self._rocksdb = RocksEngine(
                     self._directory.state_path, self.settings.block_cache_bytes, open_tables=self._open_tables
                 )
                 return engine if self._keys is None else EncryptedEngine(engine, self._keys.cipher())
             except EngineError as error:
-                if not error.full or not files.spare(0, error.what):
+                if not error.full or not files.release_ballast(0, error.what):
                     raise DataDirectoryError(str(error)) from error
 
     async def ended(self) -> None:
         """Wait until the node has stopped or failed."""
-        assert self.shell is not None
-        await self.shell.ended.wait()
+        assert self.driver is not None
+        await self.driver.ended.wait()
 
     async def stop(self) -> None:
         """Shut down gracefully within `stop_timeout_s`: transfer leadership and make the state durable."""
-        assert self.shell is not None
-        self.shell.stop()
+        assert self.driver is not None
+        self.driver.stop()
         try:
-            await asyncio.wait_for(self.shell.ended.wait(), self.settings.stop_timeout_s)
+            await asyncio.wait_for(self.driver.ended.wait(), self.settings.stop_timeout_s)
         except TimeoutError:
             self.note("the graceful stop took too long; stopping at once, nothing acknowledged is lost")
 
     async def close(self) -> None:
         """Release all resources, even after a failed or partial `open`."""
-        for listener in self._bound:
+        for listener in self._admin_sockets:
             listener.close()
         if self._tls is not None:
             self._tls.close()
-        if self._watching is not None:
-            self._watching.cancel()
+        if self._key_watcher is not None:
+            self._key_watcher.cancel()
         if self._bootstrap_wait is not None:
             self._bootstrap_wait.cancel()
         if self._admin is not None:
             self._admin.close()
-        if self.shell is not None:
-            await self.shell.close()
-        if self._engine is not None and (self.shell is None or self.shell.settled):
+        if self.driver is not None:
+            await self.driver.close()
+        if self._engine is not None and (self.driver is None or self.driver.workers_stopped):
             self._engine.close()
         if self._directory is not None:
             self._directory.close()
 
 
 def serve(
-    settings: ServerConfig, note: Callable[..., None], ready: Callable[[Node], None], leash: int | None = None
+    settings: ServerConfig,
+    note: Callable[..., None],
+    ready: Callable[[Node], None],
+    parent_fd: int | None = None,
 ) -> None:
     """Run a node until SIGINT or SIGTERM, calling `ready` once it serves. Raises `StartError`.
 
@@ -350,9 +353,9 @@ def serve(
         """Run the node. Return True if it failed and should restart with only its Byzantine keyspaces."""
         node = Node(settings, note)
         # A Byzantine node in the metadata group can make this node fail, again at every start.
-        retreats = settings.charters and settings.engine != "memory" and not settings.charters_only
+        can_fall_back = settings.charters and settings.engine != "memory" and not settings.charters_only
         try:
-            shell = await node.open()
+            driver = await node.open()
             loop = asyncio.get_running_loop()
             stopping: list[asyncio.Task[None]] = []
 
@@ -362,18 +365,20 @@ def serve(
 
             for number in (signal.SIGINT, signal.SIGTERM):
                 loop.add_signal_handler(number, on_signal)
-            if leash is not None:
-                loop.add_reader(leash, _on_leash, leash, on_signal)
-            watcher = loop.create_task(_watch(node, ready))
+            if parent_fd is not None:
+                loop.add_reader(parent_fd, _on_parent_fd_readable, parent_fd, on_signal)
+            watcher = loop.create_task(_announce_ready(node, ready))
             await node.ended()
             watcher.cancel()
             if stopping:
                 await stopping[0]
-            if shell.fatal is not None and (stopping or not retreats):
-                raise StartError(f"node {settings.node} failed: {shell.fatal}", "see the preceding log lines")
-            return shell.fatal is not None
+            if driver.fatal is not None and (stopping or not can_fall_back):
+                raise StartError(
+                    f"node {settings.node} failed: {driver.fatal}", "see the preceding log lines"
+                )
+            return driver.fatal is not None
         except Exception as error:
-            if not (retreats and node.building):
+            if not (can_fall_back and node.building):
                 raise
             note("node failed", reason=str(error))
             return True
@@ -385,26 +390,26 @@ def serve(
         uvloop.run(main(msgspec.structs.replace(settings, charters_only=True)))
 
 
-def _on_leash(leash: int, stop: Callable[[], None]) -> None:
-    if not os.read(leash, 4096):
-        asyncio.get_running_loop().remove_reader(leash)
+def _on_parent_fd_readable(parent_fd: int, stop: Callable[[], None]) -> None:
+    if not os.read(parent_fd, 4096):
+        asyncio.get_running_loop().remove_reader(parent_fd)
         stop()
 
 
 async def _stop(node: Node) -> None:
     await node.stop()
-    assert node.shell is not None
-    node.shell.ended.set()
+    assert node.driver is not None
+    node.driver.ended.set()
 
 
-async def _watch(node: Node, ready: Callable[[Node], None]) -> None:
+async def _announce_ready(node: Node, ready: Callable[[Node], None]) -> None:
     """Call `ready` once the node serves. If that takes long, start the admin port first, for diagnosis."""
-    assert node.shell is not None
-    serving = asyncio.ensure_future(node.serving())
-    await asyncio.wait({serving}, timeout=ADMIN_AFTER_S)
-    if not node.shell.ended.is_set():
+    assert node.driver is not None
+    serving = asyncio.ensure_future(node.wait_until_ready())
+    await asyncio.wait({serving}, timeout=MAX_ADMIN_DELAY_S)
+    if not node.driver.ended.is_set():
         await node.open_admin()
     await serving
-    if not node.shell.ended.is_set():
+    if not node.driver.ended.is_set():
         ready(node)
-        settle_memory()
+        tune_gc()

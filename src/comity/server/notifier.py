@@ -24,12 +24,12 @@ FAILURES = (OSError, HTTPException, smtplib.SMTPException, ValueError)
 class AlertNotifier:
     """Delivers alert notifications on its own thread, so that a slow receiver blocks nothing else."""
 
-    def __init__(self, cluster: str, shell: HostLoop) -> None:
+    def __init__(self, cluster: str, driver: HostLoop) -> None:
         self.cluster = cluster
-        self.shell = shell
-        self._worker = Worker(shell.loop, "comity-alerts")
+        self.driver = driver
+        self._worker = Worker(driver.loop, "comity-alerts")
 
-    def tell(self, addresses: str, message: bytes, done: Callable[[bool], None]) -> None:
+    def notify(self, addresses: str, message: bytes, done: Callable[[bool], None]) -> None:
         """Send an alert to the space-separated `addresses`, then call `done` with whether any delivery
         worked.
         """
@@ -38,17 +38,17 @@ class AlertNotifier:
 
         def work() -> None:
             for address in wanted:
-                if failure := self._try(address, message):
+                if failure := self._send_with_retries(address, message):
                     failures[urlsplit(address).hostname or ""] = failure
 
         def worked(error: BaseException | None) -> None:
             for host, failure in failures.items():
-                self.shell.note("alert failed to be told", to=host, error=failure)
-            self.shell.tell(done, error is None and len(failures) < len(wanted))
+                self.driver.note("alert failed to be told", to=host, error=failure)
+            self.driver.deliver(done, error is None and len(failures) < len(wanted))
 
         self._worker.submit(work, worked)
 
-    def _try(self, address: str, message: bytes) -> str:
+    def _send_with_retries(self, address: str, message: bytes) -> str:
         """Deliver an alert to one address. Return the last error, or "" on success."""
         failure = ""
         for attempt in range(ATTEMPTS):

@@ -19,16 +19,16 @@ class PeerAuthenticator:
 
     def __init__(
         self,
-        shell: HostLoop,
+        driver: HostLoop,
         secret: ClusterKeyFile,
         advertised: str,
         tls: Tls | None,
         addresses: Mapping[int, str],
     ) -> None:
-        self.shell = shell
+        self.driver = driver
         self.tls = tls
         self.secret = secret
-        config = shell.host.config
+        config = driver.host.config
         own = next((member for member in config.members if member.node == config.node), None)
         self.node = config.node
         self.frame_bytes = config.bounds.frame_bytes
@@ -36,24 +36,24 @@ class PeerAuthenticator:
         self._hello = Hello(
             cluster=config.cluster,
             node=config.node,
-            incarnation=shell.host.incarnation,
+            incarnation=driver.host.incarnation,
             peer=own.peer if own is not None else advertised,
             redis=own.redis if own is not None else "",
             directory=config.directory,
             invitation=config.invitation,
         )
-        self.told = dict(addresses)
+        self.configured_addresses = dict(addresses)
         """Each peer's address in the current settings, tried when its address in the membership fails."""
-        self.shown: dict[int, str] = {}
+        self.authenticated: dict[int, str] = {}
         """The peers that have proved the cluster key, each with its data directory ID."""
         self.dropped = 0
         """The number of frames dropped because the peer's connection was down or full."""
-        self._refusals: dict[int, str] = {}
+        self._rejections: dict[int, str] = {}
         """The reason for each peer's last rejection of this node, until it accepts a connection."""
 
     def hello(self, nonce: bytes = b"", asks: bytes = b"") -> Hello:
         """Return the first handshake message of an outgoing connection."""
-        formats = self.shell.host.peers.own_formats
+        formats = self.driver.host.peers.own_formats
         return msgspec.structs.replace(self._hello, nonce=nonce, asks=asks, formats=formats)
 
     def check(self, hello: Hello) -> None:
@@ -65,55 +65,55 @@ class PeerAuthenticator:
         if hello.node < 1:
             raise FrameError("node IDs start at 1")
 
-    def needs_key(self, node: int, hello: Hello | None = None) -> str:
+    def missing_key_error(self, node: int, hello: Hello | None = None) -> str:
         """Return why a peer without the cluster key must be rejected, or "" if it may be verified
         by address.
         """
-        if self.secret.given:
+        if self.secret.configured:
             return f"node {node} presented no cluster key; start it with --cluster-key-file or --secrets"
-        if not self.shown.get(node):
+        if not self.authenticated.get(node):
             return ""
-        peers = self.shell.host.peers
+        peers = self.driver.host.peers
         forgotten = peers.objection(node, hello.incarnation, hello.directory) if hello is not None else ""
         return forgotten or (
             f"node {node} no longer presents the cluster key; copy the file cluster.key "
             "from the data directory of another member into its own"
         )
 
-    def adopt(self, text: str) -> None:
+    def save_cluster_key(self, text: str) -> None:
         """Save the key that the cluster has agreed on, and start using it once it is durable."""
         secret = self.secret
-        if secret.given or secret.text == text:
+        if secret.configured or secret.text == text:
             return
 
         def kept(error: BaseException | None) -> None:
             if error is None:
                 secret.text = text
-                self.shell.note("the cluster's key is known", file=secret.path)
+                self.driver.note("the cluster's key is known", file=secret.path)
             else:
-                self.shell.note("the cluster's key cannot be kept", file=secret.path, error=str(error))
+                self.driver.note("the cluster's key cannot be kept", file=secret.path, error=str(error))
 
         if secret.path:
-            self.shell.work(lambda: secret.write(text), kept)
+            self.driver.run_in_thread(lambda: secret.write(text), kept)
         else:
             kept(None)
 
-    def up(self, peer: int, formats: Formats) -> None:
+    def on_link_up(self, peer: int, formats: Formats) -> None:
         """Tell the host that the connection to a peer is established."""
-        self._refusals.pop(peer, None)
-        self.shell.tell(self.shell.host.peers.link_up, peer, formats)
+        self._rejections.pop(peer, None)
+        self.driver.deliver(self.driver.host.peers.link_up, peer, formats)
 
-    def down(self, peer: int, refused: bool) -> None:
+    def on_link_down(self, peer: int, refused: bool) -> None:
         """Tell the host that the connection to a peer broke or could not be opened."""
-        self.shell.tell(self.shell.host.peers.link_down, peer, refused)
+        self.driver.deliver(self.driver.host.peers.link_down, peer, refused)
 
-    def refused_by(self, peer: int, reason: str) -> None:
+    def on_rejected(self, peer: int, reason: str) -> None:
         """Report that a peer rejected this node's connection, or failed to authenticate."""
-        if self._refusals.get(peer) != reason:  # Log each reason once, not at every reconnect.
-            self._refusals[peer] = reason
+        if self._rejections.get(peer) != reason:  # Log each reason once, not at every reconnect.
+            self._rejections[peer] = reason
             planned = {"planned": True} if reason == not_added(self.node, peer) else {}
-            self.shell.note("peer refused the link", peer=peer, reason=reason, **planned)
-        self.shell.tell(self.shell.host.peers.refused, peer, reason)
+            self.driver.note("peer refused the link", peer=peer, reason=reason, **planned)
+        self.driver.deliver(self.driver.host.peers.refused, peer, reason)
 
 
 def not_added(node: int, listener: int) -> str:

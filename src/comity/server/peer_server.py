@@ -41,16 +41,16 @@ from comity.formats.handshake import (
 from comity.node import Envelope
 from comity.server.cluster_key import ClusterKeyFile
 from comity.server.host_loop import HostLoop
-from comity.server.listener import HANDSHAKES, Listener, PendingConnections, bind, split_address
+from comity.server.listener import MAX_HANDSHAKES, Listener, PendingConnections, bind, split_address
 from comity.server.peer_auth import PeerAuthenticator, not_added
-from comity.server.peer_client import DIAL_TIMEOUT_S, HANDSHAKE_S, PeerLink, tune
+from comity.server.peer_client import DIAL_TIMEOUT_S, HANDSHAKE_TIMEOUT_S, PeerLink, tune
 from comity.server.tls import Tls
 from comity.store.limits import MAX_STORED_BYTES
 
-UNPROVED_LINKS = 24
-OPENING_LINKS = 8
+MAX_UNAUTHENTICATED = 24
+MAX_OPENING = 8
 """The number of connections opened at once. Each can evict an unauthenticated one, so this is kept small."""
-MESSAGES_AT_ONCE = 4096
+MAX_MESSAGES_PER_STEP = 4096
 """Larger batches of messages are delivered in pieces, so that other work can run in between."""
 
 
@@ -60,18 +60,18 @@ class Inbound(asyncio.Protocol):
     def __init__(self, port: PeerPort) -> None:
         self.port = port
         self.parser = FrameParser(HANDSHAKE_BYTES)
-        self.joiner = MessageAssembler(MAX_STORED_BYTES + port.introductions.frame_bytes)
+        self.joiner = MessageAssembler(MAX_STORED_BYTES + port.auth.frame_bytes)
         self.peer = 0
         """The peer's node ID once it is authenticated; 0 before."""
         self.transport: asyncio.Transport | None = None
         self._hello: Hello | None = None
         self._challenge: Challenge | None = None
-        self._asking: asyncio.Task[None] | None = None
+        self._verifying: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         tune(self.transport)
-        self.port.newcomers.add(self.transport)
+        self.port.pending.add(self.transport)
         self.port.inbound.add(self)
 
     def data_received(self, data: bytes) -> None:
@@ -79,37 +79,37 @@ class Inbound(asyncio.Protocol):
         try:
             frames = self.parser.feed(data)
             if self.peer:
-                self._hear([whole for frame in frames if (whole := self.joiner.join(frame))])
+                self._on_frames([whole for frame in frames if (whole := self.joiner.join(frame))])
             else:
                 for frame in frames:
-                    self._introduce(frame)
+                    self._on_handshake_frame(frame)
         except FrameError as error:
-            self._refuse(str(error))
+            self._reject(str(error))
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Clean up. The peer is responsible for reconnecting."""
         assert self.transport is not None
-        self.port.newcomers.remove(self.transport)
+        self.port.pending.remove(self.transport)
         self.port.inbound.discard(self)
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._verifying is not None:
+            self._verifying.cancel()
 
     # -- handshake
 
-    def _introduce(self, frame: list[Message]) -> None:
+    def _on_handshake_frame(self, frame: list[Message]) -> None:
         assert self.transport is not None
-        port, own = self.port, self.port.introductions
+        port, auth = self.port, self.port.auth
         if self._hello is None:
             hello = self._hello = decode_hello(frame)
-            own.check(hello)
-            if own.tls is not None and (objection := own.tls.objection(self.transport, hello.node)):
+            auth.check(hello)
+            if auth.tls is not None and (objection := auth.tls.verify_node(self.transport, hello.node)):
                 raise FrameError(objection)
             self._challenge = Challenge(
-                node=own.node,
+                node=auth.node,
                 nonce=secrets.token_bytes(NONCE_BYTES),
-                keyed=bool(own.secret.text),
+                keyed=bool(auth.secret.text),
                 sent=port.has_sent(hello.asks, hello.node),
-                formats=port.shell.host.config.formats,
+                formats=port.driver.host.config.formats,
             )
             self.transport.write(encode_challenge(self._challenge))
             return
@@ -118,32 +118,34 @@ class Inbound(asyncio.Protocol):
         hello, challenge, self._challenge = self._hello, self._challenge, None
         proof = decode_proof(frame)
         if not challenge.keyed or not proof:
-            self._asking = port.shell.loop.create_task(self._ask(hello))
+            self._verifying = port.driver.loop.create_task(self._verify_by_address(hello))
             return
-        if not hmac.compare_digest(proof, prove(own.secret.key, DIALLER, hello, challenge)):
+        if not hmac.compare_digest(proof, prove(auth.secret.key, DIALLER, hello, challenge)):
             raise FrameError(
-                f"node {hello.node} has a different cluster key than node {own.node}; copy "
+                f"node {hello.node} has a different cluster key than node {auth.node}; copy "
                 "cluster.key from a member's data directory, or start both with the same "
                 "--cluster-key-file"
             )
-        own.shown[hello.node] = hello.directory
-        self._welcome(hello, encode_proof(prove(own.secret.key, LISTENER, hello, challenge)))
+        auth.authenticated[hello.node] = hello.directory
+        self._accept(hello, encode_proof(prove(auth.secret.key, LISTENER, hello, challenge)))
 
-    async def _ask(self, hello: Hello) -> None:
+    async def _verify_by_address(self, hello: Hello) -> None:
         """Authenticate a peer by calling back its listed address, because one side has no cluster key."""
         try:
-            reason = self.port.introductions.needs_key(hello.node, hello) or await self.port.asked(hello)
+            reason = self.port.auth.missing_key_error(hello.node, hello) or await self.port.verify_by_address(
+                hello
+            )
             if reason:
                 raise FrameError(reason)
-            self._welcome(hello, encode_proof(b""))
+            self._accept(hello, encode_proof(b""))
         except FrameError as error:
-            self._refuse(str(error))
+            self._reject(str(error))
 
-    def _welcome(self, hello: Hello, proof: bytes) -> None:
+    def _accept(self, hello: Hello, proof: bytes) -> None:
         assert self.transport is not None
-        shell = self.port.shell
-        refusal = shell.tell(
-            shell.host.peers.introduced,
+        driver = self.port.driver
+        refusal = driver.deliver(
+            driver.host.peers.introduced,
             hello.node,
             hello.peer,
             hello.incarnation,
@@ -155,56 +157,57 @@ class Inbound(asyncio.Protocol):
             return  # This node has failed.
         if refusal:
             raise FrameError(refusal)
-        self.port.newcomers.remove(self.transport)
+        self.port.pending.remove(self.transport)
         self.peer = hello.node
-        self.parser = FrameParser(max(MAX_FRAME_BYTES, self.port.introductions.frame_bytes + PART_BYTES))
+        self.parser = FrameParser(max(MAX_FRAME_BYTES, self.port.auth.frame_bytes + PART_BYTES))
         self.transport.write(proof)
         if (link := self.port.links.get(self.peer)) is not None:
-            link.peer_is_there()
+            link.retry_now()
 
-    def _refuse(self, reason: str) -> None:
+    def _reject(self, reason: str) -> None:
         assert self.transport is not None
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._verifying is not None:
+            self._verifying.cancel()
         self.port.refused += 1
         node = self._hello.node if self._hello is not None else 0
-        planned = {"planned": True} if reason == not_added(node, self.port.introductions.node) else {}
-        self.port.shell.note("peer link refused", peer=node, reason=reason, **planned)
+        planned = {"planned": True} if reason == not_added(node, self.port.auth.node) else {}
+        self.port.driver.note("peer link refused", peer=node, reason=reason, **planned)
         self.transport.write(encode_rejection(reason))
         self.transport.close()
 
     # -- after the handshake
 
-    def _hear(self, frames: list[list[Message]]) -> None:
+    def _on_frames(self, frames: list[list[Message]]) -> None:
         if not frames:
             return
-        shell = self.port.shell
-        if sum(map(len, frames)) <= MESSAGES_AT_ONCE:
-            shell.tell(self._pass_on, frames)
+        driver = self.port.driver
+        if sum(map(len, frames)) <= MAX_MESSAGES_PER_STEP:
+            driver.deliver(self._deliver, frames)
             return
         messages = [message for frame in frames for message in frame]
         pieces = [
-            messages[start : start + MESSAGES_AT_ONCE] for start in range(0, len(messages), MESSAGES_AT_ONCE)
+            messages[start : start + MAX_MESSAGES_PER_STEP]
+            for start in range(0, len(messages), MAX_MESSAGES_PER_STEP)
         ]
         assert self.transport is not None
         self.transport.pause_reading()
-        self._hear_piece(pieces[::-1])
+        self._deliver_piece(pieces[::-1])
 
-    def _hear_piece(self, pieces: list[list[Message]]) -> None:
+    def _deliver_piece(self, pieces: list[list[Message]]) -> None:
         assert self.transport is not None
         if pieces:
-            self.port.shell.tell(self._pass_on, [pieces.pop()])
-            self.port.shell.loop.call_soon(self._hear_piece, pieces)
+            self.port.driver.deliver(self._deliver, [pieces.pop()])
+            self.port.driver.loop.call_soon(self._deliver_piece, pieces)
         elif not self.transport.is_closing():
             self.transport.resume_reading()
 
-    def _pass_on(self, frames: list[list[Message]]) -> None:
-        host = self.port.shell.host
+    def _deliver(self, frames: list[list[Message]]) -> None:
+        host = self.port.driver.host
         peers = host.peers
         for frame in frames:
             host.peer_input.frame(self.peer, frame)
         if self.peer in peers.rejected and self.transport is not None and not self.transport.is_closing():
-            self._refuse(peers.rejected[self.peer])
+            self._reject(peers.rejected[self.peer])
 
 
 class PeerPort:
@@ -212,20 +215,20 @@ class PeerPort:
 
     def __init__(
         self,
-        shell: HostLoop,
+        driver: HostLoop,
         secret: ClusterKeyFile,
         advertised: str,
         tls: Tls | None = None,
         addresses: Mapping[int, str] | None = None,
     ) -> None:
-        self.shell = shell
+        self.driver = driver
         self.tls = tls
-        self.introductions = PeerAuthenticator(shell, secret, advertised, tls, addresses or {})
+        self.auth = PeerAuthenticator(driver, secret, advertised, tls, addresses or {})
         if tls is not None:
-            tls.changed.append(self._close_revoked)
+            tls.on_reload.append(self._close_revoked)
         self.links: dict[int, PeerLink] = {}
         self.inbound: set[Inbound] = set()
-        self.newcomers = PendingConnections(UNPROVED_LINKS, HANDSHAKE_S)
+        self.pending = PendingConnections(MAX_UNAUTHENTICATED, HANDSHAKE_TIMEOUT_S)
         self.refused = 0
         """The number of incoming connections rejected, such as from another cluster or version."""
         self._listener: Listener | None = None
@@ -237,8 +240,8 @@ class PeerPort:
         self._listener = Listener(
             sockets,
             lambda: Inbound(self),
-            lambda: OPENING_LINKS if tls is None else HANDSHAKES + 1,
-            self.shell.note,
+            lambda: MAX_OPENING if tls is None else MAX_HANDSHAKES + 1,
+            self.driver.note,
             (lambda: tls.peers) if tls is not None else None,
             tls is not None and tls.optional,
         )
@@ -260,29 +263,31 @@ class PeerPort:
         link = self.links.get(peer)
         return bool(nonce) and link is not None and hmac.compare_digest(link.nonce, nonce)
 
-    async def asked(self, hello: Hello) -> str:
+    async def verify_by_address(self, hello: Hello) -> str:
         """Ask the node at a peer's listed address whether it sent this hello. Return "" if so, else
         an error.
         """
         node = hello.node
-        link, own = self.links.get(node), self.introductions.node
+        link, own = self.links.get(node), self.auth.node
         if link is None:
             return not_added(node, own)
         try:
-            challenge = await asyncio.wait_for(self._ask(link.address, hello.nonce), DIAL_TIMEOUT_S)
+            challenge = await asyncio.wait_for(
+                self._request_challenge(link.address, hello.nonce), DIAL_TIMEOUT_S
+            )
         except (OSError, TimeoutError, ValueError, FrameError) as error:
             return f"node {node} presented no cluster key, and cannot be verified at {link.address}: {error}"
         if challenge.node == node and challenge.sent:
             return ""
         return f"node {node} at {link.address} did not send this handshake"
 
-    async def _ask(self, address: str, nonce: bytes) -> Challenge:
-        context = self.tls.dials if self.tls is not None else None
+    async def _request_challenge(self, address: str, nonce: bytes) -> Challenge:
+        context = self.tls.outgoing if self.tls is not None else None
         reader, writer = await asyncio.open_connection(
             *split_address(address), limit=HANDSHAKE_BYTES, ssl=context
         )
         try:
-            writer.write(encode_hello(self.introductions.hello(asks=nonce)))
+            writer.write(encode_hello(self.auth.hello(asks=nonce)))
             parser = FrameParser(HANDSHAKE_BYTES)
             while data := await reader.read(HANDSHAKE_BYTES):
                 if frames := parser.feed(data):
@@ -293,15 +298,15 @@ class PeerPort:
 
     # -- outgoing connections
 
-    def keep(self, links: dict[int, str]) -> None:
+    def set_peers(self, links: dict[int, str]) -> None:
         """Keep outgoing connections to exactly these peers, given as node ID -> address."""
         for peer, link in list(self.links.items()):
             if links.get(peer) != link.address:
-                link.end()
+                link.close()
                 del self.links[peer]
         for peer, address in links.items():
             if peer not in self.links:
-                self.links[peer] = PeerLink(self.introductions, peer, address)
+                self.links[peer] = PeerLink(self.auth, peer, address)
 
     def send(self, frames: Sequence[tuple[int, Sequence[Envelope]]]) -> None:
         """Send one frame to each listed peer. Consecutive identical frames are encoded only once."""
@@ -310,8 +315,8 @@ class PeerPort:
         for peer, envelopes in frames:
             link = self.links.get(peer)
             if link is None:
-                self.introductions.dropped += 1
-            elif link.takes(envelopes):
+                self.auth.dropped += 1
+            elif link.admit(envelopes):
                 if envelopes != before:
                     before, pieces = envelopes, frame_pieces(envelopes)
                 link.write(pieces)
@@ -321,7 +326,7 @@ class PeerPort:
         if self._listener is not None:
             self._listener.close()
         for link in self.links.values():
-            link.end()
+            link.close()
         for inbound in list(self.inbound):
             if inbound.transport is not None:
                 inbound.transport.close()

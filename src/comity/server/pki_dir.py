@@ -17,9 +17,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from comity.security.passwords import slow_hash
+from comity.security.passwords import argon2_hash
 from comity.server import certificates, tls
-from comity.server.certificates import NODE, USER, USUAL_DAYS, Identity, Signed
+from comity.server.certificates import DEFAULT_DAYS, NODE, USER, CertificatePair, Identity
 from comity.server.errors import SettingsError
 
 AUTHORITY_KEY = "ca.key"
@@ -47,7 +47,9 @@ class PkiDirectory:
     def __init__(self, path: Path) -> None:
         self.path = path
         try:
-            self.authority = Signed((path / tls.AUTHORITY).read_bytes(), (path / AUTHORITY_KEY).read_bytes())
+            self.authority = CertificatePair(
+                (path / tls.AUTHORITY).read_bytes(), (path / AUTHORITY_KEY).read_bytes()
+            )
             found = json.loads((path / ISSUED).read_text(encoding="utf-8"))
             self.cluster = str(found["cluster"])
             self.issued = [
@@ -60,7 +62,7 @@ class PkiDirectory:
                 "create one with comity init, or pass its directory as --secrets",
             ) from error
 
-    def _sign(self, who: Identity, days: int, hosts: Sequence[str]) -> Signed:
+    def _sign(self, who: Identity, days: int, hosts: Sequence[str]) -> CertificatePair:
         now = datetime.fromtimestamp(time.time(), UTC)
         signed = certificates.issue(self.authority, who, now, days, hosts)
         found = certificates.describe(signed.certificate)
@@ -73,7 +75,7 @@ class PkiDirectory:
         text = json.dumps({"cluster": self.cluster, "certificates": self.issued}, indent=1)
         write(self.path / ISSUED, text.encode())
 
-    def issue_node(self, node: int, hosts: Sequence[str], days: int = USUAL_DAYS) -> Path:
+    def issue_node(self, node: int, hosts: Sequence[str], days: int = DEFAULT_DAYS) -> Path:
         """Issue a node's certificate, and write it with the shared secrets to the node's directory. Return
         that.
         """
@@ -90,7 +92,7 @@ class PkiDirectory:
                 write(directory / name, (self.path / name).read_bytes())
         return directory
 
-    def issue_user(self, name: str, days: int = USUAL_DAYS) -> Path:
+    def issue_user(self, name: str, days: int = DEFAULT_DAYS) -> Path:
         """Issue a client certificate that authenticates as this user, and return its path."""
         signed = self._sign(Identity(self.cluster, USER, name), days, ())
         write(self.path / f"user-{name}.key", signed.key)
@@ -131,7 +133,9 @@ class PkiDirectory:
         return revoked
 
 
-def begin(path: Path, cluster: str, nodes: Mapping[int, Sequence[str]]) -> tuple[PkiDirectory, str]:
+def create_pki_directory(
+    path: Path, cluster: str, nodes: Mapping[int, Sequence[str]]
+) -> tuple[PkiDirectory, str]:
     """Create a PKI directory with an admin user. Return it and that user's password.
 
     Raises `SettingsError` if the directory already has a CA.
@@ -145,18 +149,18 @@ def begin(path: Path, cluster: str, nodes: Mapping[int, Sequence[str]]) -> tuple
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise SettingsError(f"cannot create {path}: {error.strerror}") from error
-    authority = certificates.authority(cluster, datetime.fromtimestamp(time.time(), UTC))
+    authority = certificates.create_authority(cluster, datetime.fromtimestamp(time.time(), UTC))
     password = secrets.token_urlsafe(18)
-    users = f"user default off resetpass -@all\nuser {ADMIN} on {slow_hash(password)} ~* &* +@all\n"
+    users = f"user default off resetpass -@all\nuser {ADMIN} on {argon2_hash(password)} ~* &* +@all\n"
     write(path / AUTHORITY_KEY, authority.key)
     write(path / ISSUED, json.dumps({"cluster": cluster, "certificates": []}).encode())
     write(path / tls.CLUSTER_KEY, secrets.token_hex(32).encode() + b"\n")
     write(path / tls.USERS, users.encode())
     write(path / tls.AUTHORITY, authority.certificate)
-    keeping = PkiDirectory(path)
+    pki = PkiDirectory(path)
     for node, hosts in nodes.items():
-        keeping.issue_node(node, hosts)
-    return keeping, password
+        pki.issue_node(node, hosts)
+    return pki, password
 
 
 def write(path: Path, data: bytes) -> None:

@@ -14,7 +14,7 @@ import msgspec
 from comity.server.errors import CorruptDataError
 
 NAME = "successor.json"
-ASIDE = "damaged-"
+DAMAGED_PREFIX = "damaged-"
 """The prefix of the subdirectory that keeps a damaged node's files. The node's ID follows."""
 FILES = ("wal", "state", "written", "keys.json", "audit", "identity.json")
 """The files that are moved aside. Any others in the directory stay."""
@@ -47,9 +47,9 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
         draft.replace(directory / NAME)
         sync_directory(directory)
 
-    def begin(self, directory: Path) -> None:
+    def move_old_files_aside(self, directory: Path) -> None:
         """Move the damaged files to a subdirectory. This can resume after a crash. Raises `OSError`."""
-        aside = directory / f"{ASIDE}{self.replaces}"
+        aside = directory / f"{DAMAGED_PREFIX}{self.replaces}"
         aside.mkdir(0o750, exist_ok=True)
         for name in FILES:
             if os.path.lexists(directory / name):
@@ -62,7 +62,7 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
         msgspec.structs.replace(self, begun=True).write(directory)
 
 
-def successor_in(directory: str | Path) -> Replacement | None:
+def read_replacement(directory: str | Path) -> Replacement | None:
     """Read a directory's successor.json, or return None if it has none. Raises `CorruptDataError`."""
     path = os.path.join(directory, NAME)
     if not os.path.exists(path):

@@ -10,7 +10,7 @@ from comity.node.status.cluster import Resources
 from comity.observe.process import resident_bytes
 
 
-def resources_of(path: str, ends_s: Callable[[], float]) -> Callable[[], Resources]:
+def resource_reader(path: str, ends_s: Callable[[], float]) -> Callable[[], Resources]:
     """Return a function that samples the node's resource usage.
 
     `path` is the data directory, or "" for none. `ends_s` returns the TLS certificate's expiry time, or 0.
@@ -23,7 +23,7 @@ def resources_of(path: str, ends_s: Callable[[], float]) -> Callable[[], Resourc
             disk = None
         return Resources(
             spent_ns=time.process_time_ns(),
-            lacked_ns=_lacked_ns(),
+            lacked_ns=_cpu_wait_ns(),
             memory_bytes=resident_bytes(),
             disk_bytes=disk.total if disk is not None else 0,
             disk_free_bytes=disk.free if disk is not None else 0,
@@ -33,7 +33,7 @@ def resources_of(path: str, ends_s: Callable[[], float]) -> Callable[[], Resourc
     return read
 
 
-def _lacked_ns() -> int:
+def _cpu_wait_ns() -> int:
     """Return the total time that the main thread was runnable but waiting for a CPU."""
     try:
         with open("/proc/self/schedstat", encoding="ascii") as file:

@@ -24,8 +24,8 @@ from comity.server.errors import SettingsError
 
 AUTHORITY, CERTIFICATE, KEY, REVOKED = "ca.crt", "node.crt", "node.key", "revoked.crl"
 CLUSTER_KEY, USERS = "cluster.key", "users.acl"
-LOOK_S = 1.0
-SOON_S = 21 * 86_400
+POLL_INTERVAL_S = 1.0
+EXPIRY_WARNING_S = 21 * 86_400
 """A daily warning is logged when the certificate expires within this time."""
 DAY_S = 86_400
 
@@ -41,11 +41,11 @@ class Tls:
         self.optional = optional
         self.note = note
         self.identity: Identity
-        self.ends_s = 0.0
+        self.expires_s = 0.0
         """The expiry time of this node's certificate, in Unix seconds."""
         self.revoked: frozenset[str] = frozenset()
         """The serial numbers of revoked certificates."""
-        self.changed: list[Callable[[], None]] = []
+        self.on_reload: list[Callable[[], None]] = []
         """Callbacks that run after the certificates have been reloaded."""
         self._seen: object = None
         self.clients: ssl.SSLContext
@@ -53,7 +53,7 @@ class Tls:
         self.peers: ssl.SSLContext
         """The context for the peer port, where a certificate is required."""
         self.admin: ssl.SSLContext
-        self.dials: ssl.SSLContext
+        self.outgoing: ssl.SSLContext
         """The context for outgoing peer connections."""
         self._timer: asyncio.TimerHandle | None = None
         self._warned_s = 0.0
@@ -87,9 +87,9 @@ class Tls:
             ) from error
         if found.identity is None or found.identity.kind != NODE:
             raise SettingsError(f"secrets: {self.path(CERTIFICATE)} is not a node certificate")
-        self.identity, self.ends_s, self.revoked = found.identity, found.ends.timestamp(), revoked
+        self.identity, self.expires_s, self.revoked = found.identity, found.ends.timestamp(), revoked
         self.clients, self.peers, self.admin = made
-        self.dials = dials
+        self.outgoing = dials
         self._seen = stamp
 
     def _stamp(self) -> object:
@@ -126,7 +126,7 @@ class Tls:
         names = found.get("subjectAltName", ())
         return certificates.identity_in(value for kind, value in names if kind == "URI")
 
-    def objection(self, connection: Any, node: int) -> str:
+    def verify_node(self, connection: Any, node: int) -> str:
         """Return why the other end of a transport cannot be this node ID, or "" if it can."""
         who = self.peer(connection)
         if who is None:
@@ -151,9 +151,9 @@ class Tls:
 
     def watch(self) -> None:
         """Start polling the certificate files for changes."""
-        self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+        self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self.watch()
         self._warn(time.time())
         stamp = self._stamp()
@@ -165,14 +165,14 @@ class Tls:
             self._seen = stamp  # Log the error once, and retry when the files change again.
             self.note("certificates cannot be taken up; those of before are in use", reason=str(error))
             return
-        self.note("certificates taken up", ends_s=int(self.ends_s), revoked=len(self.revoked))
-        for changed in self.changed:
+        self.note("certificates taken up", ends_s=int(self.expires_s), revoked=len(self.revoked))
+        for changed in self.on_reload:
             changed()
 
     def _warn(self, now_s: float) -> None:
-        if self.ends_s - now_s < SOON_S and now_s - self._warned_s > DAY_S:
+        if self.expires_s - now_s < EXPIRY_WARNING_S and now_s - self._warned_s > DAY_S:
             self._warned_s = now_s
-            days = int((self.ends_s - now_s) // DAY_S)
+            days = int((self.expires_s - now_s) // DAY_S)
             self.note("the certificate of this node ends soon: see comity certs renew", days=days)
 
     def close(self) -> None:

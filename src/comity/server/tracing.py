@@ -18,7 +18,7 @@ from comity.server.http_client import post_json
 from comity.server.threads import Worker
 from comity.version import __version__
 
-PAUSE_S = 1.0
+EXPORT_INTERVAL_S = 1.0
 TIMEOUT_S = 5.0
 PATH = "/v1/traces"
 INTERNAL, SERVER = 1, 2
@@ -35,44 +35,44 @@ NAMES = {
 class Exporter:
     """Periodically exports a node's spans to the collector in the setting `comity-traces-to`, if any."""
 
-    def __init__(self, cluster: str, shell: HostLoop) -> None:
+    def __init__(self, cluster: str, driver: HostLoop) -> None:
         self.cluster = cluster
-        self.shell = shell
+        self.driver = driver
         self._address = ""
         self._worker: Worker | None = None
-        self._fails = False
+        self._failing = False
         """Whether the last export failed. Only the first of consecutive failures is logged."""
 
     def start(self) -> None:
         """Start the periodic export."""
-        self.shell.host.context.settings.watch(self._configure)
-        self.shell.loop.call_later(PAUSE_S, self._send)
+        self.driver.host.context.settings.watch(self._configure)
+        self.driver.loop.call_later(EXPORT_INTERVAL_S, self._send)
 
     def _configure(self) -> None:
-        self._address = self.shell.host.context.settings.text("comity-traces-to").rstrip("/")
-        self.shell.host.context.spans.export(wanted=bool(self._address))
+        self._address = self.driver.host.context.settings.text("comity-traces-to").rstrip("/")
+        self.driver.host.context.spans.export(wanted=bool(self._address))
 
     def _send(self) -> None:
-        if self.shell.ended.is_set():
+        if self.driver.ended.is_set():
             return
-        self.shell.loop.call_later(PAUSE_S, self._send)
-        spans = self.shell.host.context.spans.take()
+        self.driver.loop.call_later(EXPORT_INTERVAL_S, self._send)
+        spans = self.driver.host.context.spans.take()
         if not spans:
             return
         if self._worker is None:
-            self._worker = Worker(self.shell.loop, "comity-traces")
+            self._worker = Worker(self.driver.loop, "comity-traces")
         if self._worker.waiting:
-            self.shell.host.context.spans.dropped += len(spans)  # The collector cannot keep up.
+            self.driver.host.context.spans.dropped += len(spans)  # The collector cannot keep up.
             return
-        address, node = self._address, str(self.shell.host.context.node)
+        address, node = self._address, str(self.driver.host.context.node)
 
         def sent(error: BaseException | None) -> None:
             if error is not None:
-                self.shell.host.context.spans.dropped += len(spans)
-                if not self._fails:
+                self.driver.host.context.spans.dropped += len(spans)
+                if not self._failing:
                     host = urlsplit(address).hostname
-                    self.shell.note("traces failed to be sent", to=host, error=f"{error}")
-            self._fails = error is not None
+                    self.driver.note("traces failed to be sent", to=host, error=f"{error}")
+            self._failing = error is not None
 
         self._worker.submit(lambda: post(address, encode(spans, self.cluster, node)), sent)
 

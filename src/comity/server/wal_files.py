@@ -18,8 +18,8 @@ from collections.abc import Sequence
 from comity.node.runtime.turn import JournalWrite
 from comity.server.ballast import BallastFile
 
-_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-_SHORT = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+_DISK_FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})
+_RESOURCE_ERRORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 """Errors from process or system limits, which do not imply a disk fault."""
 
 
@@ -31,7 +31,7 @@ class DiskFailedError(Exception):
     """The disk failed, and the state of the WAL on it is unknown."""
 
 
-ROOM_BYTES = 4 << 20
+PREALLOCATE_BYTES = 4 << 20
 """The zeros written ahead of the WAL's end. An append then changes no file metadata, so fdatasync need not
 wait for the file system's journal.
 """
@@ -57,7 +57,7 @@ class WalFiles:
         self._directory = directory
         self._mark_fd = os.open(mark, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640) if mark else -1
         self._reserve = reserve
-        self.short = ""
+        self.low_space_reason = ""
         """Why the ballast file is not at its full size; "" if it is."""
         self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         self._segment = ""
@@ -71,63 +71,65 @@ class WalFiles:
         self.sync_ns = 0
         """The duration of the last `append`, including its fdatasync."""
 
-    def append(self, order: JournalWrite) -> None:
+    def append(self, write: JournalWrite) -> None:
         """Append `write.data` to its segment and make it durable.
 
         Raises `DiskFullError` after rolling the segment back, or `DiskFailedError`.
         """
         began_ns = time.perf_counter_ns()
         try:
-            if order.segment != self._segment:
+            if write.segment != self._segment:
                 with self._resizing:
-                    self._open(order.segment)
-            if self._length + len(order.data) <= self._size:
-                self._write(order.data)
+                    self._open(write.segment)
+            if self._length + len(write.data) <= self._size:
+                self._write(write.data)
             else:
                 with self._resizing:
-                    self._write(order.data)
-                    self._size = max(self._size, self._length + len(order.data))
+                    self._write(write.data)
+                    self._size = max(self._size, self._length + len(write.data))
         except OSError as error:
-            self._refused(order, "write", error, _FULL | _SHORT)
+            self._on_write_error(write, "write", error, _DISK_FULL_ERRORS | _RESOURCE_ERRORS)
             return
         try:
             os.fdatasync(self._fd)
-            if order.creates:
+            if write.creates:
                 os.fsync(self._directory_fd)
         except OSError as error:
-            self._refused(order, "fdatasync", error, _FULL)
+            self._on_write_error(write, "fdatasync", error, _DISK_FULL_ERRORS)
             return
         if self._mark_fd >= 0:
             with contextlib.suppress(OSError):  # If this fails, the older sequence number is still valid.
-                os.pwrite(self._mark_fd, MARK % order.sequence, 0)
-        self._length += len(order.data)
+                os.pwrite(self._mark_fd, MARK % write.sequence, 0)
+        self._length += len(write.data)
         self._frames += 1
-        self._frame_bytes += len(order.data)
+        self._frame_bytes += len(write.data)
         self.sync_ns = time.perf_counter_ns() - began_ns
 
-    def _refused(self, order: JournalWrite, action: str, error: OSError, passing: frozenset[int]) -> None:
+    def _on_write_error(
+        self, write: JournalWrite, action: str, error: OSError, recoverable: frozenset[int]
+    ) -> None:
         """Roll back a failed write, and repeat it if the disk was full and ballast could be released."""
-        text = self._describe(action, order.segment, error)
-        if error.errno not in passing:
+        text = self._describe(action, write.segment, error)
+        if error.errno not in recoverable:
             raise DiskFailedError(text) from error
-        self._take_back(order.segment)
-        if error.errno not in _FULL or not self.spare(len(order.data), text):
+        self._roll_back(write.segment)
+        if error.errno not in _DISK_FULL_ERRORS or not self.release_ballast(len(write.data), text):
             raise DiskFullError(text) from error
-        self.append(order)
+        self.append(write)
 
-    def spare(self, wanted: int, reason: str) -> bool:
+    def release_ballast(self, wanted: int, reason: str) -> bool:
         """Release ballast for a write of `wanted` bytes. Return False if there is none."""
-        if self._reserve is None or not self._reserve.give(wanted):
+        if self._reserve is None or not self._reserve.shrink(wanted):
             return False
-        self.short = reason
+        self.low_space_reason = reason
         return True
 
-    def restore(self) -> None:
+    def refill_ballast(self) -> None:
         """Regrow the ballast file if the disk has space, and update `low_space_reason`."""
         if self._reserve is None or self._reserve.fill():
-            self.short = ""
-        elif not self.short:
-            self.short = f"low disk space in {self._directory}"
+            self.low_space_reason = ""
+        elif not self.low_space_reason:
+            self.low_space_reason = f"low disk space in {self._directory}"
 
     def remove(self, segments: Sequence[str]) -> None:
         """Delete obsolete segments, oldest first. Raises `DiskFailedError`.
@@ -161,19 +163,21 @@ class WalFiles:
         self._segment = ""
 
     @property
-    def wants_room(self) -> bool:
+    def needs_preallocation(self) -> bool:
         """Whether `extend` should be called."""
-        return self._fd >= 0 and self._size - self._length < ROOM_BYTES // 2 and not self.short
+        return (
+            self._fd >= 0 and self._size - self._length < PREALLOCATE_BYTES // 2 and not self.low_space_reason
+        )
 
     def extend(self) -> None:
         """Preallocate more space if little is left. Failure is harmless, since appends extend the
         file too.
         """
         with self._resizing:
-            if self.wants_room:
-                self._make_room()
+            if self.needs_preallocation:
+                self._preallocate()
 
-    def _make_room(self) -> None:
+    def _preallocate(self) -> None:
         # The kernel reports a write-back error once per open file. Use a separate one, so that an error
         # ignored here still reaches the WAL's own descriptor.
         with contextlib.suppress(OSError):
@@ -184,14 +188,14 @@ class WalFiles:
                 if large:
                     self._allocate(fd)
                 else:
-                    self._size += os.pwrite(fd, bytes(ROOM_BYTES), self._size)
+                    self._size += os.pwrite(fd, bytes(PREALLOCATE_BYTES), self._size)
                 os.fdatasync(fd)
             finally:
                 os.close(fd)
 
     def _allocate(self, fd: int) -> None:
         try:
-            os.posix_fallocate(fd, self._size, ROOM_BYTES)
+            os.posix_fallocate(fd, self._size, PREALLOCATE_BYTES)
         finally:
             # A failed fallocate may still have extended the file.
             self._size = max(self._size, os.fstat(fd).st_size)
@@ -204,8 +208,8 @@ class WalFiles:
         self._fd = fd
         self._segment = segment
         self._length = self._size = os.fstat(fd).st_size
-        if not self._length and not self.short:
-            self._make_room()
+        if not self._length and not self.low_space_reason:
+            self._preallocate()
 
     def _finish(self) -> None:
         """Durably truncate the open segment to its real length. Only the last segment may end in zeros."""
@@ -222,7 +226,7 @@ class WalFiles:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             written += more
 
-    def _take_back(self, segment: str) -> None:
+    def _roll_back(self, segment: str) -> None:
         if self._segment != segment:
             return  # The segment could not even be created.
         try:
@@ -240,20 +244,20 @@ class NoFiles:
     """A no-op replacement for `WalFiles`, for a node that stores nothing on disk."""
 
     sync_ns = 0
-    wants_room = False
-    short = ""
+    needs_preallocation = False
+    low_space_reason = ""
 
-    def spare(self, wanted: int, reason: str) -> bool:
+    def release_ballast(self, wanted: int, reason: str) -> bool:
         """Return False, because there is no ballast file."""
         return False
 
-    def restore(self) -> None:
+    def refill_ballast(self) -> None:
         """Do nothing."""
 
     def extend(self) -> None:
         """Do nothing."""
 
-    def append(self, order: JournalWrite) -> None:
+    def append(self, write: JournalWrite) -> None:
         """Discard the write."""
 
     def remove(self, segments: Sequence[str]) -> None:

@@ -11,7 +11,7 @@ from comity.checkers.models import LEVELS
 from comity.checkers.verdict import Verdict
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import Catalogue, GroupSpec
-from comity.keyspaces.creation import KeyspaceSpec, wanted_of
+from comity.keyspaces.creation import KeyspaceSpec, desired_state_of
 from comity.keyspaces.options import is_log, majority_settles
 from comity.simulator.errors import Violation, ViolationFound, Witness
 from comity.simulator.faults.injector import Nemesis
@@ -108,7 +108,7 @@ def _create_as_previous_release(cluster: Cluster) -> None:
         replicas=settings.replicas,
         options={name: str(value).lower() for name, value in options.items()},
     )
-    wanted = wanted_of(cluster.protocols, cluster.case.nodes, spec)
+    wanted = desired_state_of(cluster.protocols, cluster.case.nodes, spec)
 
     def edit(catalogue: Catalogue) -> Catalogue:
         if NAME in catalogue.keyspaces:
@@ -244,8 +244,8 @@ class Simulation:
         if reason is not None:
             return reason
         catalogue = leader.host.control.catalogue
-        if (catalogue.moves or catalogue.wishes) and not self._blocked_by_lost_replica(catalogue):
-            return f"migrations have not finished: {catalogue.moves} {catalogue.wishes}"
+        if (catalogue.migrations or catalogue.desired) and not self._blocked_by_lost_replica(catalogue):
+            return f"migrations have not finished: {catalogue.migrations} {catalogue.desired}"
         for name, leading in leader.host.directory.replicas.items():
             if leading.keyed:
                 continue

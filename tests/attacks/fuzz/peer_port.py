@@ -30,7 +30,7 @@ from comity.formats.handshake import (
     encode_rejection,
     prove,
 )
-from comity.keyspaces.catalogue import FIRST_NUMBER
+from comity.keyspaces.catalogue import FIRST_GROUP_ID
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope
 from comity.protocols import load
@@ -60,7 +60,7 @@ def recorded(protocol: str) -> tuple[tuple[int, bytes], ...]:
 
     def see(source: int, target: int, sent_ns: int, arrival_ns: int, envelopes: Sequence[Envelope]) -> None:
         for group, kind, body in envelopes:
-            if group >= FIRST_NUMBER or protocol == "raft":
+            if group >= FIRST_GROUP_ID or protocol == "raft":
                 samples = found[type(codec.decode(body)) if kind == KIND_CORE else kind]
                 if len(samples) < SAMPLES:
                     samples.append((kind, bytes(body)))

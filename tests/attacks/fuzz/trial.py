@@ -13,7 +13,7 @@ from tests.attacks.watch import Watch
 from tests.support.real_nodes import NodeProcess, Nodes, running_cluster
 from tests.support.waiting import until
 
-from comity.keyspaces.catalogue import FIRST_NUMBER
+from comity.keyspaces.catalogue import FIRST_GROUP_ID
 
 DIVERGES = frozenset({"kept-paxos"})
 """A replica of it need not hold what the others have agreed on."""
@@ -33,7 +33,7 @@ class Trial:
         self.keyspaces = [("default", 0, "raft")]
         for number, (name, protocol) in enumerate(keyspaces.items()):
             assert nodes.all[0].call("KEYSPACE", "CREATE", name, "REPLICATION", protocol) == b"OK"
-            self.keyspaces.append((name, FIRST_NUMBER + number, protocol))
+            self.keyspaces.append((name, FIRST_GROUP_ID + number, protocol))
         self.serves(nodes.all)
 
     def serves(self, nodes: Sequence[NodeProcess]) -> None:

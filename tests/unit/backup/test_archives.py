@@ -13,13 +13,13 @@ from tests.support.memory_cluster import Cluster
 
 from comity.backup.archive import Archive, expired
 from comity.backup.errors import BackupError, DamageError
-from comity.backup.format import DATA, PARTIAL, WHOLE, Name, Pack
+from comity.backup.format import DATA, PARTIAL, WHOLE, Pack, PackName
 from comity.backup.spool import Spool
 
 KEY = bytes(range(32))
 
 
-def three_moments(key: bytes) -> tuple[BackedUp, list[Name]]:
+def three_moments(key: bytes) -> tuple[BackedUp, list[PackName]]:
     cluster = Cluster(1)
     cluster.elect()
     cluster.call(1, ("SET", "before", "the snapshot"))
@@ -70,7 +70,7 @@ def test_it_takes_the_key_to_read_and_no_other_cluster_writes_there() -> None:
 
 
 def test_the_last_whole_moment_stays_however_old_it_is() -> None:
-    names = [Name("a", 1, 1, 10, WHOLE), Name("b", 1, 1, 20, WHOLE), Name("c", 1, 1, 30, PARTIAL)]
+    names = [PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 1, 20, WHOLE), PackName("c", 1, 1, 30, PARTIAL)]
     assert expired(names, 1000, "c") == names[:1]
 
 
@@ -78,11 +78,11 @@ def test_packs_wait_for_the_target_also_over_a_restart(tmp_path: Path) -> None:
     shelf = Shelf()
     shelf.trouble = "no space left"
     spool = Spool(Archive(shelf), tmp_path, 100)
-    names = [Name("run", number, 1, number, WHOLE) for number in (1, 2, 3, 4)]
+    names = [PackName("run", number, 1, number, WHOLE) for number in (1, 2, 3, 4)]
     for name in names:
         spool.add(name, Pack(1, [], None))
     assert not spool.deliver()
-    assert (spool.trouble, spool.full, spool.newest_ms) == ("no space left", True, 0)
+    assert (spool.last_error, spool.full, spool.newest_ms) == ("no space left", True, 0)
     spool.close()
     (tmp_path / str(names[2])).write_bytes(b"torn by a crash")
     shelf.trouble = ""
@@ -93,4 +93,4 @@ def test_packs_wait_for_the_target_also_over_a_restart(tmp_path: Path) -> None:
 
 
 def test_a_process_that_was_replaced_leaves_the_first_snapshots_of_the_next() -> None:
-    assert not expired([Name("a", 1, 1, 10, WHOLE), Name("b", 1, 0, 0, DATA)], 5, "a")
+    assert not expired([PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 0, 0, DATA)], 5, "a")

@@ -7,7 +7,7 @@ from tests.support.backup_cluster import held
 from tests.support.backup_setup import started
 
 from comity.backup.format import WHOLE
-from comity.backup.replay import moment_in
+from comity.backup.replay import read_restore_point
 from comity.ops.backup.restore import keyspace_notes
 
 
@@ -24,14 +24,16 @@ def with_keyspace(words):
 
 
 def restore_says(backup, name):
-    moment = moment_in(backup.archive, name)
+    moment = read_restore_point(backup.archive, name)
     return " ".join(
         keyspace_notes(backup.image(name), moment, ["k"], backup.archive.listing(), partial=False)
     )
 
 
 def share_of(backup, name):
-    return next(each for each in moment_in(backup.archive, name).shares.values() if each.group.name == "k")
+    return next(
+        each for each in read_restore_point(backup.archive, name).groups.values() if each.group.name == "k"
+    )
 
 
 @pytest.mark.parametrize("fate", ["stays down", "restarts", "unreachable for the backup"])

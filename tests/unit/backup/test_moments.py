@@ -14,11 +14,11 @@ from tests.support.byzantine_cluster import Chartered
 from tests.support.memory_cluster import Cluster
 
 from comity.backup import capture
-from comity.backup.archive import expired, spans
+from comity.backup.archive import expired, restorable_spans
 from comity.backup.errors import DamageError
 from comity.backup.format import PARTIAL, WHOLE
 from comity.backup.image import Image
-from comity.backup.replay import moment_in
+from comity.backup.replay import read_restore_point
 from comity.node import NodeLimits, Turn
 from comity.node.runtime.backup_messages import Fetch, PauseWrites, ReadSnapshot, ResumeWrites, encode
 from comity.replica import TransferLeadership
@@ -91,7 +91,7 @@ def test_a_keyspace_that_cannot_log_holds_up_nobody_and_is_named() -> None:
     backup.cluster.run(4000)
     backup.do("SET", "b", 2)
     assert not backup.once()
-    assert "keyspace lone" in backup.taker.trouble
+    assert "keyspace lone" in backup.taker.last_error
     name = max(backup.archive.listing())
     assert name.kind == PARTIAL
     assert held(backup.image(name)) == {b"lone:a": b"1", b"b": b"2"}
@@ -99,13 +99,13 @@ def test_a_keyspace_that_cannot_log_holds_up_nobody_and_is_named() -> None:
 
 def test_a_barrier_that_nobody_ends_is_given_up_after_50_ms_and_cannot_be_prolonged() -> None:
     backup = started()
-    backup.taker.greet()
+    backup.taker.poll_nodes()
     cluster, leader = backup.cluster, backup.cluster.elect()
-    assert backup.ask({str(leader): PauseWrites()}, bool) == {str(leader): True}
+    assert backup.request({str(leader): PauseWrites()}, bool) == {str(leader): True}
     client = cluster.connect(leader)
     cluster.send(leader, client, ("SET", "a", 1))
     cluster.run(49)
-    assert backup.ask({str(leader): PauseWrites()}, bool) == {str(leader): False}
+    assert backup.request({str(leader): PauseWrites()}, bool) == {str(leader): False}
     assert not cluster.received(leader, client)
     cluster.run(2)
     assert cluster.received(leader, client) == b"+OK\r\n"
@@ -151,14 +151,14 @@ def test_retention_leaves_every_moment_since_the_horizon() -> None:
         backup.do("SET", "a", number)
         names.append(backup.moment())
         if number % 3 == 0:
-            backup.taker.renew()
+            backup.taker.request_snapshots()
     backup.shelf.delete(
         [str(name) for name in expired(list(backup.archive.listing()), names[6].at_ms + 1, "run")]
     )
     assert [held(backup.image(name)) for name in names[6:]] == [
         {b"a": b"%d" % n, b"p:old": b"1"} for n in (6, 7, 8)
     ]
-    assert names[3].at_ms < spans(backup.archive.listing())[0][0] <= names[6].at_ms
+    assert names[3].at_ms < restorable_spans(backup.archive.listing())[0][0] <= names[6].at_ms
     with pytest.raises(DamageError, match="is missing"):
         backup.image(names[2])
 
@@ -257,11 +257,11 @@ def trial(seed: int) -> Counter[str]:
         if draw.random() < 0.2:
             cluster.send(1, cluster.connect(1), ("KEYSPACE", "ALTER", "a", "SHARDS", draw.randint(1, 4)))
         if draw.random() < 0.1:
-            backup.taker.renew()
+            backup.taker.request_snapshots()
         backup.once()
     seen: Counter[str] = Counter()
     for name in [name for name in backup.archive.listing() if name.kind == WHOLE]:
-        image, moment = backup.image(name), moment_in(backup.archive, name)
+        image, moment = backup.image(name), read_restore_point(backup.archive, name)
         found = held(image)
         counted = sorted(int(found[key]) for key in Busy.KEYS if key in found)
         done = max(counted, default=-1) + 1
@@ -271,7 +271,7 @@ def trial(seed: int) -> Counter[str]:
         )
         assert least <= done <= most + 1, "never was: not at that time"
         assert sum(int(found.get(key + b"$", 0)) for key in Busy.KEYS) == 0, "never was: half a transaction"
-        seen.update(moments=1, moves=bool(image.catalogue.moves), votes=bool(image.undecided))
+        seen.update(moments=1, moves=bool(image.catalogue.migrations), votes=bool(image.undecided))
     return seen
 
 
@@ -285,12 +285,14 @@ def test_moments_are_instants_during_moves_transactions_and_crashes(seeds: int) 
 
 def _believes_anybody(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
-        capture, "instant", lambda _, told, alone: max((each.end for each in told.values()), default=None)
+        capture,
+        "barrier_position",
+        lambda _, told, alone: max((each.end for each in told.values()), default=None),
     )
 
 
 def _forgets_votes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Image, "decide", lambda _: None)
+    patch.setattr(Image, "resolve_transactions", lambda _: None)
 
 
 @pytest.mark.soak

@@ -14,7 +14,7 @@ from tests.support.backup_cluster import BackedUp
 from tests.support.backup_setup import started
 from tests.support.memory_cluster import Cluster
 
-from comity.backup.restore_online import renamed
+from comity.backup.restore_online import restore_commands
 from comity.cli import recover
 from comity.cli.backup import verify
 from comity.ops.backup import recovery
@@ -42,13 +42,15 @@ def test_keys_that_a_dropped_keyspace_has_left_to_default_come_back_with_default
     backup.do("KEYSPACE", "CREATE", "k")
     backup.do("SET", "k:a", 1)
     backup.do("KEYSPACE", "DROP", "k", "KEEP")
-    assert list(renamed(backup.image(backup.moment()), "default", "old")) == [[[b"SET", b"old:k:a", b"1"]]]
+    assert list(restore_commands(backup.image(backup.moment()), "default", "old")) == [
+        [[b"SET", b"old:k:a", b"1"]]
+    ]
 
 
 def test_a_set_comes_back_in_few_commands_for_each_takes_a_lattice_as_long_as_all_of_it() -> None:
     backup = started(count=1)
     backup.do("SADD", "a", *range(1000))
-    (commands,) = renamed(backup.image(backup.moment()), "default", "old")
+    (commands,) = restore_commands(backup.image(backup.moment()), "default", "old")
     assert [(args[0], len(args) - 2) for args in commands] == [(b"DEL", 0), (b"SADD", 1000)]
 
 
@@ -91,7 +93,7 @@ def test_what_is_encrypted_is_not_written_in_the_clear_to_verify_it(
     cluster.elect()
     cluster.call(1, ("SET", "a", "a secret"))
     backup = BackedUp(cluster, bytes(32))
-    backup.taker.take()
+    backup.taker.capture()
     backup.do("SET", "b", "a secret that waits for the snapshot")
     backup.moment()
     for name, data in backup.shelf.objects.items():

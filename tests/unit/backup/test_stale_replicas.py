@@ -98,8 +98,8 @@ def test_nothing_of_a_history_that_was_lost_is_mixed_with_the_next(what: str) ->
     else:
         cluster.hosts[primary].jobs.flush_soon()
         cluster.run(1)
-        log.renew()
-        while log.renews:
+        log.request_snapshot()
+        while log.snapshot_pending:
             log.step()
     cluster.kill(primary)
     cluster.run(3000)

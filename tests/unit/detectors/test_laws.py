@@ -18,7 +18,7 @@ from comity.detectors import (
     SwimOptions,
     Update,
 )
-from comity.detectors.dissemination import News, size, times_to_send
+from comity.detectors.dissemination import UpdateBuffer, size, times_to_send
 from comity.detectors.membership import overrides
 from comity.detectors.messages import Ack, Heartbeat, Message, Nack, Ping, PingRequest
 from comity.detectors.suspicion import timeout
@@ -79,7 +79,7 @@ def test_a_suspicion_timeout_lies_between_its_bounds_and_falls_with_confirmation
 def test_a_message_carries_no_more_than_it_may_and_each_piece_is_sent_so_often(
     news: list[Update], max_bytes: int, times: int
 ) -> None:
-    buffer = News(max_bytes)
+    buffer = UpdateBuffer(max_bytes)
     for update in news:
         buffer.add(update)
     held = buffer.updates()
@@ -161,14 +161,14 @@ def test_nothing_a_peer_sends_breaks_a_detector_and_the_same_calls_give_the_same
             if what == "receive":
                 detector.receive(now_ns, node, payload)
             elif what == "wake":
-                detector.wake(now_ns)
+                detector.on_timer(now_ns)
             elif what == "heard":
-                detector.heard(now_ns, node)
+                detector.on_contact(now_ns, node)
             else:
                 assert isinstance(payload, set)
-                detector.view(now_ns, sorted(payload))
+                detector.set_members(now_ns, sorted(payload))
             detector.check()
-            trace.append((detector.take(now_ns), detector.deadline_ns, detector.suspects(now_ns)))
+            trace.append((detector.drain(now_ns), detector.deadline_ns, detector.suspects(now_ns)))
             for member in detector.members:
                 level = detector.level(now_ns, member)
                 assert 0 <= level <= 2

@@ -70,9 +70,9 @@ def test_the_window_is_exact_however_long_it_runs(samples: list[int], size: int)
 def test_before_the_first_heartbeats_the_interval_is_guessed() -> None:
     detector = phi_detector()
     assert detector.estimate(2) == (SECOND, SECOND // 4)
-    detector.wake(detector.deadline_ns)
+    detector.on_timer(detector.deadline_ns)
     assert detector.state(2) is Status.ALIVE
-    detector.wake(10 * SECOND)
+    detector.on_timer(10 * SECOND)
     assert detector.state(2) is Status.DEAD, "a member that never spoke is noticed, too"
 
 
@@ -84,8 +84,8 @@ def test_limits_follow_the_network() -> None:
         regular.receive(sequence * SECOND, 2, Heartbeat(0, sequence))
         late_ns = stream.below(2 * SECOND)
         irregular.receive(sequence * SECOND + late_ns, 2, Heartbeat(0, sequence))
-    assert regular.limits(2)[1] < 2.5 * SECOND
-    assert irregular.limits(2)[1] > 1.5 * regular.limits(2)[1]
+    assert regular.timeouts(2)[1] < 2.5 * SECOND
+    assert irregular.timeouts(2)[1] > 1.5 * regular.timeouts(2)[1]
 
 
 def test_a_very_regular_network_does_not_make_it_expect_nanoseconds() -> None:
@@ -101,7 +101,7 @@ def test_the_silence_of_a_dead_member_is_no_sample() -> None:
     for sequence in range(1, 10):
         detector.receive(sequence * SECOND, 2, Heartbeat(0, sequence))
     before = detector.estimate(2)
-    detector.wake(1000 * SECOND)
+    detector.on_timer(1000 * SECOND)
     assert detector.state(2) is Status.DEAD
     detector.receive(1001 * SECOND, 2, Heartbeat(0, 10))
     assert detector.estimate(2) == before
@@ -111,7 +111,7 @@ def test_another_life_of_a_member_starts_a_new_window() -> None:
     detector = phi_detector()
     for sequence in range(1, 50):
         detector.receive(sequence * 2 * SECOND, 2, Heartbeat(0, sequence))
-        detector.wake(sequence * 2 * SECOND)
+        detector.on_timer(sequence * 2 * SECOND)
     assert detector.estimate(2)[0] > 1.5 * SECOND
     detector.receive(100 * SECOND, 2, Heartbeat(1, 1))
     assert detector.estimate(2)[0] == SECOND
@@ -120,7 +120,7 @@ def test_another_life_of_a_member_starts_a_new_window() -> None:
 def test_other_traffic_has_no_rhythm_to_learn() -> None:
     detector = phi_detector()
     for tick in range(1, 100):
-        detector.heard(tick * SECOND // 100, 2)
+        detector.on_contact(tick * SECOND // 100, 2)
     assert detector.estimate(2)[0] == SECOND
 
 

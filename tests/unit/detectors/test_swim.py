@@ -29,14 +29,14 @@ class Alone:
         sent = []
         while self.swim.deadline_ns <= end_ns:
             self.now_ns = self.swim.deadline_ns
-            self.swim.wake(self.now_ns)
+            self.swim.on_timer(self.now_ns)
             self.swim.check()
             sent += self.taken()
         self.now_ns = end_ns
         return sent
 
     def taken(self) -> list[tuple[int, Any]]:
-        taken = self.swim.take(self.now_ns)
+        taken = self.swim.drain(self.now_ns)
         self.changes = getattr(self, "changes", []) + taken.transitions
         return [(send.peer, send.message) for send in taken.send]
 
@@ -104,7 +104,7 @@ def test_any_sign_of_life_within_the_period_keeps_it_alive(how: str) -> None:
         alone.get(helper, Nack(ping.number))
         alone.get(helper, Ack(ping.number))
     else:
-        alone.swim.heard(alone.now_ns, target)
+        alone.swim.on_contact(alone.now_ns, target)
     alone.until(end_ns)
     assert alone.swim.state(target) is ALIVE
 
@@ -225,7 +225,7 @@ def test_signs_of_life_do_not_clear_a_suspicion_of_others() -> None:
     alone = Alone()
     hear(alone, SUSPECT, 0)
     alone.get(3, Ping(5))
-    alone.swim.heard(alone.now_ns, 3)
+    alone.swim.on_contact(alone.now_ns, 3)
     assert alone.swim.state(3) is SUSPECT
 
 
@@ -385,12 +385,12 @@ def test_a_removed_member_is_forgotten() -> None:
     alone = Alone()
     hear(alone, SUSPECT, 0)
     alone.get(3, PingRequest(1, 4, True))
-    alone.swim.view(alone.now_ns, (1, 2, 5))
+    alone.swim.set_members(alone.now_ns, (1, 2, 5))
     alone.swim.check()
     assert alone.swim.members == (2, 5)
     alone.until(alone.now_ns + 30 * SECOND)
     assert [change.node for change in alone.changes if change.status is DEAD].count(3) == 0
-    alone.swim.view(alone.now_ns, ())
+    alone.swim.set_members(alone.now_ns, ())
     alone.until(alone.now_ns + 30 * SECOND)
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.placement import RANGE, divided
+from comity.placement import RANGE, initial_shards
 
 keys = st.binary(max_size=2)
 places = st.lists(st.binary(min_size=1, max_size=2), unique=True, max_size=6).map(sorted)
@@ -18,7 +18,7 @@ places = st.lists(st.binary(min_size=1, max_size=2), unique=True, max_size=6).ma
 def test_each_key_between_two_is_in_the_part_of_its_group(
     starts: list[bytes], start: bytes, end: bytes, key: bytes
 ) -> None:
-    shards = divided(RANGE, range(len(starts) + 1), starts)
+    shards = initial_shards(RANGE, range(len(starts) + 1), starts)
     parts = shards.between(start, end)
     assert (parts[0][1], parts[-1][2]) == (start, end)
     assert all(left[2] == right[1] for left, right in pairwise(parts))
@@ -28,4 +28,4 @@ def test_each_key_between_two_is_in_the_part_of_its_group(
 
 def test_there_are_as_many_groups_as_places() -> None:
     with pytest.raises(ValueError, match="need as many places"):
-        divided(RANGE, (1, 2))
+        initial_shards(RANGE, (1, 2))

@@ -7,8 +7,8 @@ import itertools
 import msgspec
 
 from comity.keyspaces.catalogue import Catalogue, GroupSpec
-from comity.keyspaces.slots import SlotRange, leading, slot_map
-from comity.placement import HASH, SLOTS, WHOLE, Shards, divided
+from comity.keyspaces.slots import SlotRange, primary_shard_map, slot_map
+from comity.placement import HASH, SLOTS, WHOLE, Shards, initial_shards
 from comity.replica import View
 
 
@@ -27,10 +27,10 @@ def catalogue(**placed: list[tuple[int, ...]]) -> Catalogue:
                 level="linearizable",
                 nodes=nodes,
                 replicas=len(nodes),
-                founders=nodes,
+                initial_nodes=nodes,
                 view=View(1, nodes),
             )
-        shards[name] = divided(HASH, numbers)
+        shards[name] = initial_shards(HASH, numbers)
     return Catalogue(format=1 << 20, keyspaces=keyspaces, shards=shards)
 
 
@@ -64,10 +64,10 @@ def test_slots_of_a_group_of_which_nobody_lives_are_the_others() -> None:
 
 def test_default_leads_and_else_the_first_by_name() -> None:
     both = catalogue(carts=[(1,), (2,)], default=[(3,), (1,)], apples=[(1,), (3,)])
-    assert leading(both) == both.shards["default"]
+    assert primary_shard_map(both) == both.shards["default"]
     shards = {**both.shards, "default": Shards(WHOLE, (b"",), (3,))}
-    assert leading(msgspec.structs.replace(both, shards=shards)) == both.shards["apples"]
-    assert leading(Catalogue()) is None
+    assert primary_shard_map(msgspec.structs.replace(both, shards=shards)) == both.shards["apples"]
+    assert primary_shard_map(Catalogue()) is None
 
 
 def test_whoever_is_asked_a_client_arrives() -> None:

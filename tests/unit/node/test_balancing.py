@@ -113,13 +113,13 @@ def test_a_shard_that_is_too_large_is_parted_and_joined_again_once_it_is_empty()
     for number in range(100):
         assert cluster.call(1, ("SET", f"o:{number}", "x" * 1000)) == b"+OK\r\n"
     cluster.run(20_000)
-    assert len(catalogue(cluster).placed()["o"].groups) > 1
+    assert len(catalogue(cluster).shard_maps()["o"].groups) > 1
     assert cluster.call(2, ("GET", "o:7")).endswith(b"x" * 1000 + b"\r\n")
     for number in range(100):
         assert cluster.call(3, ("DEL", f"o:{number}")) == b":1\r\n"
     for _ in range(25):
         cluster.run(10_000)
-        if len(catalogue(cluster).placed()["o"].groups) == 1:
+        if len(catalogue(cluster).shard_maps()["o"].groups) == 1:
             return
     pytest.fail("they are apart still")
 

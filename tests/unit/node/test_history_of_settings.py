@@ -11,7 +11,7 @@ from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
 from comity.keyspaces.catalogue import encode
-from comity.keyspaces.config_history import MOST_REVISIONS, REVISION_BYTES
+from comity.keyspaces.config_history import MAX_HISTORY_BYTES, MAX_REVISIONS
 from comity.node.runtime.dynamic_config import SETTINGS, Setting, anything
 
 OK = b"+OK\r\n"
@@ -103,12 +103,12 @@ def test_what_cannot_be_changes_nothing(cluster: Cluster, words: str, why: bytes
 
 def test_the_history_is_bounded_in_changes_and_in_bytes() -> None:
     cluster = settled_cluster(Cluster(1))
-    for seconds in range(1, MOST_REVISIONS + 3):
+    for seconds in range(1, MAX_REVISIONS + 3):
         config(cluster, f"SET timeout {seconds}")
     assert b"the history has changes 3 to 102" in config(cluster, "UNDO 2")
     for count in range(50):
         config(cluster, f"SET comity-audit-commands {count:0250}")
-    assert len(encode(cluster.hosts[1].control.catalogue.revisions)) <= REVISION_BYTES
+    assert len(encode(cluster.hosts[1].control.catalogue.revisions)) <= MAX_HISTORY_BYTES
     assert config(cluster, "UNDO 152") == OK
 
 

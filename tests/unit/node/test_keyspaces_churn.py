@@ -112,8 +112,8 @@ class Churn:
         cluster.run(6000)
         assert len({host.control.catalogue.version for host in cluster.hosts.values()}) == 1
         catalogue = cluster.hosts[1].control.catalogue
-        assert not catalogue.moves
-        assert not catalogue.wishes
+        assert not catalogue.migrations
+        assert not catalogue.desired
         if not catalogue.has("k"):
             return
         for found in catalogue.groups_of("k"):

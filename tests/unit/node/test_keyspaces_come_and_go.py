@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.keyspaces.catalogue import FIRST_NUMBER
+from comity.keyspaces.catalogue import FIRST_GROUP_ID
 from comity.node import NodeLimits
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.proxy import GroupProxy
@@ -49,17 +49,17 @@ def test_what_a_dropped_keyspace_logged_pins_no_segment(kind: str) -> None:
     write_much(cluster)
     write_much(cluster)
     segments = cluster.hosts[1].journal._segments
-    assert all(FIRST_NUMBER not in segment.highest for segment in segments)
+    assert all(FIRST_GROUP_ID not in segment.highest for segment in segments)
 
 
 def test_records_on_their_way_when_a_keyspace_is_forgotten_pin_no_segment() -> None:
     cluster = Cluster(1)
     cluster.elect()
     journal = cluster.hosts[1].journal
-    journal.add(FIRST_NUMBER, [Record(7, b"late")])
-    journal.forget(FIRST_NUMBER)
+    journal.add(FIRST_GROUP_ID, [Record(7, b"late")])
+    journal.forget(FIRST_GROUP_ID)
     cluster.turn(1)
-    assert all(FIRST_NUMBER not in segment.highest for segment in journal._segments)
+    assert all(FIRST_GROUP_ID not in segment.highest for segment in journal._segments)
 
 
 @pytest.mark.parametrize("kind", ["raft", "gossip"])
@@ -69,7 +69,7 @@ def test_a_crash_right_after_a_drop_leaves_nothing_behind(kind: str) -> None:
     assert ask(cluster, "CREATE", "k", "REPLICATION", kind) == OK
     write_much(cluster, "k:")
     engine = cluster.engines[1]
-    assert engine.get(layout.meta_key(FIRST_NUMBER)) is not None
+    assert engine.get(layout.meta_key(FIRST_GROUP_ID)) is not None
     engine.sync()
     assert ask(cluster, "DROP", "k", "DELETE") == OK
     cluster.kill(1)  # What was erased was not synced: it is there again.
@@ -77,12 +77,12 @@ def test_a_crash_right_after_a_drop_leaves_nothing_behind(kind: str) -> None:
     cluster.elect()
     cluster.run(500)
     engine = cluster.engines[1]
-    first = layout.group_start(FIRST_NUMBER)
-    assert next(iter(engine.scan(first, layout.group_start(FIRST_NUMBER + 5))), None) is None
+    first = layout.group_start(FIRST_GROUP_ID)
+    assert next(iter(engine.scan(first, layout.group_start(FIRST_GROUP_ID + 5))), None) is None
     write_much(cluster)
     write_much(cluster)
     journal = cluster.hosts[1].journal
-    assert all(FIRST_NUMBER not in segment.highest for segment in journal._segments)
+    assert all(FIRST_GROUP_ID not in segment.highest for segment in journal._segments)
 
 
 def test_a_change_that_nobody_decides_is_given_up_once_and_keeps_nobody_busy() -> None:
@@ -145,9 +145,9 @@ def test_a_node_that_left_a_keyspace_restarts_without_it_and_comes_back_to_it(ki
     write_much(cluster)
     write_much(cluster)
     # Its old records do not keep the log for ever.
-    compacted = host.directory.replicas[FIRST_NUMBER].compaction_index()
-    pins = [s for s in host.journal._segments if s.highest.get(FIRST_NUMBER, 0) > compacted]
-    assert not pins or not host.directory.replicas[FIRST_NUMBER].keyed
+    compacted = host.directory.replicas[FIRST_GROUP_ID].compaction_index()
+    pins = [s for s in host.journal._segments if s.highest.get(FIRST_GROUP_ID, 0) > compacted]
+    assert not pins or not host.directory.replicas[FIRST_GROUP_ID].keyed
     assert ask(cluster, "ALTER", "k", "REPLICAS", 3) == OK
     cluster.run(6000)
     assert left in info(cluster, "k")["view"]["nodes"]

@@ -8,7 +8,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.catalogue import GroupSpec, KeyspaceError
-from comity.keyspaces.creation import KeyspaceSpec, check, contradiction
+from comity.keyspaces.creation import KeyspaceSpec, check, describe_mismatch
 from comity.node import ConfigError, HostConfig
 from comity.protocols import load
 from comity.replica import Member, View
@@ -155,15 +155,15 @@ def test_what_is_not_stated_contradicts_nothing() -> None:
         level="linearizable",
         nodes=(1, 2, 3),
         replicas=3,
-        founders=(1, 2, 3),
+        initial_nodes=(1, 2, 3),
         view=View(1, (1, 2)),
     )
     protocols = load()
-    assert contradiction(protocols, found, KeyspaceSpec(name="q", replication="quorum")) == ""
+    assert describe_mismatch(protocols, found, KeyspaceSpec(name="q", replication="quorum")) == ""
     other = KeyspaceSpec(name="q", replication="quorum", options={"max_siblings": "3"})
-    assert contradiction(protocols, found, other) == "has max_siblings=16, not 3"
+    assert describe_mismatch(protocols, found, other) == "has max_siblings=16, not 3"
     same = KeyspaceSpec(name="q", replication="quorum", options={"max_siblings": "16"})
-    assert contradiction(protocols, found, same) == ""
+    assert describe_mismatch(protocols, found, same) == ""
 
 
 def test_more_replicas_than_members_is_said_once_and_tried_until_there_are_enough() -> None:

@@ -32,7 +32,7 @@ def change(cluster, text):
     assert cluster.call(1, ("KEYSPACE", *text.split()), within_ms=3000) == OK
     for _ in range(300):
         catalogue = cluster.hosts[1].control.catalogue
-        if not catalogue.moves and not catalogue.wishes:
+        if not catalogue.migrations and not catalogue.desired:
             return
         cluster.run(10)
     raise AssertionError(f"{text} did not finish")

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.backup.bootstrap import successor
+from comity.backup.bootstrap import restored_catalogue
 from comity.backup.salvage import salvage
 from comity.formats.versions import Formats
 from comity.node.runtime.turn import EngineCall
@@ -227,10 +227,10 @@ def test_keys_that_have_expired_leave_the_engine_unasked(far: Far) -> None:
 
 def test_only_a_cluster_that_takes_the_place_of_the_old_one_gets_its_space(far: Far) -> None:
     image, _ = salvage([far.hosts[1]], MemoryEngine())
-    assert (list(image.placed), list(image.foreign)) == (["default"], ["far"])
-    assert successor(image, 1, 1000).groups_of("far")[0].space in far.foreign.rows
-    image.engines = False
-    assert not successor(image, 1, 1000).keyspaces
+    assert (list(image.shard_maps), list(image.external)) == (["default"], ["far"])
+    assert restored_catalogue(image, 1, 1000).groups_of("far")[0].space in far.foreign.rows
+    image.adopt_external = False
+    assert not restored_catalogue(image, 1, 1000).keyspaces
 
 
 def test_engines_wait_until_no_node_can_go_back_to_a_version_without_them() -> None:

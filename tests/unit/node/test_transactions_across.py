@@ -309,7 +309,7 @@ def test_a_keyspace_moves_while_transactions_go_on_with_it() -> None:
         cluster.run(20)
         total += sum(cluster.received(node, connection).count(b"*2\r\n") for node, connection in clients)
     assert total > 300
-    assert not cluster.hosts[1].control.catalogue.moves
+    assert not cluster.hosts[1].control.catalogue.migrations
     cluster.run(500)
     assert asked(cluster, ("GET", "a:x")) == asked(cluster, ("GET", "b:x"))
 

@@ -10,24 +10,24 @@ import pytest
 
 from comity.keyspaces.catalogue import choose_nodes
 from comity.placement import Layout, Machine
-from comity.placement.balance import Placed, Step, plan
+from comity.placement.balance import GroupLoad, Step, plan
 
 PLACES = [("a", "A"), ("a", "A"), ("a", "B"), ("b", "C"), ("b", "C"), ("c", "D")]
 """Zone and machine of each node."""
 
 
-def placed(count: int, nodes: int, replicas: int, commands: float = 10) -> list[Placed]:
+def placed(count: int, nodes: int, replicas: int, commands: float = 10) -> list[GroupLoad]:
     """So many groups, dealt to the nodes in turn."""
     everyone = tuple(range(1, nodes + 1))
     return [
-        Placed(
+        GroupLoad(
             f"g{number}", tuple((number + step) % nodes + 1 for step in range(replicas)), everyone, commands
         )
         for number in range(count)
     ]
 
 
-def busy_of(groups: Sequence[Placed], speeds: dict[int, float]) -> dict[int, float]:
+def busy_of(groups: Sequence[GroupLoad], speeds: dict[int, float]) -> dict[int, float]:
     """How busy nodes of these speeds are with what they have."""
     work = dict.fromkeys(speeds, 0.0)
     for group in groups:
@@ -36,12 +36,12 @@ def busy_of(groups: Sequence[Placed], speeds: dict[int, float]) -> dict[int, flo
     return {node: work[node] / speeds[node] / 1000 for node in speeds}
 
 
-def after(groups: Sequence[Placed], steps: Sequence[Step]) -> list[Placed]:
+def after(groups: Sequence[GroupLoad], steps: Sequence[Step]) -> list[GroupLoad]:
     nodes = {step.name: step.nodes for step in steps}
     return [group._replace(nodes=nodes.get(group.name, group.nodes)) for group in groups]
 
 
-def balanced(groups: Sequence[Placed], speeds: dict[int, float]) -> list[Placed]:
+def balanced(groups: Sequence[GroupLoad], speeds: dict[int, float]) -> list[GroupLoad]:
     """What comes of one plan after the other, until there is none."""
     found = list(groups)
     for _ in range(5):
@@ -109,7 +109,7 @@ def test_once_balanced_noise_moves_nothing() -> None:
 
 def test_labels_stay_apart_whoever_is_busy() -> None:
     machines = {1: Machine({"zone": "a"}), 2: Machine({"zone": "a"}), 3: Machine({"zone": "b"})}
-    groups = [Placed(f"g{number}", (1, 3), (1, 2, 3), 10) for number in range(10)]
+    groups = [GroupLoad(f"g{number}", (1, 3), (1, 2, 3), 10) for number in range(10)]
     steps = plan(groups, {1: 0.5, 2: 0.0, 3: 0.6}, machines)
     assert steps
     for step in steps:
@@ -117,14 +117,16 @@ def test_labels_stay_apart_whoever_is_busy() -> None:
 
 
 def test_what_has_to_stay_stays() -> None:
-    groups = [Placed("here", (1, 2), (), 500), Placed("there", (1, 2), (1, 2), 10)]
+    groups = [GroupLoad("here", (1, 2), (), 500), GroupLoad("there", (1, 2), (1, 2), 10)]
     assert {step.name for step in plan(groups, {1: 0.9, 2: 0.1, 3: 0.0}, {})} <= {"there"}
 
 
 def test_what_has_nothing_to_do_relieves_nobody_and_stays() -> None:
-    rest = [Placed(f"g{number}", (1, 2), (1, 2, 3, 4), 0) for number in range(2)]
-    rest += [Placed(f"h{number}", (3, 4), (1, 2, 3, 4), 0.1) for number in range(2)]
-    assert plan([Placed("default", (1, 2, 3, 4), (), 900), *rest], {1: 0.9, 2: 0.3, 3: 0.3, 4: 0.3}, {}) == []
+    rest = [GroupLoad(f"g{number}", (1, 2), (1, 2, 3, 4), 0) for number in range(2)]
+    rest += [GroupLoad(f"h{number}", (3, 4), (1, 2, 3, 4), 0.1) for number in range(2)]
+    assert (
+        plan([GroupLoad("default", (1, 2, 3, 4), (), 900), *rest], {1: 0.9, 2: 0.3, 3: 0.3, 4: 0.3}, {}) == []
+    )
 
 
 def test_of_many_groups_only_some_move_at_once() -> None:
@@ -135,7 +137,7 @@ def test_of_many_groups_only_some_move_at_once() -> None:
 
 def test_a_new_node_is_not_taken_for_a_slow_one_because_it_is_busy_with_being_there() -> None:
     everyone = (1, 2, 3, 4)
-    groups = [Placed("default", everyone, (), 2.0)]
-    groups += [Placed(f"shard{at}", (1, 2, 3, 1, 2)[at % 3 :][:3], everyone, 100.0) for at in range(12)]
+    groups = [GroupLoad("default", everyone, (), 2.0)]
+    groups += [GroupLoad(f"shard{at}", (1, 2, 3, 1, 2)[at % 3 :][:3], everyone, 100.0) for at in range(12)]
     steps = plan(groups, {1: 0.3, 2: 0.3, 3: 0.3, 4: 0.02}, {})
-    assert sum(step.taker == 4 for step in steps) >= 3
+    assert sum(step.target == 4 for step in steps) >= 3

@@ -14,7 +14,7 @@ from queue import Queue
 from typing import Any
 
 from comity.server import certificates, pki_dir, tls
-from comity.server.certificates import Identity, Signed
+from comity.server.certificates import CertificatePair, Identity
 from comity.server.config import ServerConfig
 from comity.server.node import Node
 
@@ -26,7 +26,9 @@ class Served:
 
     def __init__(self, path: Path, **settings: Any) -> None:
         self.path = path
-        self.keeping, self.password = pki_dir.begin(path / "secrets", "comity", {1: ["127.0.0.1"]})
+        self.keeping, self.password = pki_dir.create_pki_directory(
+            path / "secrets", "comity", {1: ["127.0.0.1"]}
+        )
         self.notes: Queue[str] = Queue()
         given: dict[str, Any] = {
             **dict.fromkeys(("redis", "peer", "admin"), "127.0.0.1:0"),
@@ -43,7 +45,7 @@ class Served:
     def _run(self) -> None:
         async def main() -> None:
             await self.node.open()
-            await self.node.serving()
+            await self.node.wait_until_ready()
             await self.node.open_admin()
             self._ready.set()
             await self.node.ended()
@@ -63,12 +65,12 @@ class Served:
 
     def stop(self) -> None:
         """Until it has ended."""
-        assert self.node.shell is not None
-        self.loop.call_soon_threadsafe(self.node.shell.ended.set)
+        assert self.node.driver is not None
+        self.loop.call_soon_threadsafe(self.node.driver.ended.set)
         self._thread.join(PATIENCE_S)
 
     def certificate(
-        self, who: Identity, days: int = 1, age_days: int = 0, authority: Signed | None = None
+        self, who: Identity, days: int = 1, age_days: int = 0, authority: CertificatePair | None = None
     ) -> tuple[str, str]:
         """The files of a certificate that this authority, or another, has signed some time ago."""
         now = datetime.now(UTC) - timedelta(days=age_days)

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from tests.support.acl_cluster import APP, Guarded
 
-from comity.security.passwords import slow_hash
+from comity.security.passwords import argon2_hash
 from comity.security.tokens import Token, issue
 
 
@@ -86,7 +86,7 @@ def test_users_are_not_told_from_nobody(cluster: Guarded) -> None:
 
 def test_a_flood_of_slow_passwords(cluster: Guarded) -> None:
     """Clients start many expensive password checks at once. The node runs a few and rejects the rest."""
-    cluster.order(1, "ACL", "SETUSER", "ann", "on", slow_hash("right"), "+@all", "~*")
+    cluster.order(1, "ACL", "SETUSER", "ann", "on", argon2_hash("right"), "+@all", "~*")
     host, begun = cluster.hosts[1], []
     host.context.work = lambda work, then: begun.append((work, then))  # type: ignore[method-assign]
     for number in range(60):
@@ -162,7 +162,7 @@ def test_invented_names_do_not_end_a_pause(cluster: Guarded, monkeypatch: pytest
 
 def test_a_user_who_is_switched_off_while_his_password_is_checked(cluster: Guarded) -> None:
     """A client starts a login before the user is disabled, and completes it afterwards."""
-    cluster.order(1, "ACL", "SETUSER", "slow", "on", slow_hash("right"), "+@all", "~*")
+    cluster.order(1, "ACL", "SETUSER", "slow", "on", argon2_hash("right"), "+@all", "~*")
     host, begun = cluster.hosts[1], []
     host.context.work = lambda work, then: begun.append((work, then))  # type: ignore[method-assign]
     connection = cluster.connect(1)

@@ -67,7 +67,7 @@ def test_a_stranger_at_the_peer_port(node: Served) -> None:
 
 def test_a_certificate_of_another_authority(node: Served) -> None:
     """A peer presents a certificate with the correct identity, signed by a different CA."""
-    foreign = certificates.authority("comity", datetime.now(UTC))
+    foreign = certificates.create_authority("comity", datetime.now(UTC))
     shows = node.certificate(Identity("comity", NODE, "2"), authority=foreign)
     assert refused(node, shows, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
 

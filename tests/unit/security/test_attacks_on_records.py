@@ -98,14 +98,14 @@ def test_the_wrong_key_for_the_disk(tmp_path: Path) -> None:
     (tmp_path / "right").write_text("ab" * 32)
     (tmp_path / "wrong").write_text("cd" * 32)
     right, wrong = f"file:{tmp_path / 'right'}", f"file:{tmp_path / 'wrong'}"
-    sealed = DataKeys(str(tmp_path), right, created=True).cipher().seal(b"value")
+    sealed = DataKeys(str(tmp_path), right, created=True).cipher().encrypt(b"value")
     before = (tmp_path / "keys.json").read_bytes()
     with pytest.raises(DataDirectoryError, match="does not decrypt"):
         DataKeys(str(tmp_path), wrong, created=False)
     assert (tmp_path / "keys.json").read_bytes() == before
     again = DataKeys(str(tmp_path), right, created=False)
-    assert again.change(wrong) == 2
-    assert DataKeys(str(tmp_path), wrong, created=False).cipher().open(sealed) == b"value"
+    assert again.rotate(wrong) == 2
+    assert DataKeys(str(tmp_path), wrong, created=False).cipher().decrypt(sealed) == b"value"
 
 
 def test_a_node_that_nobody_has_invited() -> None:

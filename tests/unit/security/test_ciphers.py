@@ -26,33 +26,33 @@ def cipher(keys: dict[int, bytes] | None = None, names: bytes = NAMES) -> Cipher
 
 
 def test_what_is_sealed_shows_nothing_and_is_opened_by_the_same_key_at_the_same_place() -> None:
-    sealed = cipher().seal(b"a secret", b"here")
+    sealed = cipher().encrypt(b"a secret", b"here")
     assert b"secret" not in sealed
-    assert cipher().open(sealed, b"here") == b"a secret"
+    assert cipher().decrypt(sealed, b"here") == b"a secret"
     for key, place in ((KEYS, b"there"), ({1: b"x" * 32}, b"here"), ({2: bytes(32)}, b"here")):
         with pytest.raises(WrongKeyError):
-            cipher(key).open(sealed, place)
+            cipher(key).decrypt(sealed, place)
     with pytest.raises(WrongKeyError):
-        cipher().open(sealed[:-1] + bytes((sealed[-1] ^ 1,)), b"here")
+        cipher().decrypt(sealed[:-1] + bytes((sealed[-1] ^ 1,)), b"here")
 
 
 def test_no_two_sealings_are_the_same_and_a_newer_key_reads_what_older_ones_have_sealed() -> None:
     one = cipher()
-    first, second = one.seal(b"same"), one.seal(b"same")
+    first, second = one.encrypt(b"same"), one.encrypt(b"same")
     assert first != second
-    one.take({**KEYS, 2: b"2" * 32})
-    third = one.seal(b"same")
+    one.set_keys({**KEYS, 2: b"2" * 32})
+    third = one.encrypt(b"same")
     assert third[1] == 2
-    assert [one.open(each) for each in (first, second, third)] == [b"same"] * 3
+    assert [one.decrypt(each) for each in (first, second, third)] == [b"same"] * 3
 
 
 def test_a_name_hides_what_it_is_and_is_found_again() -> None:
-    hidden = cipher().hide(b"customer:42")
+    hidden = cipher().encrypt_name(b"customer:42")
     assert b"customer" not in hidden
-    assert hidden == cipher().hide(b"customer:42")
-    assert cipher().reveal(hidden) == b"customer:42"
+    assert hidden == cipher().encrypt_name(b"customer:42")
+    assert cipher().decrypt_name(hidden) == b"customer:42"
     with pytest.raises(WrongKeyError):
-        cipher(names=bytes(64)).reveal(hidden)
+        cipher(names=bytes(64)).decrypt_name(hidden)
 
 
 PREFIX = layout.generation_prefix(1, 1)
@@ -105,17 +105,17 @@ def test_a_thousand_keys_that_expire_together_come_in_order_again_and_again() ->
 def test_sealing_goes_on_when_all_numbers_were_used() -> None:
     """With other nonces than before."""
     many = cipher()
-    before = many.seal(b"value")
+    before = many.encrypt(b"value")
     many._count = count((1 << 32) - 1)
-    sealed = [many.seal(b"value") for _ in range(3)]
+    sealed = [many.encrypt(b"value") for _ in range(3)]
     assert len({before, *sealed}) == 4
-    assert {cipher().open(each) for each in sealed} == {b"value"}
+    assert {cipher().decrypt(each) for each in sealed} == {b"value"}
 
 
 def test_a_running_node_takes_up_changed_data_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """What it writes after `comity keys change` is sealed with the new key; one that its own key does not
     open changes nothing."""
-    monkeypatch.setattr("comity.server.encryption.LOOK_S", 0.001)
+    monkeypatch.setattr("comity.server.encryption.POLL_INTERVAL_S", 0.001)
     for name, key in (("one", "ab" * 32), ("two", "cd" * 32)):
         (tmp_path / name).write_text(key)
     source = f"file:{tmp_path / 'one'}"
@@ -126,13 +126,13 @@ def test_a_running_node_takes_up_changed_data_keys(tmp_path: Path, monkeypatch: 
         told: asyncio.Queue[str] = asyncio.Queue()
         watching = asyncio.create_task(running.watch(lambda text, **_: told.put_nowait(text)))
         await asyncio.sleep(0)
-        assert cipher.seal(b"value")[1] == 1
-        DataKeys(str(tmp_path), source, created=False).change()
+        assert cipher.encrypt(b"value")[1] == 1
+        DataKeys(str(tmp_path), source, created=False).rotate()
         assert await asyncio.wait_for(told.get(), 10) == "data keys taken up"
-        assert cipher.seal(b"value")[1] == 2
-        DataKeys(str(tmp_path), source, created=False).change(f"file:{tmp_path / 'two'}")
+        assert cipher.encrypt(b"value")[1] == 2
+        DataKeys(str(tmp_path), source, created=False).rotate(f"file:{tmp_path / 'two'}")
         assert "not open to this node's key" in await asyncio.wait_for(told.get(), 10)
-        assert cipher.seal(b"value")[1] == 2
+        assert cipher.encrypt(b"value")[1] == 2
         watching.cancel()
 
     asyncio.run(run())

@@ -14,11 +14,11 @@ import pytest
 from comity.node.auth.acl import DEFAULT
 from comity.replica import Done
 from comity.security.rights import Rights
-from comity.security.users import FIRST
+from comity.security.users import DEFAULT_USER
 from comity.server import http
-from comity.server.admin import AdminPort, objection_to
+from comity.server.admin import AdminPort, check_browser_request
 from comity.server.driver import AsyncioDriver
-from comity.server.http import BODY_BYTES, Request
+from comity.server.http import MAX_BODY_BYTES, Request
 from comity.server.listener import bind
 
 ORDER = b'{"action": "promote", "node": 2}'
@@ -30,13 +30,15 @@ class Admin:
     def __init__(self) -> None:
         self.ordered: list[Any] = []
         host = SimpleNamespace(
-            access=SimpleNamespace(users={DEFAULT: Rights(DEFAULT, FIRST)}),
+            access=SimpleNamespace(users={DEFAULT: Rights(DEFAULT, DEFAULT_USER)}),
             health=lambda: (True, "ready"),
             status=lambda: {"node": 1},
             directory=SimpleNamespace(by_name={b"default": None}),
             administer=self.administer,
             logins=SimpleNamespace(
-                recognise=lambda *who: SimpleNamespace(refusal="", slow=None, rights=Rights(DEFAULT, FIRST)),
+                recognise=lambda *who: SimpleNamespace(
+                    refusal="", slow=None, rights=Rights(DEFAULT, DEFAULT_USER)
+                ),
                 judge=lambda *who, right: None,
             ),
             clients=SimpleNamespace(
@@ -48,7 +50,7 @@ class Admin:
             loop=asyncio.get_running_loop(),
             host=host,
             note=lambda *given, **fields: None,
-            tell=lambda stimulus, *told: stimulus(*told),
+            deliver=lambda stimulus, *told: stimulus(*told),
             enter=lambda stimulus, *told: stimulus(*told),
         )
         self.port = AdminPort(cast("AsyncioDriver", shell), bind("127.0.0.1:0", "admin", "--admin"))
@@ -178,7 +180,7 @@ def test_on_a_loopback_address_only_names_that_no_site_has_are_taken(
     host: str, local: str, taken: bool
 ) -> None:
     asked = Request(method="GET", path="/status", headers={"host": host}, body=b"", local=local)
-    assert (objection_to(asked) is None) == taken
+    assert (check_browser_request(asked) is None) == taken
 
 
 @pytest.mark.parametrize(
@@ -196,7 +198,7 @@ def test_on_a_loopback_address_only_names_that_no_site_has_are_taken(
 )
 def test_host_check_exempts_health_metrics_and_allowed_hosts(path, host, accepted) -> None:
     asked = Request(method="GET", path=path, headers={"host": host}, body=b"", local="127.0.0.1")
-    refusal = objection_to(asked, allowed_hosts={"comity.example.org"})
+    refusal = check_browser_request(asked, allowed_hosts={"comity.example.org"})
     assert (refusal is None) == accepted
     assert accepted or (refusal.status == 421 and b"admin_hosts" in refusal.body)
 
@@ -209,7 +211,7 @@ def test_a_body_over_the_bound_is_refused_from_its_length_and_from_its_bytes() -
             "POST /members", Content_Type="application/json", Content_Length="", Transfer_Encoding="chunked"
         )
         piece = b"4000\r\n" + bytes(0x4000) + b"\r\n"
-        assert (await admin.ask(chunked + piece * (BODY_BYTES // 0x4000 + 1)))[0] == 413
+        assert (await admin.ask(chunked + piece * (MAX_BODY_BYTES // 0x4000 + 1)))[0] == 413
 
     run(body)
 
@@ -225,11 +227,13 @@ def test_an_answer_is_read_though_the_rest_of_the_body_was_still_being_sent() ->
 
 def test_slow_and_silent_connections_keep_nobody_out() -> None:
     async def body(admin: Admin) -> None:
-        slow = [await asyncio.open_connection("127.0.0.1", admin.number) for _ in range(3 * http.CONNECTIONS)]
+        slow = [
+            await asyncio.open_connection("127.0.0.1", admin.number) for _ in range(3 * http.MAX_CONNECTIONS)
+        ]
         for _, writer in slow:
             writer.write(b"GET /he")
         assert (await admin.ask(request("GET /health")))[0] == 200
-        assert len(admin.port.server.exchanges) <= http.CONNECTIONS
+        assert len(admin.port.server.exchanges) <= http.MAX_CONNECTIONS
         for _, writer in slow:
             writer.close()
 
@@ -237,7 +241,7 @@ def test_slow_and_silent_connections_keep_nobody_out() -> None:
 
 
 def test_a_request_that_never_ends_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http, "REQUEST_S", 0.05)
+    monkeypatch.setattr(http, "REQUEST_TIMEOUT_S", 0.05)
 
     async def body(admin: Admin) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", admin.number)

@@ -64,7 +64,7 @@ class Port:
             call_soon=self.later.append,
         )
         shell = SimpleNamespace(
-            host=host, loop=loop, note=lambda *_, **__: None, tell=lambda stimulus, *told: stimulus(*told)
+            host=host, loop=loop, note=lambda *_, **__: None, deliver=lambda stimulus, *told: stimulus(*told)
         )
         self.port = ClientPort(cast("HostLoop", shell))
 
@@ -75,7 +75,7 @@ class Port:
 
     def answer(self, client: Client, size: int) -> None:
         self.port.write(client.number, bytes(size))
-        if client.waiting_bytes > clients.HIGH_WATER_BYTES and client.number not in self.port.paces:
+        if client.buffered_bytes > clients.HIGH_WATER_BYTES and client.number not in self.port.slow_readers:
             client.pause_writing()
 
     def passes(self, seconds: float) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from comity.formats import wal
 from comity.server.config import ServerConfig
-from comity.server.datadir import Bootstrap, DataDirectory, beginning, user_of
+from comity.server.datadir import Bootstrap, DataDirectory, lock_holder, read_bootstrap
 from comity.server.errors import CorruptDataError, DataDirectoryError
 from comity.server.node import Node
 
@@ -36,29 +36,29 @@ def test_a_directory_in_use_is_refused_with_the_process_that_uses_it(tmp_path: P
 
 
 def test_who_uses_a_directory_is_known_and_a_number_left_in_its_lock_is_nobody(tmp_path: Path) -> None:
-    assert user_of(str(tmp_path)) == 0
+    assert lock_holder(str(tmp_path)) == 0
     held = DataDirectory(str(tmp_path), "comity", 1)
-    assert user_of(str(tmp_path)) == os.getpid()
+    assert lock_holder(str(tmp_path)) == os.getpid()
     held.close()
     assert (tmp_path / "lock").read_text() == ""
     (tmp_path / "lock").write_text(
         f"{os.getpid()}\n"
     )  # As a killed node leaves it; this process got its number.
-    assert user_of(str(tmp_path)) == 0
+    assert lock_holder(str(tmp_path)) == 0
 
 
 def test_a_directory_remembers_how_its_node_began(tmp_path: Path) -> None:
     path = str(tmp_path)
-    assert beginning(path, 1) is None
+    assert read_bootstrap(path, 1) is None
     began = Bootstrap("1=a:1/a:2,2=b:1/b:2", joining=False)
     DataDirectory(path, "comity", 1, began).close()
     DataDirectory(path, "comity", 1, Bootstrap("1=a:1/", joining=True)).close()
-    assert beginning(path, 1) == began
+    assert read_bootstrap(path, 1) == began
     # The directory of an earlier version goes by the settings of the first start that writes them down.
     (tmp_path / "identity.json").write_text('{"format": 1, "cluster": "comity", "node": 1, "name": "n"}')
-    assert beginning(path, 1) is None
+    assert read_bootstrap(path, 1) is None
     DataDirectory(path, "comity", 1, began).close()
-    assert beginning(path, 1) == began
+    assert read_bootstrap(path, 1) == began
     assert json.loads((tmp_path / "identity.json").read_text())["name"] == "n"
 
 
@@ -125,6 +125,6 @@ def test_recovery_syncs_the_last_segment_without_a_torn_end(tmp_path: Path, monk
     synced = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
     node = Node(ServerConfig(data=str(tmp_path)), lambda *_, **__: None)
-    node.read()
+    node.open_offline()
     asyncio.run(node.close())
     assert {segment.stat().st_ino, segment.parent.stat().st_ino} <= set(synced)

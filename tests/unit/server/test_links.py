@@ -106,16 +106,16 @@ class Node:
             loop=asyncio.get_running_loop(),
             note=lambda event, **fields: self.noted.append((event, fields)),
             host=SimpleNamespace(config=config, incarnation=1, peers=self.peers, peer_input=self.peers),
-            tell=lambda stimulus, *told: stimulus(*told),
+            deliver=lambda stimulus, *told: stimulus(*told),
         )
         secret = ClusterKeyFile()
-        secret.text, secret.given = key, given
+        secret.text, secret.configured = key, given
         self.port = PeerPort(cast("HostLoop", shell), secret, "")
         self.number = number
         self.address = f"127.0.0.1:{self.port.listen(address)}"
 
     def knows(self, *others: Node) -> None:
-        self.port.keep({other.number: other.address for other in others})
+        self.port.set_peers({other.number: other.address for other in others})
 
     def refusal(self) -> str:
         """Why it last refused somebody's link."""
@@ -263,7 +263,7 @@ def test_a_node_that_cannot_read_what_the_cluster_writes_has_no_link_and_is_told
 def test_another_node_at_the_address_is_not_taken_for_the_one_that_should_be_there() -> None:
     async def body() -> None:
         one, three = Node(1), Node(3)
-        one.port.keep({2: three.address})
+        one.port.set_peers({2: three.address})
         await until(lambda: one.peers.refusals.get(2))
         assert one.peers.refusals[2] == "that address belongs to node 3"
 
@@ -273,9 +273,9 @@ def test_another_node_at_the_address_is_not_taken_for_the_one_that_should_be_the
 def test_a_node_that_is_not_where_the_cluster_knows_it_is_found_where_the_settings_say() -> None:
     async def body() -> None:
         one, two, three = Node(1), Node(2), Node(3)
-        one.port.introductions.told = {2: two.address}
+        one.port.auth.configured_addresses = {2: two.address}
         two.knows(one)
-        one.port.keep({2: three.address})
+        one.port.set_peers({2: three.address})
         await until(lambda: one.peers.up)
 
     run(body)
@@ -286,7 +286,7 @@ def test_who_has_shown_the_key_from_its_data_directory_is_not_believed_without()
         one, two = Node(1, KEY, directory="d1"), Node(2, KEY, directory="d2")
         one.knows(two)
         two.knows(one)
-        await until(lambda: one.port.introductions.shown and two.port.introductions.shown)
+        await until(lambda: one.port.auth.authenticated and two.port.auth.authenticated)
         two.port.shut()
         impostor = Node(2)
         impostor.knows(one)
@@ -367,21 +367,21 @@ def test_what_is_no_handshake_is_refused_with_the_reason(said: bytes, reason: st
 
 
 def test_silent_strangers_keep_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_server, "HANDSHAKE_S", 60.0)
+    monkeypatch.setattr(peer_server, "HANDSHAKE_TIMEOUT_S", 60.0)
 
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
-        silent = [await Stranger(one).dial() for _ in range(3 * peer_server.UNPROVED_LINKS)]
+        silent = [await Stranger(one).dial() for _ in range(3 * peer_server.MAX_UNAUTHENTICATED)]
         two.knows(one)
         await until(lambda: two.peers.up)
-        assert len(one.port.newcomers) <= peer_server.UNPROVED_LINKS
+        assert len(one.port.pending) <= peer_server.MAX_UNAUTHENTICATED
         assert await silent[0].frame() == []
 
     run(body)
 
 
 def test_a_stranger_that_says_nothing_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_server, "HANDSHAKE_S", 0.05)
+    monkeypatch.setattr(peer_server, "HANDSHAKE_TIMEOUT_S", 0.05)
 
     async def body() -> None:
         stranger = await Stranger(Node(1)).dial()
@@ -400,7 +400,7 @@ def test_a_frame_of_very_many_messages_is_handled_in_pieces_and_in_order() -> No
         one, two = Node(1, KEY), Node(2, KEY)
         two.knows(one)
         await until(lambda: two.peers.up)
-        many = [(1, 0, b"%d" % number) for number in range(3 * peer_server.MESSAGES_AT_ONCE)]
+        many = [(1, 0, b"%d" % number) for number in range(3 * peer_server.MAX_MESSAGES_PER_STEP)]
         two.port.send([(1, many)])
         two.port.send([(1, [(1, 0, b"last")])])
         await until(lambda: len(one.peers.heard) > 3)
@@ -408,7 +408,7 @@ def test_a_frame_of_very_many_messages_is_handled_in_pieces_and_in_order() -> No
             *many,
             (1, 0, b"last"),
         ]
-        assert max(len(messages) for _, messages in one.peers.heard) == peer_server.MESSAGES_AT_ONCE
+        assert max(len(messages) for _, messages in one.peers.heard) == peer_server.MAX_MESSAGES_PER_STEP
 
     run(body)
 
@@ -434,13 +434,13 @@ def test_what_others_say_passes_a_large_message_and_a_second_one_follows_it() ->
 
 def test_behind_a_large_message_only_so_much_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body() -> None:
-        monkeypatch.setattr(peer_client, "BUFFER_BYTES", 5 << 20)
+        monkeypatch.setattr(peer_client, "MAX_BUFFER_BYTES", 5 << 20)
         one, two = Node(1, KEY), Node(2, KEY)
         two.knows(one)
         await until(lambda: two.peers.up)
         for number in range(4):
             two.port.send([(1, [(number, 7, b"x" * (2 << 20))])])
-        assert two.port.introductions.dropped == 2
+        assert two.port.auth.dropped == 2
         await until(lambda: len(one.peers.heard) == 2)
         two.port.send([(1, [(9, 7, b"x" * (50 << 20))])])
         await until(lambda: len(one.peers.heard) == 3)
@@ -460,7 +460,7 @@ def test_a_peer_that_closes_every_link_is_not_dialled_in_a_tight_loop() -> None:
 
         server = await asyncio.start_server(accept, "127.0.0.1", 0)
         number = server.sockets[0].getsockname()[1]
-        Node(1).port.keep({2: f"127.0.0.1:{number}"})
+        Node(1).port.set_peers({2: f"127.0.0.1:{number}"})
         await asyncio.sleep(0.5)
         server.close()
         assert 2 <= dialled <= 12
@@ -475,7 +475,7 @@ def test_a_peer_that_dials_is_dialled_back_at_once(monkeypatch: pytest.MonkeyPat
             address = f"127.0.0.1:{closed.getsockname()[1]}"
         one = Node(1, KEY)
         monkeypatch.setattr(peer_client, "FIRST_RETRY_S", 60.0)
-        one.port.keep({2: address})
+        one.port.set_peers({2: address})
         await asyncio.sleep(0.05)
         two = Node(2, KEY, address=address)
         two.knows(one)
@@ -509,8 +509,8 @@ def test_a_defect_in_dialling_is_noted_and_the_peer_dialled_again(monkeypatch: p
 def test_a_connection_that_comes_to_stand_after_dialling_was_given_up_is_closed() -> None:
     async def body() -> None:
         one, two = Node(1), Node(2)
-        outbound = peer_client.Outbound(one.port.introductions, 2, hello_of(1))
-        outbound.end()
+        outbound = peer_client.Outbound(one.port.auth, 2, hello_of(1))
+        outbound.abort()
         host, _, port = two.address.rpartition(":")
         await asyncio.get_running_loop().create_connection(lambda: outbound, host, int(port))
         await until(outbound.lost.done)
@@ -526,7 +526,7 @@ def test_a_port_that_nobody_listens_on_tells_that_the_process_is_gone() -> None:
             free.bind(("127.0.0.1", 0))
             one = Node(1)
             one.peers.link_down = lambda peer, refused: told.append((peer, refused))  # type: ignore[method-assign]
-            one.port.keep({2: f"127.0.0.1:{free.getsockname()[1]}"})
+            one.port.set_peers({2: f"127.0.0.1:{free.getsockname()[1]}"})
             await until(lambda: told)
         assert told[0] == (2, True)
 
@@ -538,12 +538,12 @@ def test_a_link_that_is_ended_dials_no_more_whatever_happens_in_the_same_moment(
     async def body() -> None:
         node = Node(1)
         node.peers.up.add(2)
-        link = PeerLink(node.port.introductions, 2, "127.0.0.1:1")
+        link = PeerLink(node.port.auth, 2, "127.0.0.1:1")
         await until(lambda: not node.peers.up)  # Nobody listens there: it waits to dial again.
-        link.peer_is_there()
+        link.retry_now()
         for _ in range(steps):
             await asyncio.sleep(0)
-        link.end()
+        link.close()
         await asyncio.wait({link._task}, timeout=0.5)
         assert link._task.done()
 
@@ -554,9 +554,9 @@ def test_a_peer_that_refuses_again_and_again_is_noted_once() -> None:
     async def body() -> None:
         node = Node(1)
         for reason in ("not yet", "not yet", "never", "never"):
-            node.port.introductions.refused_by(2, reason)
-        node.port.introductions.up(2, SUPPORTED)
-        node.port.introductions.refused_by(2, "never")
+            node.port.auth.on_rejected(2, reason)
+        node.port.auth.on_link_up(2, SUPPORTED)
+        node.port.auth.on_rejected(2, "never")
         assert [fields["reason"] for _, fields in node.noted] == ["not yet", "never", "never"]
 
     run(body)
@@ -575,8 +575,8 @@ def test_what_is_sent_just_as_a_link_breaks_is_dropped_and_ends_nobody(
 
         def send() -> None:
             try:
-                assert not link.takes([(0, 0, b"x")])
-                dropped.append(one.port.introductions.dropped)
+                assert not link.admit([(0, 0, b"x")])
+                dropped.append(one.port.auth.dropped)
             except RuntimeError as error:
                 dropped.append(error)
 

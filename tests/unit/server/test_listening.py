@@ -14,12 +14,12 @@ import pytest
 from comity.server import listener
 from comity.server.errors import StartError
 from comity.server.listener import (
-    MOST_TABLES,
+    MAX_TABLES,
     FdBudget,
     Listener,
     PendingConnections,
+    allocate_descriptors,
     bind,
-    share_descriptors,
 )
 
 
@@ -30,7 +30,7 @@ from comity.server.listener import (
         (1024, -1, FdBudget(10_704, 10_000)),
         (-1, -1, FdBudget(10_704, 10_000)),
         (1 << 20, 1 << 20, FdBudget(10_704, 10_000)),
-        (1024, 4096, FdBudget(4096, 3392, MOST_TABLES)),
+        (1024, 4096, FdBudget(4096, 3392, MAX_TABLES)),
         (1024, 1024, FdBudget(1024, 608, 224)),
         (100, 256, FdBudget(256, 80, 32)),
     ],
@@ -41,7 +41,7 @@ def test_clients_get_what_the_node_itself_does_not_need(
     limits = [(soft, hard)]
     monkeypatch.setattr(resource, "getrlimit", lambda _: limits[-1])
     monkeypatch.setattr(resource, "setrlimit", lambda _, limit: limits.append(limit))
-    assert share_descriptors(10_000) == shared
+    assert allocate_descriptors(10_000) == shared
     assert limits[-1] == (soft, hard) or limits[-1] == (shared.limit, hard)
 
 
@@ -49,7 +49,7 @@ def test_next_to_no_descriptors_are_an_error_that_says_what_to_do(monkeypatch: p
     monkeypatch.setattr(resource, "getrlimit", lambda _: (170, 170))
     monkeypatch.setattr(resource, "setrlimit", lambda *_: None)
     with pytest.raises(StartError, match="open file limit of 170 is too low; raise it"):
-        share_descriptors(10_000)
+        allocate_descriptors(10_000)
 
 
 class Echo(asyncio.Protocol):
@@ -89,7 +89,7 @@ def test_connections_beyond_the_room_there_is_wait_and_are_taken_later() -> None
 
 
 def test_a_system_without_descriptors_is_asked_again_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "TROUBLE_PAUSE_S", 0.02)
+    monkeypatch.setattr(listener, "ERROR_PAUSE_S", 0.02)
 
     class Full:
         """A listening socket of a process that has no descriptor left for a while."""

@@ -46,10 +46,12 @@ def test_redirected_post_counts_as_failed(status):
 )
 def test_mail_password_goes_only_to_a_verified_server(tmp_path, monkeypatch, trusted, host, logs_in):
     now = datetime.now(UTC)
-    ca = certificates.authority("mail", now)
+    ca = certificates.create_authority("mail", now)
     issued = certificates.issue(ca, certificates.Identity("mail", certificates.NODE, "1"), now, hosts=[host])
     (tmp_path / "server.pem").write_bytes(issued.certificate + issued.key)
-    (tmp_path / "ca.pem").write_bytes((ca if trusted else certificates.authority("other", now)).certificate)
+    (tmp_path / "ca.pem").write_bytes(
+        (ca if trusted else certificates.create_authority("other", now)).certificate
+    )
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "server.pem")

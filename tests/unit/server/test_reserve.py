@@ -16,14 +16,14 @@ WHOLE = 1 << 20
 def test_it_is_given_up_by_halves_and_the_last_of_it_for_small_writes_only(tmp_path: Path) -> None:
     path = tmp_path / "reserve"
     reserve = BallastFile(str(path), WHOLE)
-    assert not reserve.give(), "there is none yet"
+    assert not reserve.shrink(), "there is none yet"
     assert reserve.fill()
     assert path.stat().st_blocks * 512 >= WHOLE
     sizes = []
-    while reserve.give(SMALL_BYTES + 1):
+    while reserve.shrink(SMALL_BYTES + 1):
         sizes.append(path.stat().st_size)
     assert sizes == [WHOLE // 2, WHOLE // 4, WHOLE // 8]
-    while reserve.give():
+    while reserve.shrink():
         sizes.append(path.stat().st_size)
     assert sizes[3:] == [WHOLE // 16, 0]
     assert reserve.fill()

@@ -14,11 +14,11 @@ KEY = "0123456789abcdef" * 4
 
 def test_a_key_that_was_kept_is_there_after_a_restart_for_this_user_only(tmp_path: Path) -> None:
     secret = ClusterKeyFile()
-    secret.keep_in(str(tmp_path))
+    secret.use_directory(str(tmp_path))
     assert secret.text == ""
     secret.write(KEY)
     after = ClusterKeyFile()
-    after.keep_in(str(tmp_path))
+    after.use_directory(str(tmp_path))
     assert after.key == KEY.encode()
     assert (tmp_path / "cluster.key").stat().st_mode & 0o777 == 0o600
 
@@ -27,7 +27,7 @@ def test_a_key_that_was_kept_is_there_after_a_restart_for_this_user_only(tmp_pat
 def test_a_damaged_file_keeps_no_node_from_starting(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "cluster.key").write_bytes(content)
     secret = ClusterKeyFile()
-    secret.keep_in(str(tmp_path))
+    secret.use_directory(str(tmp_path))
     assert secret.text == ""
 
 
@@ -35,8 +35,8 @@ def test_a_given_key_wins_over_that_of_the_directory_and_is_not_written_there(tm
     given = tmp_path / "given"
     given.write_text(KEY + "\n")
     secret = ClusterKeyFile(str(given))
-    secret.keep_in(str(tmp_path))
-    assert (secret.text, secret.path, secret.given) == (KEY, "", True)
+    secret.use_directory(str(tmp_path))
+    assert (secret.text, secret.path, secret.configured) == (KEY, "", True)
 
 
 @pytest.mark.parametrize(

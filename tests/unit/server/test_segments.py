@@ -11,7 +11,13 @@ import pytest
 
 from comity.node.runtime.turn import JournalWrite
 from comity.server.ballast import BallastFile
-from comity.server.wal_files import LARGE_FRAME_BYTES, ROOM_BYTES, DiskFailedError, DiskFullError, WalFiles
+from comity.server.wal_files import (
+    LARGE_FRAME_BYTES,
+    PREALLOCATE_BYTES,
+    DiskFailedError,
+    DiskFullError,
+    WalFiles,
+)
 
 
 def order(data: bytes, segment: str = "1.wal") -> JournalWrite:
@@ -85,14 +91,14 @@ def test_what_does_not_fit_takes_room_from_the_reserve_until_that_is_used_up(
     files.append(order(b"kept"))
     monkeypatch.setattr(os, "pwrite", disk)
     files.append(order(b"01234567"))
-    assert "No space left" in files.short
+    assert "No space left" in files.low_space_reason
     files.append(order(b"89"))
     with pytest.raises(DiskFullError):
         files.append(order(b"and more"))
     assert given == [8, 2, 8]
     assert (tmp_path / "1.wal").read_bytes() == b"kept0123456789"
-    files.restore()
-    assert not files.short
+    files.refill_ballast()
+    assert not files.low_space_reason
     files.close()
 
 
@@ -179,8 +185,8 @@ def test_a_failure_reported_while_room_is_made_is_not_lost_on_the_log(
     disk = FailedWriteBack()
     monkeypatch.setattr(os, "fdatasync", disk)
     files = WalFiles(str(tmp_path))
-    files.append(order(bytes(ROOM_BYTES)))
-    assert files.wants_room
+    files.append(order(bytes(PREALLOCATE_BYTES)))
+    assert files.needs_preallocation
     disk.failures = 1
     files.extend()
     with pytest.raises(DiskFailedError):
@@ -191,7 +197,7 @@ def test_room_that_could_not_be_made_durable_does_not_stay_behind_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = WalFiles(str(tmp_path))
-    files.append(order(bytes(ROOM_BYTES)))
+    files.append(order(bytes(PREALLOCATE_BYTES)))
     room = tmp_path / "1.wal"
     with monkeypatch.context() as failing:
 
@@ -201,15 +207,15 @@ def test_room_that_could_not_be_made_durable_does_not_stay_behind_the_log(
         failing.setattr(os, "fdatasync", full)
         files.extend()
     files.append(order(b"next", "2.wal"))
-    assert room.stat().st_size == ROOM_BYTES, "only the last segment may end in zeros"
+    assert room.stat().st_size == PREALLOCATE_BYTES, "only the last segment may end in zeros"
 
 
 def test_room_is_made_once_however_often_it_was_asked_for(tmp_path: Path) -> None:
     files = WalFiles(str(tmp_path))
-    files.append(order(bytes(ROOM_BYTES)))
+    files.append(order(bytes(PREALLOCATE_BYTES)))
     for _ in range(5):
         files.extend()
-    assert (tmp_path / "1.wal").stat().st_size == 2 * ROOM_BYTES
+    assert (tmp_path / "1.wal").stat().st_size == 2 * PREALLOCATE_BYTES
 
 
 def test_behind_large_frames_room_is_reserved_and_behind_small_ones_written(
@@ -225,22 +231,22 @@ def test_behind_large_frames_room_is_reserved_and_behind_small_ones_written(
 
     monkeypatch.setattr(os, "posix_fallocate", noted)
     files.append(order(b"small"))
-    files.append(order(b"x" * (ROOM_BYTES - 5)))
+    files.append(order(b"x" * (PREALLOCATE_BYTES - 5)))
     files.extend()
-    assert reserved == [ROOM_BYTES]
-    for _ in range(ROOM_BYTES // LARGE_FRAME_BYTES * 2):
+    assert reserved == [PREALLOCATE_BYTES]
+    for _ in range(PREALLOCATE_BYTES // LARGE_FRAME_BYTES * 2):
         files.append(order(b"y" * (LARGE_FRAME_BYTES // 2)))
     files.extend()
-    assert reserved == [ROOM_BYTES]
+    assert reserved == [PREALLOCATE_BYTES]
     files.close()
-    assert (tmp_path / "1.wal").stat().st_size == 2 * ROOM_BYTES
+    assert (tmp_path / "1.wal").stat().st_size == 2 * PREALLOCATE_BYTES
 
 
 def test_a_reservation_that_fails_half_way_does_not_stay_behind_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = WalFiles(str(tmp_path))
-    files.append(order(bytes(ROOM_BYTES)))
+    files.append(order(bytes(PREALLOCATE_BYTES)))
     reserve = os.posix_fallocate
     with monkeypatch.context() as failing:
 
@@ -251,4 +257,4 @@ def test_a_reservation_that_fails_half_way_does_not_stay_behind_the_log(
         failing.setattr(os, "posix_fallocate", half)
         files.extend()
     files.append(order(b"next", "2.wal"))
-    assert (tmp_path / "1.wal").stat().st_size == ROOM_BYTES, "only the last segment may end in zeros"
+    assert (tmp_path / "1.wal").stat().st_size == PREALLOCATE_BYTES, "only the last segment may end in zeros"

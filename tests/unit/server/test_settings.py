@@ -96,22 +96,26 @@ THREE = "1=a:1/a:2,2=b:1/b:2,3=c:1/c:2"
 
 
 def test_a_later_start_with_other_members_changes_nobody_but_finds_them_where_they_are_now() -> None:
-    began = load(None, {"node": 1, "members": THREE}, {}).beginning()
-    alone = load(None, {"node": 1, "peer": "new:1", "redis": "new:2", "insecure": True}, {}).since(began)
+    began = load(None, {"node": 1, "members": THREE}, {}).bootstrap()
+    alone = load(None, {"node": 1, "peer": "new:1", "redis": "new:2", "insecure": True}, {}).with_bootstrap(
+        began
+    )
     assert alone.members == "1=new:1/new:2,2=b:1/b:2,3=c:1/c:2"
-    more = load(None, {"node": 1, "members": "1=a:1/a:2,2=moved:1/moved:2,4=d:1/d:2"}, {}).since(began)
+    more = load(None, {"node": 1, "members": "1=a:1/a:2,2=moved:1/moved:2,4=d:1/d:2"}, {}).with_bootstrap(
+        began
+    )
     assert more.members == "1=a:1/a:2,2=moved:1/moved:2,3=c:1/c:2"
     assert [member.node for member in more.host_config("1").members] == [1, 2, 3]
 
 
 def test_a_node_that_was_added_needs_to_be_told_so_only_once() -> None:
     contacts = "1=a:1/a:2,2=b:1/b:2"
-    began = load(None, {"node": 4, "joining": True, "members": contacts}, {}).beginning()
+    began = load(None, {"node": 4, "joining": True, "members": contacts}, {}).bootstrap()
     again = load(None, {"node": 4, "members": contacts}, {})
     with pytest.raises(SettingsError, match="is not among the members"):
         again.host_config("1")
-    assert again.since(began).host_config("1").joining
-    assert load(None, {"node": 4}, {}).since(began).host_config("1").joining
+    assert again.with_bootstrap(began).host_config("1").joining
+    assert load(None, {"node": 4}, {}).with_bootstrap(began).host_config("1").joining
 
 
 def test_a_node_that_waits_to_be_added_says_with_which_command() -> None:

@@ -92,12 +92,12 @@ class StandIn:
 class Disk:
     """Segment files that answer as they are told; `sync_ns` says how slow the disk was."""
 
-    wants_room = False
+    needs_preallocation = False
 
     def __init__(self, *answers: Exception | None) -> None:
         self.answers = list(answers)
         self.sync_ns = 1
-        self.short = ""
+        self.low_space_reason = ""
         self.did: list[tuple[str, Any]] = []
 
     def append(self, order: JournalWrite) -> None:
@@ -109,11 +109,11 @@ class Disk:
     def remove(self, segments: tuple[str, ...]) -> None:
         self.did.append(("remove", segments))
 
-    def spare(self, wanted: int, reason: str) -> bool:
-        self.short = reason
+    def release_ballast(self, wanted: int, reason: str) -> bool:
+        self.low_space_reason = reason
         return True
 
-    def restore(self) -> None:
+    def refill_ballast(self) -> None:
         self.did.append(("restore", None))
 
     def close(self) -> None:
@@ -210,11 +210,11 @@ def test_the_host_is_told_that_the_reserve_is_in_use_and_that_it_is_whole_again(
     async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         shell.start()
         await until(lambda: disk.did)
-        disk.short = "no room"
+        disk.low_space_reason = "no room"
         host.turns = [write(7)]
         shell.flush()
         await until(lambda: host.told.count(("low", "no room")) > 2)
-        disk.short = ""
+        disk.low_space_reason = ""
         await until(lambda: ("room",) in host.told)
 
     host, _ = run(body, Disk())
@@ -322,7 +322,7 @@ def test_a_broken_invariant_stops_the_node_in_the_middle_of_whatever_it_did() ->
 
     async def main() -> str | None:
         shell = AsyncioDriver(cast("Host", Broken()), cast("WalFiles", Disk()), lambda *given, **fields: None)
-        shell.tell(lambda: None)
+        shell.deliver(lambda: None)
         await shell.ended.wait()
         await shell.close()
         return shell.fatal
@@ -352,7 +352,7 @@ def test_a_broken_invariant_stops_the_node_whatever_brought_it_about(stimulus: s
         async with asyncio.timeout(10):
             await shell.ended.wait()
         told = len(host.told)
-        shell.tell(host.start)
+        shell.deliver(host.start)
         assert len(host.told) == told, "nothing more is told to a host that is broken"
         await shell.close()
         return shell.fatal

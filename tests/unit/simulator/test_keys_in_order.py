@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from comity.keyspaces.catalogue import DesiredState
-from comity.keyspaces.creation import KeyspaceSpec, wanted_of
+from comity.keyspaces.creation import KeyspaceSpec, desired_state_of
 from comity.keyspaces.options import AnyProtocol
 from comity.placement import RANGE
 from comity.simulator.faults import injector
@@ -23,7 +23,7 @@ PLACES = (b"t:c1", b"t:k3")
 
 def in_order(protocols: Mapping[str, AnyProtocol], members: int, wish: KeyspaceSpec) -> DesiredState:
     """What the simulation wishes for, but by range."""
-    wanted = wanted_of(protocols, members, wish)
+    wanted = desired_state_of(protocols, members, wish)
     if wish.name != NAME:
         return wanted
     return msgspec.structs.replace(wanted, partition=RANGE, starts=PLACES[: wanted.shards - 1])
@@ -33,7 +33,7 @@ def in_order(protocols: Mapping[str, AnyProtocol], members: int, wish: KeyspaceS
 def test_the_order_has_all_keys_and_no_others(
     monkeypatch: pytest.MonkeyPatch, protocol: str, seed: int
 ) -> None:
-    monkeypatch.setattr(injector, "wanted_of", in_order)
+    monkeypatch.setattr(injector, "desired_state_of", in_order)
     case = case_of(seed, nodes=3, duration_ms=3000, protocol=protocol)
     again = [fault for fault in case.faults if fault.kind != "reshape"]
     again += [Fault(at_ms=at_ms, kind="reshape", nodes=(1,), amount=at_ms) for at_ms in (600, 1700)]

@@ -169,16 +169,16 @@ def test_without_an_order_it_says_how_to_have_one() -> None:
 class Cipher:
     """Hides names so that they lie in another order."""
 
-    def seal(self, data: bytes, place: bytes = b"") -> bytes:
+    def encrypt(self, data: bytes, place: bytes = b"") -> bytes:
         return data
 
-    def open(self, data: bytes, place: bytes = b"") -> bytes:
+    def decrypt(self, data: bytes, place: bytes = b"") -> bytes:
         return data
 
-    def hide(self, name: bytes) -> bytes:
+    def encrypt_name(self, name: bytes) -> bytes:
         return bytes(255 - byte for byte in name)
 
-    reveal = hide
+    decrypt_name = encrypt_name
 
 
 def test_where_names_are_sealed_the_order_is_the_same() -> None:

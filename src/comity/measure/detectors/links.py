@@ -48,13 +48,13 @@ class Links:
                 detector.receive(now_ns, source, message)
             elif due_ns <= end_ns:
                 now_ns = due_ns
-                detector.wake(now_ns)
+                detector.on_timer(now_ns)
             else:
                 return seen
-            if detector.busy:
+            if detector.has_output:
                 seen.extend(
                     StatusChange(now_ns, observer, change.node, change.status)
-                    for change in detector.take(now_ns).transitions
+                    for change in detector.drain(now_ns).transitions
                 )
 
     def sent(self, node: NodeId) -> list[tuple[int, Any]]:
@@ -80,9 +80,9 @@ class Links:
         end_ns = min(self.duration_ns, self.fates.crashes.get(node, NEVER) - 1)
         departures: list[tuple[int, Any]] = []
         while (now_ns := skip_window(pauses, detector.deadline_ns)) <= end_ns:
-            detector.wake(now_ns)
+            detector.on_timer(now_ns)
             leaves_ns = skip_window(blocks, now_ns)
-            departures.extend((leaves_ns, send.message) for send in detector.take(now_ns).send)
+            departures.extend((leaves_ns, send.message) for send in detector.drain(now_ns).send)
         return departures
 
     def _arrivals(

@@ -86,7 +86,7 @@ class DetectorCluster:
                 if now_ns < detector.deadline_ns:
                     self._set_alarm(node, detector)
                     continue
-                detector.wake(now_ns)
+                detector.on_timer(now_ns)
             if self.audit:
                 detector.check()
             self._after_turn(now_ns, node, detector)
@@ -94,9 +94,9 @@ class DetectorCluster:
 
     def _after_turn(self, now_ns: int, node: NodeId, detector: Detector) -> None:
         self._set_alarm(node, detector)
-        if not detector.busy:
+        if not detector.has_output:
             return
-        taken = detector.take(now_ns)
+        taken = detector.drain(now_ns)
         for change in taken.transitions:
             self.run.seen.append(StatusChange(now_ns, node, change.node, change.status))
         if not taken.send:

@@ -21,7 +21,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.security.names import name_of
 from comity.security.rights import CHANNEL, COMMAND, Denial, Rights
-from comity.security.users import FIRST, RuleError, User, read
+from comity.security.users import DEFAULT_USER, RuleError, User, read
 from comity.store import replies
 from comity.store.command import Command
 from comity.store.command_table import TABLE
@@ -88,7 +88,7 @@ class AccessControl:
                 user = User()
             self.users[name] = Rights(name, user)
         if DEFAULT not in self.users:
-            self.users[DEFAULT] = Rights(DEFAULT, FIRST)
+            self.users[DEFAULT] = Rights(DEFAULT, DEFAULT_USER)
         for connection in list(self.clients.connections.values()):
             self._again(connection)
 
@@ -102,7 +102,7 @@ class AccessControl:
         monitor = connection.number in self.clients.onlookers.monitors
         revoked = (
             rights is None
-            or not all(rights.hears(channel, kind == "p") for kind, channel in connection.listens)
+            or not all(rights.allows_channel(channel, kind == "p") for kind, channel in connection.listens)
             or (monitor and rights.denial(MONITOR, [MONITOR.name]) is not None)
         )
         connection.rights = rights
@@ -133,7 +133,7 @@ class AccessControl:
 
     def _restrict(self, connection: Connection) -> None:
         rights = connection.rights
-        free = rights is not None and rights.everything and not self.doubtful
+        free = rights is not None and rights.unrestricted and not self.doubtful
         connection.restricted = not free or connection.clustered
 
     # -- commands
@@ -175,7 +175,7 @@ class AccessControl:
     def refusal_within(self, connection: Connection, command: Command, words: list[bytes]) -> bytes | None:
         """Why a script of a client may not give a command, None where it may."""
         rights = connection.rights
-        if rights is None or rights.everything:
+        if rights is None or rights.unrestricted:
             return None
         denied = rights.denial(command, words)
         if denied is None:

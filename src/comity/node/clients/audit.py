@@ -21,7 +21,7 @@ from comity.protocols.engine.options import has_password
 from comity.replica import NEVER
 from comity.security.chain import Line
 from comity.security.names import name_of, named_by
-from comity.security.users import open_part
+from comity.security.users import redact_rule
 from comity.store.command_table import find_subcommand, keys_of
 from comity.store.glob import matcher
 
@@ -204,7 +204,7 @@ def _open(name: str, args: list[bytes]) -> list[str]:
     """What is told of an administrative command: never a password, nor what a setting is set to."""
     rest = args[2:] if "|" in name else args[1:]
     if name == "acl|setuser":
-        rest = rest[:1] + [open_part(rule) for rule in rest[1:]]
+        rest = rest[:1] + [redact_rule(rule) for rule in rest[1:]]
     elif name.startswith("keyspace"):
         rest = [word for word in rest[:100] if not has_password(word.decode("latin-1"))]
     elif name == "acl|dryrun":

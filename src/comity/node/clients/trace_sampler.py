@@ -9,7 +9,7 @@ from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.clients.hot_keys import HotKeys
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan, SpanContext
-from comity.observe.log import Restraint
+from comity.observe.log import EventRateLimiter
 
 LOOK_AT = 251
 """One command in so many is looked at. A prime: clients repeat themselves in steps that are none."""
@@ -31,7 +31,7 @@ class TraceSampler:
         self._credit = 0
         """Commands since the last that was traced."""
         self._unseen = 0
-        self._restraint = Restraint()
+        self._restraint = EventRateLimiter()
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
@@ -99,7 +99,7 @@ class TraceSampler:
         connection.trace.failed = word.decode() if word.isalpha() and word.isupper() else "ERR"
 
     def _may(self, why: str) -> bool:
-        return self._restraint.passes(why, self.context.now_ns)[0]
+        return self._restraint.admit(why, self.context.now_ns)[0]
 
     def answered(self, connection: Connection) -> None:
         """Answers leave with this turn: perhaps that of the traced command."""

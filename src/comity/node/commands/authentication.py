@@ -104,7 +104,7 @@ class Authenticator:
         user = rights.user if rights is not None and rights.user.enabled else None
         if passwords.matches(user, password):
             return AuthResult(rights)
-        slow = tuple(passwords.slow_ones(user))
+        slow = tuple(passwords.argon2_hashes(user))
         if slow and self._right.get(name) == (slow, self._digest(password)):
             return AuthResult(rights)
         return AuthResult(None, slow=slow)
@@ -116,7 +116,9 @@ class Authenticator:
     def entered(self, name: bytes, slow: tuple[str, ...]) -> Rights | None:
         """Who has shown a slow password that was right; None where user or passwords have changed since."""
         rights = self.access.users.get(name)
-        same = rights is not None and rights.user.enabled and tuple(passwords.slow_ones(rights.user)) == slow
+        same = (
+            rights is not None and rights.user.enabled and tuple(passwords.argon2_hashes(rights.user)) == slow
+        )
         return rights if same else None
 
     def remember(self, name: bytes, slow: tuple[str, ...], password: bytes) -> None:
@@ -130,7 +132,7 @@ class Authenticator:
         token = tokens.read(catalogue.token_key, password, self.context.wall_ms)
         if token is None or token.number in catalogue.revoked or name not in (token.user, DEFAULT):
             return AuthResult(None)
-        if token.made_ms < tokens.gone_until(catalogue.revoked, token.user):
+        if token.issued_ms < tokens.user_deleted_at_ms(catalogue.revoked, token.user):
             return AuthResult(None)
         rights = self.access.users.get(token.user)
         return AuthResult(rights if rights is not None and rights.user.enabled else None, token=token)
@@ -186,7 +188,7 @@ class Authenticator:
             for each in self._checking.pop(same):
                 each(any(right))
 
-        self.context.work(lambda: right.append(passwords.matches_slowly(found.slow, password)), checked)
+        self.context.work(lambda: right.append(passwords.matches_argon2(found.slow, password)), checked)
         return None
 
     def _decided(
@@ -202,7 +204,7 @@ class Authenticator:
         self._forget(connection)
         self.access.become(connection, rights)
         if found.token is not None:
-            self._sessions[connection.number] = (found.token.number, found.token.ends_ms)
+            self._sessions[connection.number] = (found.token.number, found.token.expires_ms)
             connection.partings.add(self._forget)
             self.timer.advance(self.context.now_ns + SECOND_NS)
         return then()
@@ -214,7 +216,7 @@ class Authenticator:
         """Close whose tokens have ended, or were revoked."""
         revoked, now_ms = self.control.catalogue.revoked, self.context.wall_ms
         for number, (token, ends_ms) in list(self._sessions.items()):
-            if token in revoked or now_ms > ends_ms + tokens.SKEW_MS:
+            if token in revoked or now_ms > ends_ms + tokens.MAX_CLOCK_SKEW_MS:
                 del self._sessions[number]
                 if connection := self.clients.connections.get(number):
                     self.clients.close(connection)

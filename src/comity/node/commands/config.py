@@ -11,7 +11,7 @@ import msgspec
 from comity.formats import resp
 from comity.formats.versions import WITH_ELEMENTS, WITH_REVISIONS
 from comity.keyspaces.catalogue import KeyspaceError, Revision
-from comity.keyspaces.config_history import ALL_NODES, differing, numbered, revised
+from comity.keyspaces.config_history import ALL_NODES, differing_settings, find_revision, with_revision
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, always, shown
@@ -99,7 +99,7 @@ class ConfigCommands(Commands):
                     "value": catalogue.settings.get(name, setting.default),
                     "default": setting.default,
                     "exceptions": {
-                        node: own[name] for node, own in catalogue.exceptions.items() if name in own
+                        node: own[name] for node, own in catalogue.node_overrides.items() if name in own
                     },
                     "summary": setting.summary,
                 }
@@ -133,10 +133,10 @@ class ConfigCommands(Commands):
     def _undo(self, connection: Connection, args: list[bytes]) -> bytes | None:
         catalogue = self.decisions.control.catalogue
         try:
-            undone = numbered(catalogue, integer(args[2]))
+            undone = find_revision(catalogue, integer(args[2]))
         except KeyspaceError as error:
             return resp.error(f"ERR {error}")
-        if not differing(catalogue, undone.node, undone.before):
+        if not differing_settings(catalogue, undone.node, undone.before):
             return resp.error(
                 "ERR nothing to undo: the settings already have the values from before change "
                 f"{undone.number}"
@@ -187,7 +187,7 @@ class ConfigCommands(Commands):
             raise SettingError("this setting has no per-node override; use CONFIG SET")
         control = self.decisions.control
         members = sorted(control.members.everyone())
-        left_behind = text is None and node in control.catalogue.exceptions
+        left_behind = text is None and node in control.catalogue.node_overrides
         if node not in members and not left_behind:
             raise SettingError(f"there is no node {node}; the members are {', '.join(map(str, members))}")
 
@@ -207,8 +207,8 @@ class ConfigCommands(Commands):
         least = WITH_ELEMENTS if node == ALL_NODES else WITH_REVISIONS
         return self.decisions.change(
             connection,
-            lambda catalogue: revised(catalogue, revision, unrecorded),
+            lambda catalogue: with_revision(catalogue, revision, unrecorded),
             "the configuration change",
-            lambda catalogue: not differing(catalogue, node, wanted),
+            lambda catalogue: not differing_settings(catalogue, node, wanted),
             since=max([least, *(setting_of(name).since for name in wanted)]),
         )

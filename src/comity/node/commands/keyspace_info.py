@@ -15,7 +15,7 @@ from comity.keyspaces import catalogue as definition
 from comity.keyspaces import explain as spelled
 from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import GroupSpec, KeyspaceError
-from comity.keyspaces.options import AnyProtocol, find_protocol, is_foreign
+from comity.keyspaces.options import AnyProtocol, find_protocol, is_external
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.keyspace_args import name_of, text_of
@@ -51,7 +51,9 @@ class KeyspaceInfo:
     def listed(self, connection: Connection, args: list[bytes]) -> bytes:
         """KEYSPACE LIST."""
         catalogue = self.control.catalogue
-        names = [name for name in catalogue.placed() if catalogue.has(name) and name != definition.DEFAULT]
+        names = [
+            name for name in catalogue.shard_maps() if catalogue.has(name) and name != definition.DEFAULT
+        ]
         known = {name: definition.find(catalogue, name) for name in names}
         rows = [
             (name, group.replication, group.level, migrations.state_of(catalogue, name))
@@ -59,7 +61,7 @@ class KeyspaceInfo:
         ]
         rows += [
             (name, wanted.replication, wanted.level, migrations.state_of(catalogue, name))
-            for name, wanted in catalogue.wishes.items()
+            for name, wanted in catalogue.desired.items()
             if name not in known and name != definition.DEFAULT
         ]
         here = [
@@ -78,11 +80,11 @@ class KeyspaceInfo:
         found = definition.find(catalogue, name) if catalogue.has(name) else None
         served = self.directory.by_name.get(name.encode() if found is None else found.name.encode())
         if served is None:
-            if name in catalogue.troubles:
+            if name in catalogue.errors:
                 raise KeyspaceError(
-                    f"keyspace {name!r} could not be created as requested: {catalogue.troubles[name]}"
+                    f"keyspace {name!r} could not be created as requested: {catalogue.errors[name]}"
                 )
-            if name not in catalogue.wishes:
+            if name not in catalogue.desired:
                 definition.find(catalogue, name)
             raise KeyspaceError(f"keyspace {name!r} is not known on this node yet; try again")
         words: dict[str, Any] = {
@@ -96,19 +98,23 @@ class KeyspaceInfo:
         }
         if found is not None:
             words = {**_describe(found), **words}
-        if name in catalogue.moves:
+        if name in catalogue.migrations:
             words["move"] = self._progress(name)
-        if name in catalogue.troubles:
-            words["trouble"] = catalogue.troubles[name]
-        shards = catalogue.placed().get(name)
+        if name in catalogue.errors:
+            words["trouble"] = catalogue.errors[name]
+        shards = catalogue.shard_maps().get(name)
         groups = list(shards.groups if shards is not None else (served.number,))
         if name == definition.DEFAULT:  # It has the keys of keyspaces that were dropped and are kept.
-            groups += [group for other in catalogue.kept for group in catalogue.placed()[other].groups]
+            groups += [
+                group
+                for other in catalogue.dropped_with_keys
+                for group in catalogue.shard_maps()[other].groups
+            ]
         each = max(10, LOOKED_AT // len(groups))
         counts = {group: _count_keys(self.directory.serving(group), each) for group in groups}
         if shards is not None and (len(shards.groups) > 1 or shards.partition == RANGE):
             words["partition"], words["shards"] = shards.partition, self._shards(shards, counts)
-        words["homes"] = list(catalogue.homes.get(name, ()))
+        words["homes"] = list(catalogue.allowed_nodes.get(name, ()))
         words["decisions"] = [
             {"at_ms": at_ms, "reason": reason}
             for at_ms, reason in catalogue.decisions
@@ -122,16 +128,16 @@ class KeyspaceInfo:
 
     def _progress(self, name: str) -> dict[str, Any]:
         """How far the move of a keyspace is, as far as this node knows: whoever governs knows all."""
-        move = self.control.catalogue.moves[name]
+        move = self.control.catalogue.migrations[name]
         told = [
             found for report in self.keyspaces.governor.reports.values() for found in report.moves.items()
         ]
         return {
             "stage": move.stage,
-            "to": "nothing" if move.wanted.gone else move.wanted.replication,
+            "to": "nothing" if move.desired.drop else move.desired.replication,
             "shards": len(move.targets),
             "reason": move.reason,
-            "drivers": move.drivers,
+            "drivers": move.workers,
             "brought": sum(found.brought for source, found in told if source in move.sources),
             "compared": sum(found.compared for source, found in told if source in move.sources),
             "trouble": " ".join(found.trouble for source, found in told if source in move.sources),
@@ -172,8 +178,8 @@ class KeyspaceInfo:
             found = definition.find(catalogue, name)
             replication, level, options = found.replication, found.level, found.options
             replicas = len(found.nodes)
-        elif name in catalogue.wishes and name != definition.DEFAULT:
-            wanted = catalogue.wishes[name]
+        elif name in catalogue.desired and name != definition.DEFAULT:
+            wanted = catalogue.desired[name]
             replication, level, options = wanted.replication, wanted.level, wanted.options
             replicas = wanted.replicas
         else:
@@ -207,13 +213,13 @@ class KeyspaceInfo:
         def look_into(done: Callable[[bytes], None]) -> None:
             self.context.errand(
                 options["url"],
-                partial(spelled.looked_into, explained),
+                partial(spelled.with_backend_findings, explained),
                 lambda found: done(reply(found)),
-                lambda error: done(reply(spelled.unseen(explained, error))),
+                lambda error: done(reply(spelled.with_backend_error(explained, error))),
             )
 
         return (
-            self.decisions.answer_later(connection, look_into) if is_foreign(protocol) else reply(explained)
+            self.decisions.answer_later(connection, look_into) if is_external(protocol) else reply(explained)
         )
 
 

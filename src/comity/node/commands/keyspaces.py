@@ -12,16 +12,23 @@ from comity.formats.versions import WITH_SHARDS
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import ENGINE, Catalogue, DesiredState, GroupSpec, KeyspaceError
-from comity.keyspaces.creation import MOST_SHARDS, Edit, KeyspaceSpec, begun, checked_partition, creation
+from comity.keyspaces.creation import (
+    MAX_SHARDS,
+    Edit,
+    KeyspaceSpec,
+    begin_if_ready,
+    checked_partition,
+    creation_edit,
+)
 from comity.keyspaces.options import (
     AnyProtocol,
     can_move,
-    catalogued,
     checked_options,
     chosen_level,
+    find_catalogue_protocol,
     find_protocol,
+    has_managed_membership,
     is_log,
-    is_viewed,
     levels_of,
 )
 from comity.node.clients.command_info import READ
@@ -150,11 +157,11 @@ class KeyspaceCommands(Commands):
             options=options,
             partition=words.get("PARTITION", ""),
             shards=_shards_of(words, 0),
-            homes=self._homes(words.get("NODES", "any")),
+            allowed_nodes=self._homes(words.get("NODES", "any")),
         )
         default = self.directory.default
         nodes = self.keyspaces.governor.nodes
-        edit = creation(self.protocols, default.core.members.voters, nodes, self.control.driver, wish)
+        edit = creation_edit(self.protocols, default.core.members.voters, nodes, self.control.driver, wish)
         edit(self.control.catalogue)
         return self._begin(
             connection,
@@ -172,15 +179,15 @@ class KeyspaceCommands(Commands):
         engine, which has to answer first."""
 
         def done(catalogue: Catalogue) -> bool:
-            return name not in catalogue.wishes and name not in catalogue.troubles
+            return name not in catalogue.desired and name not in catalogue.errors
 
         def begun(catalogue: Catalogue) -> bool:
-            move = catalogue.moves.get(name)
-            over = move is not None and move.wanted.gone and move.stage != migrations.COPYING
-            return name in catalogue.wishes and (over or not ends)
+            move = catalogue.migrations.get(name)
+            over = move is not None and move.desired.drop and move.stage != migrations.COPYING
+            return name in catalogue.desired and (over or not ends)
 
         def refused(catalogue: Catalogue) -> str:
-            return catalogue.troubles.get(name, "")
+            return catalogue.errors.get(name, "")
 
         return self.decisions.change(
             connection,
@@ -196,7 +203,7 @@ class KeyspaceCommands(Commands):
 
     def _wanted(self, name: str) -> DesiredState:
         """How a keyspace is to be, as of now."""
-        return migrations.as_it_is(self.control.catalogue, name, len(self.control.members.voters))
+        return migrations.current_spec(self.control.catalogue, name, len(self.control.members.voters))
 
     def _homes(self, text: str) -> tuple[int, ...]:
         """The nodes that a keyspace may be on, none for any."""
@@ -216,7 +223,7 @@ class KeyspaceCommands(Commands):
         words, options = options_of(args)
         before = self._wanted(name)
         replication = words.get("REPLICATION", before.replication)
-        protocol = catalogued(self.protocols, replication)
+        protocol = find_catalogue_protocol(self.protocols, replication)
         if name == definition.DEFAULT and (replication != "raft" or options):
             raise KeyspaceError(
                 "the keyspace 'default' is always replicated by raft; create another keyspace to "
@@ -227,20 +234,20 @@ class KeyspaceCommands(Commands):
         chosen = checked_options(protocol, options)
         voters = self.control.members.voters
         replicas = count_of(words["REPLICAS"], "REPLICAS") if "REPLICAS" in words else before.replicas
-        homes = self._homes(words["NODES"]) if "NODES" in words else before.homes
+        homes = self._homes(words["NODES"]) if "NODES" in words else before.allowed_nodes
         if "REPLICAS" in words or "NODES" in words:
             _check_room(name, replicas, homes, voters)
         shards = _shards_of(words, before.shards)
         partition = words.get("PARTITION", before.partition if before.partition != WHOLE else "")
         places = before.starts if partition == RANGE and shards == before.shards else ()
         if partition == RANGE == before.partition and 1 < shards != before.shards:
-            if name in self.control.catalogue.wishes:
+            if name in self.control.catalogue.desired:
                 raise KeyspaceError(
                     f"keyspace {name!r} cannot be split by range during a migration; try again when "
                     f"KEYSPACE INFO {name} shows that the migration has finished"
                 )
-            placed = self.control.catalogue.placed().get(name, migrations.CONTROL)
-            places = starts(self.directory, name, placed, min(shards, MOST_SHARDS))
+            placed = self.control.catalogue.shard_maps().get(name, migrations.METADATA_SHARDS)
+            places = starts(self.directory, name, placed, min(shards, MAX_SHARDS))
         level = words.get("CONSISTENCY")
         if level is None and replication == before.replication and chosen == before.options:
             level = before.level
@@ -256,19 +263,23 @@ class KeyspaceCommands(Commands):
             partition=checked_partition(protocol, partition, shards, len(places) + 1),
             shards=shards,
             starts=places,
-            homes=homes,
+            allowed_nodes=homes,
             force="FORCE" in words,
         )
         as_it_is = msgspec.structs.replace(
-            after, level=before.level, replicas=before.replicas, homes=before.homes, force=before.force
+            after,
+            level=before.level,
+            replicas=before.replicas,
+            allowed_nodes=before.allowed_nodes,
+            force=before.force,
         )
         moved = as_it_is != before or not can_move(protocol)
-        if name in self.control.catalogue.wishes or (moved and after != before):
+        if name in self.control.catalogue.desired or (moved and after != before):
             _check_room(name, replicas, homes, voters)
 
             def edit(catalogue: Catalogue) -> Catalogue:
-                wished = migrations.wish(catalogue, name, after)
-                return begun(wished, name, self.keyspaces.governor.nodes, self.control.driver)
+                wished = migrations.with_desired_state(catalogue, name, after)
+                return begin_if_ready(wished, name, self.keyspaces.governor.nodes, self.control.driver)
 
             url = chosen["url"] if replication == ENGINE else ""
             return self._begin(connection, name, edit, f"the change to keyspace '{name}'", url=url)
@@ -277,7 +288,7 @@ class KeyspaceCommands(Commands):
     def _alter_in_place(self, connection: Connection, name: str, after: DesiredState) -> bytes | None:
         """Change what holds for the groups of a keyspace as they are."""
         members = self.control.members.voters
-        homes, layout = after.homes or members, definition.layout_of(self.control.catalogue)
+        homes, layout = after.allowed_nodes or members, definition.layout_of(self.control.catalogue)
 
         def away(node: int) -> bool:
             return node != self.context.node and node not in self.peers.up
@@ -292,7 +303,7 @@ class KeyspaceCommands(Commands):
             others = layout.choose(others, len(others), kept)
             others.sort(key=away)
             protocol = find_protocol(self.protocols, group.replication)
-            if not is_log(protocol) or not is_viewed(protocol):
+            if not is_log(protocol) or not has_managed_membership(protocol):
                 kept.sort(key=away)
             chosen[group.name] = tuple((kept + others)[: after.replicas])
             layout.add(chosen[group.name])
@@ -300,11 +311,11 @@ class KeyspaceCommands(Commands):
         def edit(catalogue: Catalogue) -> Catalogue:
             for group, nodes in chosen.items():
                 catalogue = definition.alter(catalogue, group, after.level, nodes, after.replicas)
-            return definition.with_homes(catalogue, name, after.homes)
+            return definition.with_allowed_nodes(catalogue, name, after.allowed_nodes)
 
         def holds(catalogue: Catalogue) -> bool:
             now = [catalogue.keyspaces.get(group) for group in chosen]
-            return catalogue.homes.get(name, ()) == after.homes and all(
+            return catalogue.allowed_nodes.get(name, ()) == after.allowed_nodes and all(
                 group is not None
                 and group.level == after.level
                 and group.nodes == chosen[group.name]
@@ -329,7 +340,7 @@ class KeyspaceCommands(Commands):
         if not groups:
             raise KeyspaceError(f"there is no keyspace '{name}'; see KEYSPACE LIST")
         kind = groups[0].replication
-        if is_viewed(find_protocol(self.protocols, kind)):
+        if has_managed_membership(find_protocol(self.protocols, kind)):
             ordered, first = is_log(self.protocols[kind]), groups[0].view.nodes[0]
             told = (
                 f"node {first} leads because it is the first remaining replica"
@@ -379,25 +390,25 @@ class KeyspaceCommands(Commands):
         if (
             is_kept
             and is_log(find_protocol(self.protocols, before.replication))
-            and name not in self.control.catalogue.moves
+            and name not in self.control.catalogue.migrations
         ):
             return self.decisions.change(
                 connection,
-                lambda catalogue: migrations.kept(catalogue, name),
+                lambda catalogue: migrations.drop_keeping_keys(catalogue, name),
                 f"the removal of keyspace '{name}'",
                 lambda catalogue: not catalogue.has(name),
                 since=WITH_SHARDS,
             )
         if is_kept:
             replicas = len(self.control.members.voters)
-            after = DesiredState(replication="raft", level=LINEARIZABLE, replicas=replicas, kept=True)
+            after = DesiredState(replication="raft", level=LINEARIZABLE, replicas=replicas, keep_keys=True)
         else:
-            after = msgspec.structs.replace(before, gone=True)
+            after = msgspec.structs.replace(before, drop=True)
 
         def edit(catalogue: Catalogue) -> Catalogue:
             definition.find(catalogue, name)
-            wished = migrations.wish(catalogue, name, after)
-            return begun(wished, name, self.keyspaces.governor.nodes, self.control.driver)
+            wished = migrations.with_desired_state(catalogue, name, after)
+            return begin_if_ready(wished, name, self.keyspaces.governor.nodes, self.control.driver)
 
         return self._begin(connection, name, edit, f"the removal of keyspace '{name}'", ends=not is_kept)
 

@@ -224,7 +224,7 @@ class PubSub(Commands):
             [
                 resp.bulk(channel)
                 for channel in self._held(args)
-                if matches(channel) and (rights is None or rights.hears(channel, as_written=False))
+                if matches(channel) and (rights is None or rights.allows_channel(channel, as_written=False))
             ]
         )
 

@@ -8,7 +8,7 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.control.topology import NodeLocator
 from comity.node.dispatch.local import Commands, Handler
-from comity.placement import NOWHERE
+from comity.placement import UNLABELLED
 
 ZONE = "zone"
 
@@ -42,7 +42,7 @@ class RouteCommands(Commands):
 
     def _node(self, node: int) -> bytes:
         host, port = self.places.of(node)
-        machine = self.places.control.catalogue.machines.get(node, NOWHERE)
+        machine = self.places.control.catalogue.machines.get(node, UNLABELLED)
         words = (host, port, machine.labels.get(ZONE, ""))
         up = resp.integer(self.places.is_up(node))
         return resp.array([resp.integer(node), *(resp.bulk(word.encode()) for word in words), up])

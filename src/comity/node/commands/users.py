@@ -8,7 +8,7 @@ from itertools import islice
 
 from comity.formats import resp
 from comity.formats.versions import WITH_ELEMENTS
-from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_invited, with_tokens, with_users
+from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_join_tokens, with_tokens, with_users
 from comity.keyspaces.creation import Edit
 from comity.node.auth.acl import DEFAULT
 from comity.node.auth.acl_log import Entry
@@ -19,7 +19,7 @@ from comity.node.control.join_tokens import hashed
 from comity.node.dispatch.local import Commands, Handler, always, shown
 from comity.security import tokens, users
 from comity.security.rights import COMMAND, Denial
-from comity.security.users import FIRST, RuleError, Selector, User
+from comity.security.users import DEFAULT_USER, RuleError, Selector, User
 from comity.store import replies
 from comity.store.categories import CATEGORIES
 from comity.store.commands.arguments import integer, positive
@@ -166,7 +166,7 @@ class UserCommands(Commands):
         def wanted(catalogue: Catalogue) -> dict[bytes, bytes]:
             known = self._known(catalogue)
             user = users.read(known[name]) if name in known else User()
-            return {**known, name: users.written(users.changed(user, rules))}
+            return {**known, name: users.serialize(users.apply_rules(user, rules))}
 
         try:
             found = wanted(self.decisions.control.catalogue)
@@ -194,7 +194,7 @@ class UserCommands(Commands):
 
     def _known(self, catalogue: Catalogue) -> dict[bytes, bytes]:
         """The users that a change begins with."""
-        first = {DEFAULT: users.described(FIRST)}
+        first = {DEFAULT: users.described(DEFAULT_USER)}
         return first | (catalogue.users or self.decisions.control.first_users)
 
     def _change(
@@ -232,8 +232,8 @@ class UserCommands(Commands):
         """The catalogue where tokens of these users are worth nothing, even where others get their names."""
         if not gone or not catalogue.token_key:
             return catalogue
-        until_ms = self.context.wall_ms + tokens.SKEW_MS + tokens.MOST_LIFE_MS
-        revoked = {**catalogue.revoked, **{tokens.of_gone(name): until_ms for name in gone}}
+        until_ms = self.context.wall_ms + tokens.MAX_CLOCK_SKEW_MS + tokens.MAX_LIFETIME_MS
+        revoked = {**catalogue.revoked, **{tokens.deleted_user_key(name): until_ms for name in gone}}
         if len(revoked) > MOST_REVOKED:  # All end: with another key none is right.
             return with_tokens(catalogue, "", {})
         return with_tokens(catalogue, catalogue.token_key, revoked)
@@ -242,12 +242,12 @@ class UserCommands(Commands):
         name, seconds = args[2], integer(args[3])
         if name not in self.access.users:
             return resp.error(f"ERR there is no user '{shown(name)}'")
-        if not 0 < seconds * 1000 <= tokens.MOST_LIFE_MS:
-            return resp.error(f"ERR a token's lifetime must be 1 to {tokens.MOST_LIFE_MS // 1000} seconds")
+        if not 0 < seconds * 1000 <= tokens.MAX_LIFETIME_MS:
+            return resp.error(f"ERR a token's lifetime must be 1 to {tokens.MAX_LIFETIME_MS // 1000} seconds")
         number, drawn = self.context.draw(8).hex(), self.context.draw(32).hex()
         key = self.decisions.control.catalogue.token_key or drawn
         now_ms = self.context.wall_ms
-        made_ms = max(now_ms, tokens.gone_until(self.decisions.control.catalogue.revoked, name))
+        made_ms = max(now_ms, tokens.user_deleted_at_ms(self.decisions.control.catalogue.revoked, name))
         token = tokens.Token(name, number, now_ms + seconds * 1000, made_ms)
         answer = resp.array([resp.bulk(tokens.issue(key, token)), resp.bulk(number.encode())])
 
@@ -270,7 +270,9 @@ class UserCommands(Commands):
                     f"at most {MOST_REVOKED} tokens can be revoked at a time; delete the user instead"
                 )
             # Nobody knows when it ends: no token lasts longer.
-            return with_tokens(catalogue, catalogue.token_key, {**kept, number: now_ms + tokens.MOST_LIFE_MS})
+            return with_tokens(
+                catalogue, catalogue.token_key, {**kept, number: now_ms + tokens.MAX_LIFETIME_MS}
+            )
 
         return self._decide(connection, edit, lambda catalogue: number in catalogue.revoked, resp.OK)
 
@@ -282,10 +284,10 @@ class UserCommands(Commands):
         kept = hashed(invitation)
 
         def edit(catalogue: Catalogue) -> Catalogue:
-            return with_invited(catalogue, {**catalogue.invited, node: kept})
+            return with_join_tokens(catalogue, {**catalogue.join_tokens, node: kept})
 
         def holds(catalogue: Catalogue) -> bool:
-            return catalogue.invited.get(node) == kept
+            return catalogue.join_tokens.get(node) == kept
 
         answer = resp.bulk(invitation.encode())
         return self.decisions.change(connection, edit, "the join token", holds, answer, since=WITH_ELEMENTS)

@@ -19,7 +19,7 @@ from comity.node.control.metadata_group import ControlGroup
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
-from comity.placement import NOWHERE, slot_of
+from comity.placement import UNLABELLED, slot_of
 from comity.security.rights import Denial
 from comity.store.command_table import find, keys_of, nested_command
 
@@ -87,7 +87,7 @@ class SlotMap:
         known, members = self.peers.addresses(), {*self.peers.members, self.context.node}
         found = {}
         for node in sorted(machines.keys() & members):
-            host, _, port = machines.get(node, NOWHERE).cluster.rpartition(":")
+            host, _, port = machines.get(node, UNLABELLED).cluster.rpartition(":")
             if port or node == self.context.node:
                 host = known.get(node, {}).get("redis", "").rpartition(":")[0] or host
                 found[node] = ClusterAddress(host.strip("[]"), int(port or 0))

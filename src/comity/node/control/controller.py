@@ -20,10 +20,10 @@ from comity.keyspaces.options import (
     AnyProtocol,
     can_move,
     chosen_level,
+    has_managed_membership,
     is_log,
-    is_viewed,
     majority_settles,
-    one_survives,
+    one_replica_suffices,
 )
 from comity.node.control.acl_lease import WAITED_OUT_NS
 from comity.node.control.metadata_group import ControlGroup
@@ -37,7 +37,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeReport, Position
 from comity.node.runtime.timers import TimerId
-from comity.placement import NOWHERE
+from comity.placement import UNLABELLED
 from comity.replica import NEVER, Members, SeededRng, View
 
 STEP_NS = 100 * MILLISECOND_NS
@@ -190,9 +190,9 @@ class Controller:
             self._heard_ns.pop(node, None)
             self._caught_up_ns.pop(node, None)
             self.gray.forget(node)
-        detector.view(now_ns, members)
-        detector.wake(now_ns)
-        transitions = detector.take(now_ns).transitions
+        detector.set_members(now_ns, members)
+        detector.on_timer(now_ns)
+        transitions = detector.drain(now_ns).transitions
         for transition in transitions if self.control.governed else ():  # Else nobody has to report.
             status = transition.status.name.lower()
             self.context.note("member " + status, node=transition.node, incarnation=transition.incarnation)
@@ -240,12 +240,14 @@ class Controller:
                     self.context.note("view", keyspace=name, epoch=view.epoch, nodes=list(view.nodes))
                     return definition.with_view(catalogue, name, view)
                 if keyspace.altered and not self.unconfirmed(keyspace.altered):
-                    return definition.changed(catalogue, name, altered=0)
+                    return definition.with_group_fields(catalogue, name, altered=0)
             elif not self.unconfirmed(keyspace.since):
                 # An earlier version was about to create it, or to drop it, when this one took over.
                 return definition.without_groups(catalogue, (keyspace.number,))
         self._members = members
-        moving = catalogue.moves or catalogue.wishes or any(map(_moves, self.control.unsettled.values()))
+        moving = (
+            catalogue.migrations or catalogue.desired or any(map(_moves, self.control.unsettled.values()))
+        )
         if moving or catalogue.format < WITH_SHARDS:
             self.balancing.forget()
             return None  # What is begun is to be over before there is more, and to be seen before a plan.
@@ -265,7 +267,7 @@ class Controller:
         """What nodes tell of themselves is in the catalogue, for everybody to go by."""
         if catalogue.format >= WITH_SHARDS:
             for node, report in self.reports.items():
-                if report.machine != catalogue.machines.get(node, NOWHERE):
+                if report.machine != catalogue.machines.get(node, UNLABELLED):
                     return definition.with_machine(catalogue, node, report.machine)
         return None
 
@@ -276,7 +278,7 @@ class Controller:
             return True
         if self._users_seen[0] != catalogue.users_changed:
             self._users_seen = (catalogue.users_changed, self.context.now_ns)
-        return catalogue.guarded and self.context.now_ns - self._users_seen[1] > WAITED_OUT_NS
+        return catalogue.acl_enforced and self.context.now_ns - self._users_seen[1] > WAITED_OUT_NS
 
     def _protocol(self, number: int) -> AnyProtocol:
         """That of a group."""
@@ -320,7 +322,7 @@ class Controller:
         if not can_move(protocol) or not kept or len(kept) == len(keyspace.nodes) == keyspace.replicas:
             return keyspace.nodes
         catalogue = self.control.catalogue
-        homes = catalogue.homes.get(keyspace.keyspace) or members.voters
+        homes = catalogue.allowed_nodes.get(keyspace.keyspace) or members.voters
         others = [node for node in members.voters if node not in kept and node in homes]
         missing = max(0, keyspace.replicas - len(kept))
         nodes = (*kept, *definition.layout_of(catalogue).choose(others, missing, kept))
@@ -369,7 +371,11 @@ class Controller:
         protocol = self.protocols[keyspace.replication]
         if not is_log(protocol):
             return self._next_quorum_view(keyspace, protocol)
-        return self._next_ordered_view(keyspace) if is_viewed(protocol) else self._next_voters_view(keyspace)
+        return (
+            self._next_ordered_view(keyspace)
+            if has_managed_membership(protocol)
+            else self._next_voters_view(keyspace)
+        )
 
     def _next_quorum_view(self, keyspace: GroupSpec, protocol: AnyProtocol) -> View | None:
         """Registers: no node is left out for being away; a move ends when the state of all has moved."""
@@ -379,7 +385,7 @@ class Controller:
             if set(keyspace.nodes) != set(view.nodes) and any(node not in members for node in view.nodes):
                 # What was decided meanwhile is also at those it moves away from: it begins anew from there.
                 return View(view.epoch + 1, keyspace.nodes, outgoing=view.outgoing)
-            if one_survives(protocol) and any(node not in members for node in view.outgoing):
+            if one_replica_suffices(protocol) and any(node not in members for node in view.outgoing):
                 staying = tuple(node for node in view.outgoing if node in members)
                 return View(view.epoch + 1, view.nodes, outgoing=staying)
             settled = {node for node in view.everyone() if self._settled(keyspace, node)}

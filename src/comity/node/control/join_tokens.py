@@ -10,7 +10,7 @@ import hmac
 from dataclasses import dataclass
 from hashlib import sha256
 
-from comity.keyspaces.catalogue import Catalogue, with_invited
+from comity.keyspaces.catalogue import Catalogue, with_join_tokens
 from comity.node.control.metadata_group import ControlGroup
 
 JOINED = "="
@@ -30,7 +30,7 @@ class JoinTokens:
 
     def objection(self, node: int, directory: str, invitation: str) -> str:
         """Why a node that dials is not the one that was invited; "" where it is, or nobody was."""
-        kept = self.control.catalogue.invited.get(node)
+        kept = self.control.catalogue.join_tokens.get(node)
         if kept is None:
             return ""
         if kept.startswith(JOINED):
@@ -54,11 +54,11 @@ class JoinTokens:
         joined = JOINED + directory
 
         def edit(catalogue: Catalogue) -> Catalogue:
-            if node not in catalogue.invited or catalogue.invited[node].startswith(JOINED):
+            if node not in catalogue.join_tokens or catalogue.join_tokens[node].startswith(JOINED):
                 return catalogue
-            return with_invited(catalogue, {**catalogue.invited, node: joined})
+            return with_join_tokens(catalogue, {**catalogue.join_tokens, node: joined})
 
         if self.control.leads:
             self.control.change(
-                edit, "the join token", lambda now: now.invited.get(node) == joined, lambda _: None
+                edit, "the join token", lambda now: now.join_tokens.get(node) == joined, lambda _: None
             )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
-from comity.keyspaces.migrations import CONTROL, COPYING
+from comity.keyspaces.migrations import COPYING, METADATA_SHARDS
 from comity.node.groups.keyed.eviction import PAUSE_NS, LeaderlessEviction
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import Replica
@@ -32,8 +32,8 @@ class MemoryLimits:
     def adopt(self, catalogue: Catalogue) -> None:
         """Assign the budgets again after the catalogue, which includes the settings, has changed."""
         budgets = dict(self._budgets(catalogue))
-        moves = [move for move in catalogue.moves.values() if move.stage != COPYING]
-        sealed = {source for move in moves for source in move.sources if source not in move.staying}
+        moves = [move for move in catalogue.migrations.values() if move.stage != COPYING]
+        sealed = {source for move in moves for source in move.sources if source not in move.retained_sources}
         known, self._leaderless, self._log_shards = self._leaderless, {}, []
         for number, replica in self.directory.replicas.items():
             budget = None if number in sealed else budgets.get(number)
@@ -76,10 +76,10 @@ class MemoryLimits:
 
     def _groups(self, catalogue: Catalogue, name: str) -> Sequence[int]:
         """The groups that a setting with this prefix limits. No prefix stands for `default`."""
-        placed = catalogue.placed()
+        placed = catalogue.shard_maps()
         if not name:
-            kept = [number for other in catalogue.kept for number in placed[other].groups]
-            return [*placed.get(DEFAULT, CONTROL).groups, *kept]
+            kept = [number for other in catalogue.dropped_with_keys for number in placed[other].groups]
+            return [*placed.get(DEFAULT, METADATA_SHARDS).groups, *kept]
         if name == DEFAULT:
             return ()
         if name in placed:

@@ -96,8 +96,8 @@ class ControlGroup:
             catalogue.keyspaces
             or catalogue.machines
             or catalogue.users_changed
-            or catalogue.moves
-            or catalogue.wishes
+            or catalogue.migrations
+            or catalogue.desired
             or catalogue.leftovers
         )
 
@@ -161,7 +161,7 @@ class ControlGroup:
 
     def was_dropped(self, number: int) -> bool:
         """Whether there was a group of that number, and is none any more."""
-        numbers = range(catalogue.FIRST_NUMBER, catalogue.FIRST_NUMBER + self.catalogue.numbers)
+        numbers = range(catalogue.FIRST_GROUP_ID, catalogue.FIRST_GROUP_ID + self.catalogue.numbers)
         return number in numbers and all(
             keyspace.number != number for keyspace in self.catalogue.keyspaces.values()
         )

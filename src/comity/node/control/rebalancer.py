@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import ACTIVE, DEFAULT, Catalogue
-from comity.keyspaces.options import AnyProtocol, can_move, is_log, is_viewed
+from comity.keyspaces.options import AnyProtocol, can_move, has_managed_membership, is_log
 from comity.node.control.split_merge import SplitMergePolicy
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import Load
-from comity.placement.balance import CLEARLY, STILL, Placed, Step, plan
+from comity.placement.balance import FOLLOW_UP_THRESHOLD, START_THRESHOLD, GroupLoad, Step, plan
 
 TELL_NS = 5000 * MILLISECOND_NS
 REST_NS = 30_000 * MILLISECOND_NS
@@ -106,7 +106,7 @@ class Rebalancer:
                 self.forget()
                 return parted
             busy = {node: self._loads[node].busy / 1000 for node in nodes}
-            clearly = STILL if self._looks_again else CLEARLY
+            clearly = FOLLOW_UP_THRESHOLD if self._looks_again else START_THRESHOLD
             self._steps = plan(self._placed(catalogue, nodes, protocols), busy, catalogue.machines, clearly)
             self._planned = len(self._steps)
             self._looks_again = bool(self._steps) and not self._looks_again
@@ -115,13 +115,13 @@ class Rebalancer:
 
     def _placed(
         self, catalogue: Catalogue, nodes: tuple[int, ...], protocols: Mapping[str, AnyProtocol]
-    ) -> list[Placed]:
+    ) -> list[GroupLoad]:
         """All groups, with what they have to do."""
         commands: Counter[int] = Counter()
         for load in self._loads.values():
             commands.update(load.commands)
         here = self.context.node  # This node leads the control group, and that stays.
-        first = Placed(DEFAULT, (here, *(node for node in nodes if node != here)), (), commands[0])
+        first = GroupLoad(DEFAULT, (here, *(node for node in nodes if node != here)), (), commands[0])
         placed = [first]
         for group in catalogue.keyspaces.values():
             protocol = protocols.get(group.replication)
@@ -129,9 +129,9 @@ class Rebalancer:
                 continue
             rests = self._rests.get(group.name, (0, 0))[0] > self.context.now_ns
             moves = group.state == ACTIVE and can_move(protocol) and not rests
-            homes = catalogue.homes.get(group.keyspace, nodes) if moves else ()
-            led = is_log(protocol) and not is_viewed(protocol)
-            placed.append(Placed(group.name, group.nodes, homes, commands[group.number], led))
+            homes = catalogue.allowed_nodes.get(group.keyspace, nodes) if moves else ()
+            led = is_log(protocol) and not has_managed_membership(protocol)
+            placed.append(GroupLoad(group.name, group.nodes, homes, commands[group.number], led))
         return placed
 
     def _begun(self, catalogue: Catalogue, nodes: tuple[int, ...]) -> Catalogue | None:
@@ -142,7 +142,7 @@ class Rebalancer:
         self._steps = [
             step
             for step in self._steps
-            if step.name in groups and groups[step.name].nodes == step.before and step.taker in nodes
+            if step.name in groups and groups[step.name].nodes == step.before and step.target in nodes
         ]
         changed = catalogue
         for at, step in enumerate(self._steps[:AT_ONCE], 1):
@@ -152,7 +152,7 @@ class Rebalancer:
             self._rest(step.name)
             number = self._planned - len(self._steps) + at
             counted = f" ({number} of {self._planned})" if self._planned > 1 else ""
-            changed = definition.decided(
+            changed = definition.with_decision(
                 changed, self.context.wall_ms, f"{step.name}: {step.reason}{counted}"
             )
         return changed if self._steps else None

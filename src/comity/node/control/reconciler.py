@@ -14,9 +14,9 @@ from itertools import chain
 
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import ACTIVE, DEFAULT, Catalogue, GroupSpec, Migration
-from comity.keyspaces.config_history import in_force
-from comity.keyspaces.migrations import CONTROL, COPYING, SEALED
-from comity.keyspaces.options import AnyProtocol, is_settled, is_viewed, one_survives
+from comity.keyspaces.config_history import effective_settings
+from comity.keyspaces.migrations import COPYING, FROZEN, METADATA_SHARDS
+from comity.keyspaces.options import AnyProtocol, has_managed_membership, is_settled, one_replica_suffices
 from comity.node.auth.acl import AccessControl
 from comity.node.control.acl_lease import AclLease
 from comity.node.control.cluster_key import ClusterKey
@@ -43,7 +43,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import NO_MEMBER
 from comity.node.runtime.timers import TimerId
 from comity.node.storage.health import DiskHealth
-from comity.placement import NOWHERE, Shards
+from comity.placement import UNLABELLED, Shards
 from comity.replica import NEVER, AddMember, Members, Operation, Outcome, ReadAt, RemoveMember, ReplaceMembers
 
 REPORT_NS = 200 * MILLISECOND_NS
@@ -94,7 +94,7 @@ class CatalogueReconciler:
         """The newest catalogue under which everything is served here."""
         self._from_the_start = [served for served in directory.replicas.values() if served.number]
         self._adopted_ns = 0
-        self._reader = definition.Reader()
+        self._reader = definition.CatalogueDecoder()
         self._touched: set[int] = set()
         """The numbers of keyspaces that changed since the last confirmation."""
         self._look_ns = 0
@@ -148,7 +148,7 @@ class CatalogueReconciler:
         if not self.control.ready and 0 <= self._ready_at <= machine.applied:
             self.control.ready = True
             self.context.timers.invalidate(TimerId.CATALOGUE)
-            first = definition.FIRST_NUMBER
+            first = definition.FIRST_GROUP_ID
             self.holdings.clear_leftovers(range(first, first + self.control.catalogue.numbers))
             self.configured.settle()
             self._reopen(self.control.catalogue.keyspaces.values())
@@ -259,7 +259,7 @@ class CatalogueReconciler:
             everyone = [keyspace.view.everyone() for keyspace in self.control.catalogue.keyspaces.values()]
             near = chain.from_iterable(nodes for nodes in everyone if self.context.node in nodes)
             self.liveness.place(frozenset(near))
-        if self.context.settings.adopt(in_force(catalogue, self.context.node)):
+        if self.context.settings.adopt(effective_settings(catalogue, self.context.node)):
             self.context.stirred.update(dict.fromkeys(self.directory.replicas))
         keyspaces, old = self.control.catalogue.keyspaces, before.keyspaces
         gone = old.keys() - keyspaces.keys()
@@ -268,7 +268,7 @@ class CatalogueReconciler:
             for name in sorted(gone | old.keys() & {each.name for each in changed})
             if name not in keyspaces or keyspaces[name].number != old[name].number
         ]
-        for move in self.control.catalogue.moves.values():
+        for move in self.control.catalogue.migrations.values():
             if self.context.node in move.absent:
                 self._stand_aside(move)
         for keyspace in changed:
@@ -277,7 +277,7 @@ class CatalogueReconciler:
             self.configured.settle()
         if changed or gone or _places(before) != _places(self.control.catalogue):
             self._reopen(changed)
-        stages = {source: move.stage for move in catalogue.moves.values() for source in move.sources}
+        stages = {source: move.stage for move in catalogue.migrations.values() for source in move.sources}
         for number, replica in self.directory.replicas.items():
             if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
                 replica.go_by(version, leaving=number in stages)
@@ -289,11 +289,13 @@ class CatalogueReconciler:
             self.holdings.drop(group.number)
         self.memory.adopt(catalogue)
         self.holdings.clients.held.release()
-        self.peers.hear_early(definition.FIRST_NUMBER + self.control.catalogue.numbers - 1)
+        self.peers.hear_early(definition.FIRST_GROUP_ID + self.control.catalogue.numbers - 1)
         if before is definition.EMPTY:
             self.peers.members_changed()  # Those that the disk had may know other members.
         self.context.note("catalogue adopted", version=version, keyspaces=len(keyspaces))
-        urgent = any(len(move.drivers) < len(move.sources) for move in self.control.catalogue.moves.values())
+        urgent = any(
+            len(move.workers) < len(move.sources) for move in self.control.catalogue.migrations.values()
+        )
         self._report_ns = self.context.now_ns + (0 if urgent else REPORT_NS)
         self.governor.catalogue_changed()
 
@@ -368,8 +370,8 @@ class CatalogueReconciler:
         removed and works has what too few others have. "" if it may."""
         if isinstance(operation, AddMember):
             node, catalogue = operation.member.node, self.control.catalogue
-            known = node in self.directory.default.core.members.everyone() or node in catalogue.invited
-            if catalogue.guarded and not known:
+            known = node in self.directory.default.core.members.everyone() or node in catalogue.join_tokens
+            if catalogue.acl_enforced and not known:
                 return (
                     f"node {node} has no join token: create one with `comity member add` or "
                     f"COMITY.TOKEN INVITE {node}"
@@ -395,7 +397,7 @@ class CatalogueReconciler:
         working = self.peers.up | {self.context.node}
         if not any(node in working for node in leaving if node in (*view.nodes, *view.outgoing)):
             return ""
-        if not is_viewed(protocol) and (view.joining or view.outgoing):
+        if not has_managed_membership(protocol) and (view.joining or view.outgoing):
             return (
                 f"keyspace '{owner}' is migrating and needs its current replicas: try again when "
                 f"KEYSPACE INFO {owner} shows no joining or outgoing nodes"
@@ -404,7 +406,7 @@ class CatalogueReconciler:
         for nodes in (view.nodes, view.outgoing):
             # Who is gone, or dead, decides nothing.
             staying = [node for node in nodes if node in working and node in members and node not in leaving]
-            enough = bool(staying) if one_survives(protocol) else 2 * len(staying) > len(nodes)
+            enough = bool(staying) if one_replica_suffices(protocol) else 2 * len(staying) > len(nodes)
             if nodes and not enough and any(node in leaving for node in nodes):
                 holders = ", ".join(map(str, nodes))
                 return (
@@ -422,23 +424,23 @@ class CatalogueReconciler:
             self.configured.closed if self.control.ready and self.configured.missing else STARTING
         )
         catalogue = self.control.catalogue
-        placed = {DEFAULT: CONTROL, **catalogue.placed()}
+        placed = {DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()}
         places = {name.encode(): self._place(name, shards) for name, shards in placed.items()}
-        for name, move in catalogue.moves.items():
-            if move.stage == SEALED and name not in placed:
+        for name, move in catalogue.migrations.items():
+            if move.stage == FROZEN and name not in placed:
                 places[name.encode()] = self.directory.held
         places |= {served.name.encode(): served for served in self._from_the_start}
         rest = places.pop(DEFAULT.encode())
         self.directory.leaving = {number for number, _ in _left(catalogue)}
         self.holdings.changed(places, rest, self.control.ready, self.configured.missing)
-        arriving = {target for move in catalogue.moves.values() for target in move.targets}
+        arriving = {target for move in catalogue.migrations.values() for target in move.targets}
         for log in self.directory.logs():
             log.watch(log.number not in arriving)
 
     def _place(self, name: str, shards: Shards) -> GroupHandle:
         """Who has the keys of a keyspace, for the directory."""
-        move, held = self.control.catalogue.moves.get(name), self.directory.held
-        sealed = move.sources if move is not None and move.stage == SEALED else ()
+        move, held = self.control.catalogue.migrations.get(name), self.directory.held
+        sealed = move.sources if move is not None and move.stage == FROZEN else ()
         groups = [held if number in sealed else self.directory.serving(number) for number in shards.groups]
         if len(set(groups)) == 1:
             return groups[0]
@@ -482,7 +484,7 @@ class CatalogueReconciler:
 
     def _report(self) -> None:
         catalogue = self.control.catalogue
-        known = catalogue.machines.get(self.context.node, NOWHERE) == self.config.machine
+        known = catalogue.machines.get(self.context.node, UNLABELLED) == self.config.machine
         self._report_ns = self.context.now_ns + REPORT_NS if self.control.governed or not known else NEVER
         self._sequence += 1
         now = self.context.now_ns
@@ -493,7 +495,7 @@ class CatalogueReconciler:
             self._sequence,
             self.disk.fsync_ns,
             {peer: now - heard_ns for peer, heard_ns in sorted(self.peers.heard_ns.items())},
-            self.drivers.progress(catalogue) if catalogue.moves else {},
+            self.drivers.progress(catalogue) if catalogue.migrations else {},
             self.config.machine,
             self.effort.tell(),
             self._behind(),
@@ -537,14 +539,14 @@ class CatalogueReconciler:
 
 def _places(catalogue: Catalogue) -> object:
     """What decides who has which keys."""
-    return catalogue.placed(), catalogue.kept, _left(catalogue)
+    return catalogue.shard_maps(), catalogue.dropped_with_keys, _left(catalogue)
 
 
 def _losing(before: Catalogue, now: Catalogue) -> set[int]:
     """The groups that may not have all keys any more that they had. This node may have missed what lies
     between."""
     numbers = {number for number, _ in _left(before).symmetric_difference(_left(now))}
-    had, have = ({DEFAULT: CONTROL, **catalogue.placed()} for catalogue in (before, now))
+    had, have = ({DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()} for catalogue in (before, now))
     for name in had.keys() | have.keys():
         if had.get(name) != have.get(name):
             numbers.update((had.get(name) or had[DEFAULT]).groups)
@@ -555,7 +557,7 @@ def _left(catalogue: Catalogue) -> set[tuple[int, int]]:
     """The groups that take nothing more about keys that have left them, or are about to, and since when."""
     return {
         (source, move.since)
-        for move in catalogue.moves.values()
+        for move in catalogue.migrations.values()
         if move.stage != COPYING
         for source in move.sources
     }

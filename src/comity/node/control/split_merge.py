@@ -42,7 +42,7 @@ class SplitMergePolicy:
         """The catalogue in which a shard that is too large or too busy is being parted, or neighbours joined
         that nobody needs apart; None where all are as they should be."""
         most = self.context.settings.number("comity-shard-bytes")
-        placed = catalogue.placed()
+        placed = catalogue.shard_maps()
         if self._idle:
             there = {group for shards in placed.values() for group in shards.groups}
             self._idle = {group: since_ns for group, since_ns in self._idle.items() if group in there}
@@ -50,14 +50,14 @@ class SplitMergePolicy:
             if shards.partition != HASH or not catalogue.has(name):
                 continue
             found = _too_much(shards, loads, most)
-            if found is None and len(shards.groups) > catalogue.asked.get(name, 1):
+            if found is None and len(shards.groups) > catalogue.requested_shards.get(name, 1):
                 found = _too_little(shards, loads, most, self._quiet(shards, loads))
             if found is None:
                 continue
             part, reason = found
-            wanted = migrations.as_it_is(catalogue, name, members)
+            wanted = migrations.current_spec(catalogue, name, members)
             count = wanted.shards - len(part.groups) + len(part.starts) + 1
-            wished = migrations.wish(
+            wished = migrations.with_desired_state(
                 catalogue, name, msgspec.structs.replace(wanted, part=part, shards=count)
             )
             try:
@@ -65,7 +65,7 @@ class SplitMergePolicy:
             except KeyspaceError:
                 continue  # There is no room for more.
             self.context.note("divided anew", keyspace=name, reason=reason)
-            return definition.decided(begun, self.context.wall_ms, f"{name}: {reason}")
+            return definition.with_decision(begun, self.context.wall_ms, f"{name}: {reason}")
         return None
 
     def _quiet(self, shards: Shards, loads: Mapping[int, Load]) -> list[int]:

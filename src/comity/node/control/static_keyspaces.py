@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.formats.versions import WITH_SHARDS
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, find
-from comity.keyspaces.creation import Edit, KeyspaceSpec, contradiction, creation
+from comity.keyspaces.creation import Edit, KeyspaceSpec, creation_edit, describe_mismatch
 from comity.keyspaces.migrations import Members, state_of
 from comity.keyspaces.options import AnyProtocol
 from comity.node.control.metadata_group import ControlGroup
@@ -73,7 +73,7 @@ class StaticKeyspaces:
                 continue
             found = find(self.control.catalogue, name)
             del self.missing[name.encode()]
-            reason = contradiction(self.protocols, found, self.settings[name])
+            reason = describe_mismatch(self.protocols, found, self.settings[name])
             self.errors.pop(name, None)
             if reason:
                 self._failed(
@@ -98,7 +98,7 @@ class StaticKeyspaces:
 
     def _create(self, name: str) -> None:
         try:
-            edit = creation(
+            edit = creation_edit(
                 self.protocols,
                 self.control.members.voters,
                 self.nodes,
@@ -142,7 +142,7 @@ def unless_there(name: str, edit: Edit) -> Edit:
     """The same change where there is no such keyspace, none where there is."""
 
     def careful(catalogue: Catalogue) -> Catalogue:
-        known = catalogue.has(name) or name in catalogue.wishes or name in catalogue.moves
+        known = catalogue.has(name) or name in catalogue.desired or name in catalogue.migrations
         return catalogue if known else edit(catalogue)
 
     return careful

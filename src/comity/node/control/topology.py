@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.keyspaces.catalogue import DEFAULT
-from comity.keyspaces.migrations import CONTROL
+from comity.keyspaces.migrations import METADATA_SHARDS
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
@@ -32,15 +32,15 @@ class NodeLocator:
 
     def names(self) -> list[str]:
         """All keyspaces, the default one first."""
-        return [DEFAULT, *(name for name in self.control.catalogue.placed() if name != DEFAULT)]
+        return [DEFAULT, *(name for name in self.control.catalogue.shard_maps() if name != DEFAULT)]
 
     def knows(self, name: str) -> bool:
         """Whether there is a keyspace of that name."""
-        return name == DEFAULT or name in self.control.catalogue.placed()
+        return name == DEFAULT or name in self.control.catalogue.shard_maps()
 
     def shards(self, name: str) -> Shards:
         """Which groups have the keys of a keyspace."""
-        return self.control.catalogue.placed().get(name, CONTROL)
+        return self.control.catalogue.shard_maps().get(name, METADATA_SHARDS)
 
     def members(self) -> list[int]:
         """All nodes of the cluster."""

@@ -138,7 +138,9 @@ class TrackingTable:
     def _may_know(self, tracking: Tracking, key: bytes) -> bool:
         """Whether who wants to hear of all keys may know of this one."""
         connection = self.tracked[tracking.number]
-        return not connection.restricted or (connection.rights is not None and connection.rights.reaches(key))
+        return not connection.restricted or (
+            connection.rights is not None and connection.rights.allows_key(key)
+        )
 
     def _void(self) -> None:
         """Nobody keeps anything any more."""

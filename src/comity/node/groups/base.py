@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces.options import LEVELS, AnyProtocol, is_log, is_viewed
+from comity.keyspaces.options import LEVELS, AnyProtocol, has_managed_membership, is_log
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.runtime.context import NodeContext
@@ -75,7 +75,7 @@ class GroupHandle:
         self.protocol = protocol
         self.logged = is_log(protocol)
         """Whether the protocol orders all writes in one log. The replicas may be on other nodes."""
-        self.viewed = is_viewed(protocol)
+        self.viewed = has_managed_membership(protocol)
         """Whether the metadata group chooses the replicas, rather than the protocol's own reconfiguration."""
         self.level: str = LEVELS[0]
         """The consistency level for clients that do not request one."""

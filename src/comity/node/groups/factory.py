@@ -9,8 +9,8 @@ from zlib import crc32
 
 import msgspec
 
-from comity.keyspaces.catalogue import DEFAULT, FIRST_NUMBER, GroupSpec
-from comity.keyspaces.options import AnyProtocol, is_foreign
+from comity.keyspaces.catalogue import DEFAULT, FIRST_GROUP_ID, GroupSpec
+from comity.keyspaces.options import AnyProtocol, is_external
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.disk_jobs import StorageJobs
@@ -87,7 +87,7 @@ class ReplicaFactory:
     def hold_from_charter(self, data: bytes) -> ByzantineReplica:
         """Hold a Byzantine keyspace. Its number is below all that the catalogue gives out."""
         context, first = self.context, read_charters(data)[0]
-        number = 1 + crc32(b"charter " + first.name.encode()) % (FIRST_NUMBER - 1)
+        number = 1 + crc32(b"charter " + first.name.encode()) % (FIRST_GROUP_ID - 1)
         if number in self.directory.replicas or first.name.encode() in self.directory.by_name:
             raise ValueError(f"the charter of {first.name} collides with another keyspace; rename one")
         surroundings = msgspec.structs.replace(
@@ -116,7 +116,7 @@ class ReplicaFactory:
         number, view = keyspace.number, keyspace.view
         # The log tells a node that joins later who votes, and one whose disk has lost it.
         founds = view.epoch == 1 or self.has_stored(number)
-        voters = tuple(sorted(keyspace.founders)) if founds else ()
+        voters = tuple(sorted(keyspace.initial_nodes)) if founds else ()
         members = Members(voters=voters, known=self.directory.default.core.members.known)
         protocol = self.protocols[keyspace.replication]
         surroundings = self._surroundings(keyspace.name, members, view)
@@ -262,7 +262,7 @@ class ReplicaFactory:
         settings = msgspec.convert(options, protocol.options)
         core = protocol.build(surroundings, settings, machine, semantics.meaning)
         parts = self.context, self.clients, self.jobs, number, surroundings.group
-        if is_foreign(protocol):
+        if is_external(protocol):
             assert isinstance(core, EngineCore)
             return ExternalGroup(*parts, protocol, core, machine, semantics, space=space)
         return KeyedReplica(*parts, protocol, core, machine, semantics)

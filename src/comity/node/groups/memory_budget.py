@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from comity.keyspaces.options import AnyProtocol, is_foreign, is_log
+from comity.keyspaces.options import AnyProtocol, is_external, is_log
 
 EMPTY_BYTES = 8 << 10
 """The size that is reported for a keyspace without keys."""
@@ -53,4 +53,4 @@ class MemoryBudget:
 
 def is_enforced(protocol: AnyProtocol, policy: str) -> bool:
     """Return whether a replication mode enforces `maxmemory` with this eviction policy."""
-    return is_log(protocol) or (policy.startswith("allkeys") and not is_foreign(protocol))
+    return is_log(protocol) or (policy.startswith("allkeys") and not is_external(protocol))

@@ -15,7 +15,7 @@ from comity.node.groups.scheduler import GroupScheduler
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
-from comity.placement import Machine, shared
+from comity.placement import Machine, shared_labels
 from comity.replica import Contradiction, Member, NodeId
 
 INTRODUCED_PEERS = 128
@@ -105,7 +105,7 @@ class Peers:
     def place(self, machines: Mapping[int, Machine]) -> None:
         """Other nodes run here, as far as they tell."""
         here = self.config.machine
-        self._shared = {node: shared(here, machine) for node, machine in machines.items()}
+        self._shared = {node: shared_labels(here, machine) for node, machine in machines.items()}
 
     def nearest(self, nodes: Sequence[int]) -> list[int]:
         """Those of some nodes that share most labels with this one: all, where none shares any."""

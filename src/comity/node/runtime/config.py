@@ -8,7 +8,7 @@ import msgspec
 
 from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.creation import KeyspaceSpec
-from comity.placement import NOWHERE, Machine
+from comity.placement import UNLABELLED, Machine
 from comity.replica import NEVER, Member
 
 MILLISECOND_NS = 1_000_000
@@ -131,7 +131,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     audit: bool = False
     insecure: bool = False
     entropy: bytes = b""
-    machine: Machine = NOWHERE
+    machine: Machine = UNLABELLED
     alerts: bool = False
     checks_clock: bool = True
     charters: tuple[bytes, ...] = ()

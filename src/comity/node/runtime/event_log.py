@@ -14,7 +14,7 @@ from typing import Protocol
 from comity.clocks import HybridTime
 from comity.node.runtime.messages import KIND_TIME, Event, EventTime, encode
 from comity.node.runtime.turn import Envelope
-from comity.observe.log import Restraint, level_of
+from comity.observe.log import EventRateLimiter, level_of
 
 KEPT = 1000
 """Events that a node remembers."""
@@ -45,12 +45,12 @@ class EventRecorder:
         self._told: dict[int, int] = {}
         self._clocks = clocks
         self._further = further
-        self._restraint = Restraint()
+        self._restraint = EventRateLimiter()
 
     def note(self, event: str, **fields: object) -> None:
         """Something has happened."""
         self._further(event, **fields)
-        passes, missed = self._restraint.passes(event, self._clocks.now_ns)
+        passes, missed = self._restraint.admit(event, self._clocks.now_ns)
         if not passes:
             return
         if missed:

@@ -7,7 +7,7 @@ from typing import Annotated, Any, TypeVar, cast
 import msgspec
 
 from comity.node.runtime.backup_messages import Progress
-from comity.placement import NOWHERE, Machine
+from comity.placement import UNLABELLED, Machine
 
 Natural = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 Word = Annotated[str, msgspec.Meta(max_length=1000)]
@@ -176,7 +176,7 @@ class NodeReport(msgspec.Struct, frozen=True, array_like=True):
     heard: dict[int, int]
     moves: dict[int, MigrationProgress] = {}
     """By the number of the source."""
-    machine: Machine = NOWHERE
+    machine: Machine = UNLABELLED
     load: Load | None = None
     behind: tuple[int, ...] = ()
 

@@ -89,7 +89,7 @@ class AlertManager:
             self._settle(now_ns)
         self._looked_ns = now_ns
         for name, alert in self.control.catalogue.alerts.items():
-            if not alert.told and name not in self._telling | self._told:
+            if not alert.notified and name not in self._telling | self._told:
                 self._tell(name, alert)
 
     def _look_for_a_leader(self, now_ns: int) -> None:

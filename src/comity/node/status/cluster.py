@@ -222,17 +222,20 @@ class ClusterStatus:
     def _keyspaces(self, catalogue: Catalogue) -> Iterable[dict[str, Any]]:
         """Each with its shards, and where they begin."""
         groups = {group.number: group for group in catalogue.keyspaces.values()}
-        placed, default = catalogue.placed(), self.directory.default
-        for name in [definition.DEFAULT, *sorted(placed.keys() - {*catalogue.kept, definition.DEFAULT})]:
+        placed, default = catalogue.shard_maps(), self.directory.default
+        for name in [
+            definition.DEFAULT,
+            *sorted(placed.keys() - {*catalogue.dropped_with_keys, definition.DEFAULT}),
+        ]:
             shards = placed.get(name, Shards(WHOLE, (b"",), (default.number,)))
-            first, move = groups.get(shards.groups[0]), catalogue.moves.get(name)
+            first, move = groups.get(shards.groups[0]), catalogue.migrations.get(name)
             yield {
                 "name": name,
                 "replication": first.replication if first is not None else default.protocol.name,
                 "level": first.level if first is not None else default.level,
                 "state": migrations.state_of(catalogue, name),
                 "stage": move.stage if move is not None else "",
-                "trouble": catalogue.troubles.get(name, ""),
+                "trouble": catalogue.errors.get(name, ""),
                 "partition": shards.partition,
                 "shards": [
                     {"number": number, "start": shard_start(shards, start)}

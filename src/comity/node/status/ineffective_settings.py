@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
-from comity.keyspaces.options import AnyProtocol, is_foreign, is_log
+from comity.keyspaces.options import AnyProtocol, is_external, is_log
 from comity.node.groups.memory_budget import is_enforced
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.dynamic_config import DynamicConfig
@@ -27,7 +27,7 @@ def ineffective_settings(
     for served in directory.chartered.values():
         if settings.number("maxmemory", served.name):
             found[served.name] = [f"{served.name}:maxmemory has no effect: Byzantine keyspaces never evict"]
-    for name, shards in catalogue.placed().items():
+    for name, shards in catalogue.shard_maps().items():
         number = shards.groups[0]
         protocol = directory.serving(number).protocol
         if number not in directory.lacking and not is_log(protocol):
@@ -56,7 +56,7 @@ def _nodes_without_replica(
 def _without_log(settings: DynamicConfig, name: str, protocol: AnyProtocol, *, hashed: bool) -> Iterator[str]:
     policy, mode = settings.text("maxmemory-policy", name), protocol.name
     if settings.number("maxmemory", name) and not is_enforced(protocol, policy):
-        if is_foreign(protocol):
+        if is_external(protocol):
             yield f"{name}:maxmemory has no effect: an external backend stores the keys"
         else:
             yield f"{name}:maxmemory has no effect with {policy}: {mode} supports only the allkeys policies"

@@ -36,7 +36,7 @@ class LocalStatus:
     def open(self) -> bool:
         """Whether other machines reach ports of this node, and everybody there may do everything."""
         default = self.access.users[DEFAULT]
-        return self.config.insecure and default.everything and default.user.nopass
+        return self.config.insecure and default.unrestricted and default.user.nopass
 
     def health(self) -> tuple[bool, str]:
         """Whether this node can serve every keyspace, and why not."""

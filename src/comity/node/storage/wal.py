@@ -128,7 +128,7 @@ class WriteAheadLog:
         expected: int | None = None
         for position, (name, data) in enumerate(ordered):
             last = position == len(ordered) - 1
-            scan = wal.scan(name, data, expected, last, cipher.open if cipher is not None else None)
+            scan = wal.scan(name, data, expected, last, cipher.decrypt if cipher is not None else None)
             if scan.torn_bytes or not scan.frames:
                 journal.truncations.append((name, scan.valid_bytes if scan.frames else 0))
             if not scan.frames:
@@ -303,7 +303,7 @@ class WriteAheadLog:
         for group, index, _ in records:
             if group not in self._forgotten:
                 current.note(group, index)
-        data = wal.encode_frame(sequence, records, self.cipher.seal if self.cipher is not None else None)
+        data = wal.encode_frame(sequence, records, self.cipher.encrypt if self.cipher is not None else None)
         current.size += len(data)
         self.bytes_written += len(data)
         self.frames_written += 1

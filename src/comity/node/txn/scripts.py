@@ -191,7 +191,7 @@ class ScriptExecutor(Commands):
         overfull = None if "allow-oom" in program.flags else served.overfull()
 
         only, access = self.directory.only, self.admission.access
-        guarded = connection.rights is not None and not connection.rights.everything
+        guarded = connection.rights is not None and not connection.rights.unrestricted
 
         def call(words: list[bytes]) -> bytes:
             if self.clients.onlookers.monitors:

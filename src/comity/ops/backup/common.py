@@ -12,26 +12,26 @@ from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from comity.backup.archive import Archive, newest, passing_cipher, spans
-from comity.backup.errors import BackupError, when
-from comity.backup.format import PARTIAL, WHOLE, Name
-from comity.backup.replay import Advance
+from comity.backup.archive import Archive, ephemeral_cipher, newest, restorable_spans
+from comity.backup.errors import BackupError, format_time
+from comity.backup.format import PARTIAL, WHOLE, PackName
+from comity.backup.replay import ProgressCallback
 from comity.backup.targets import target_at
 from comity.node.clients.audit import ADMINISTRATION
 from comity.ops.local.data_dir import DISK_KEY
 from comity.replica import NEVER
 from comity.security.chain import Line
-from comity.server.encryption import outer_key
+from comity.server.encryption import load_master_key
 from comity.store.engines import Engine
 from comity.store.engines.encrypted import EncryptedEngine
 
-ProgressBar = Callable[[str], AbstractContextManager[Advance]]
+ProgressBar = Callable[[str], AbstractContextManager[ProgressCallback]]
 """Opens a progress bar with a label, and provides the function that advances it."""
 
 
 def archive_at(place: str, key: str) -> Archive:
     """Open the backup at a URL. `key` is the source of its encryption key, or empty."""
-    return Archive(target_at(place), outer_key(key) if key else b"")
+    return Archive(target_at(place), load_master_key(key) if key else b"")
 
 
 def time_of(at: str) -> int:
@@ -45,17 +45,21 @@ def time_of(at: str) -> int:
         ) from None
     now_ms = time.time_ns() // 1_000_000
     if at_ms > now_ms + 60_000:
-        raise BackupError(f"--at {at!r} is in the future; times are in UTC, and it is now {when(now_ms)}")
+        raise BackupError(
+            f"--at {at!r} is in the future; times are in UTC, and it is now {format_time(now_ms)}"
+        )
     return at_ms
 
 
-def chosen(listing: Mapping[Name, int], at: str) -> Name:
+def chosen(listing: Mapping[PackName, int], at: str) -> PackName:
     """Return the latest recovery point at or before `at`, or the latest complete one if `at` is empty."""
     found = newest(listing, time_of(at), WHOLE, PARTIAL) if at else newest(listing, NEVER, WHOLE)
     if found is not None:
         return found
-    if known := spans(listing):
-        raise BackupError(f"no recovery point at or before {at}; the earliest is {when(known[0][0])} UTC")
+    if known := restorable_spans(listing):
+        raise BackupError(
+            f"no recovery point at or before {at}; the earliest is {format_time(known[0][0])} UTC"
+        )
     raise BackupError(
         "the backup has no complete recovery point yet; run `comity backup status` for the cause"
     )
@@ -72,7 +76,7 @@ def scratch(within: Path | None, *, sealed: bool) -> Iterator[tuple[Path, Engine
         tempfile.TemporaryDirectory(prefix=".comity-scratch-", dir=within) as path,
         closing(RocksEngine(os.path.join(path, "image"))) as engine,
     ):
-        yield Path(path), EncryptedEngine(engine, passing_cipher()) if sealed else engine
+        yield Path(path), EncryptedEngine(engine, ephemeral_cipher()) if sealed else engine
 
 
 def disk_key(data: Path, given: str) -> str:

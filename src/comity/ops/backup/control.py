@@ -16,7 +16,7 @@ import msgspec
 
 from comity.backup.archive import Archive
 from comity.backup.errors import BackupError
-from comity.backup.node_client import Ports
+from comity.backup.node_client import RespNodes
 from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
 from comity.node.runtime.backup_messages import OF, RUN, Progress
@@ -55,7 +55,7 @@ def create_service(
     """Register a new backup session with the cluster, replacing any other, and return its service."""
     session = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}_{secrets.token_hex(4)}"
     execute(url, "CONFIG", "SET", RUN, session)
-    return Service(Ports(_connection), nodes_at(url), session, spool, plan, verify, log)
+    return Service(RespNodes(_connection), nodes_at(url), session, spool, plan, verify, log)
 
 
 def stop_backup(url: str) -> tuple[Progress, bool]:

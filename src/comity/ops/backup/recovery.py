@@ -10,9 +10,15 @@ from pathlib import Path
 
 import msgspec
 
-from comity.backup.bootstrap import found
-from comity.backup.errors import BackupError, when
-from comity.backup.salvage import SalvagedGroup, foremost, has_others, opened, salvage
+from comity.backup.bootstrap import bootstrap_cluster
+from comity.backup.errors import BackupError, format_time
+from comity.backup.salvage import (
+    SalvagedGroup,
+    has_uncatalogued_groups,
+    most_recent_host,
+    open_offline,
+    salvage,
+)
 from comity.node import Host
 from comity.observe.messages import shown_subject
 from comity.observe.tables import aligned
@@ -20,9 +26,9 @@ from comity.ops.backup.common import ProgressBar, disk_key, record_of, scratch
 from comity.ops.redis_connection import CONNECT_TIMEOUT_S
 from comity.replica import ReplicaError
 from comity.server.config import ServerConfig
-from comity.server.datadir import user_of
+from comity.server.datadir import lock_holder
 from comity.server.errors import CorruptDataError, StartError
-from comity.server.replacement import successor_in, sync_directory
+from comity.server.replacement import read_replacement, sync_directory
 from comity.store.errors import StoreError
 
 CROSS_SHARD_NOTE = (
@@ -67,12 +73,12 @@ class Recovery:
         self.table = _table(self.groups)
         """The lines of a table that shows each group's source and the writes that may be lost."""
         self.notes = [CROSS_SHARD_NOTE] * (sum(bool(each.last_index) for each in self.groups) > 1)
-        self.notes += [SKIPPED_KEYSPACES_NOTE] * any(map(has_others, hosts.values()))
+        self.notes += [SKIPPED_KEYSPACES_NOTE] * any(map(has_uncatalogued_groups, hosts.values()))
         self.notes += ["Keyspaces that use a protocol plugin are recovered as raft."] * bool(
             settings.protocol
         )
         self.notes += [
-            f"{name} keeps its current data in {url}." for name, url in self._image.foreign.items()
+            f"{name} keeps its current data in {url}." for name, url in self._image.external.items()
         ]
 
     def apply(self, bar: ProgressBar) -> tuple[int, dict[str, int], Path]:
@@ -81,7 +87,7 @@ class Recovery:
         Return the node's ID, the number of keys in each keyspace, and the directory that holds the old files.
         """
         # A rebuilt node goes back to the ID in its configuration.
-        rebuilt = successor_in(str(self.directory))
+        rebuilt = read_replacement(str(self.directory))
         node = rebuilt.place if rebuilt else self._config.node
         staged = self._scratch / "node"
         settings = ServerConfig(
@@ -89,7 +95,7 @@ class Recovery:
         )
         with bar("recovering") as advance:
             record = record_of([f"recovered without {self.lost_label}", *self.table, *self.notes])
-            keys = found(self._image, settings, record, advance)
+            keys = bootstrap_cluster(self._image, settings, record, advance)
         old_files = self.directory / f"before-recovery-{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}"
         new_files = staged.rename(self.directory / f"new-{old_files.name}")
         self._stack.close()
@@ -105,7 +111,7 @@ def _directories(given: Sequence[Path]) -> list[Path]:
             raise BackupError(f"{path} contains no node data; pass a survivor's directory with --data")
         found += [each.resolve() for each in inner or [path]]
     for path in found:
-        if process := user_of(str(path)):
+        if process := lock_holder(str(path)):
             raise BackupError(f"{path} is in use by process {process}: stop the survivors first")
     return list(dict.fromkeys(found))
 
@@ -121,7 +127,7 @@ def _open_survivors(
             own = msgspec.structs.replace(
                 settings, data=str(path), cluster=identity.cluster, node=identity.node
             )
-            host = stack.enter_context(opened(own))
+            host = stack.enter_context(open_offline(own))
         except (FileNotFoundError, msgspec.MsgspecError, CorruptDataError, StoreError, ReplicaError) as error:
             warn(f"treating {path} as lost: {error}")
             continue
@@ -144,7 +150,7 @@ def _lost_nodes(hosts: Mapping[Path, Host]) -> list[int]:
 
     Raise `BackupError` if one of them is still running, or if a quorum exists without recovery.
     """
-    members = foremost(list(hosts.values())).default.core.members
+    members = most_recent_host(list(hosts.values())).default.core.members
     here = {host.config.node for host in hosts.values()}
     reachable = {each.node for each in members.known if each.node not in here and _is_reachable(each.peer)}
     if members.quorum(here | reachable):
@@ -175,7 +181,10 @@ def _table(groups: Sequence[SalvagedGroup]) -> list[str]:
         ("keyspace", "replication", "from node", "last entry", "written (UTC)", "may be lost")
     ]
     for each in groups:
-        nodes, made = ",".join(map(str, each.nodes)) or "-", when(each.stamp_ms) if each.stamp_ms else "-"
+        nodes, made = (
+            ",".join(map(str, each.nodes)) or "-",
+            format_time(each.stamp_ms) if each.stamp_ms else "-",
+        )
         rows.append(
             (shown_subject(each.name), each.replication, nodes, each.last_index or "-", made, each.lost)
         )

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 import redis
 
 from comity.backup.archive import GAP_MS, newest
-from comity.backup.bootstrap import AT_ONCE, AT_ONCE_BYTES, found
-from comity.backup.errors import BackupError, when
-from comity.backup.format import WHOLE, Name, RestorePoint
+from comity.backup.bootstrap import BATCH_BYTES, BATCH_COMMANDS, bootstrap_cluster
+from comity.backup.errors import BackupError, format_time
+from comity.backup.format import WHOLE, PackName, RestorePoint
 from comity.backup.gaps import restore_notes
 from comity.backup.image import Image
-from comity.backup.replay import moment_in, replay
-from comity.backup.restore_online import definition_of, renamed, with_kept
+from comity.backup.replay import read_restore_point, replay
+from comity.backup.restore_online import definition_of, restore_commands, source_keyspaces
 from comity.keyspaces.catalogue import KeyspaceError, check_name
 from comity.ops.backup.common import ProgressBar, archive_at, chosen, disk_key, record_of, scratch, time_of
 from comity.ops.errors import CommandError
@@ -69,7 +69,7 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     archive = archive_at(request.backup_url, request.encryption_key)
     listing = archive.listing()
     segment = chosen(listing, request.at)
-    point = moment_in(archive, segment)
+    point = read_restore_point(archive, segment)
     if data is None:
         _check_name(request.new_name, request.url)
     elif (data / "identity.json").exists() or any(each.is_dir() for each in data.glob("node-*")):
@@ -80,9 +80,9 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     with scratch(data, sealed=bool(data_key)) as (path, engine):
         with bar("replaying") as advance:
             image = replay(archive, listing, segment, engine, advance, str(path))
-        image.engines = request.engines
+        image.adopt_external = request.engines
         _check_image(image, request)
-        names = with_kept(image, keyspace) if keyspace else image.placed
+        names = source_keyspaces(image, keyspace) if keyspace else image.shard_maps
         notes = keyspace_notes(image, point, names, listing, request.partial)
         if data is not None:
             notes += _cluster_notes(image, request, encrypted=bool(data_key))
@@ -92,9 +92,9 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
             keys = {request.new_name: _restore_keyspace(image, keyspace, request.new_name, request.url, bar)}
         else:
             settings = ServerConfig(data=str(path / "node"), cluster=request.cluster, encryption_key=data_key)
-            record = record_of([f"restored from {archive.url} as of {when(segment.at_ms)}", *notes])
+            record = record_of([f"restored from {archive.url} as of {format_time(segment.at_ms)}", *notes])
             with bar("restoring") as advance:
-                keys = found(image, settings, record, advance)
+                keys = bootstrap_cluster(image, settings, record, advance)
             (path / "node").rename(data / "node-1")
             sync_directory(data)
     return RestoreResult(image, point, keys, notes)
@@ -103,22 +103,22 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
 def _check_image(image: Image, request: RestoreRequest) -> None:
     """Raise `BackupError` if the image lacks the requested keyspace, or a backend cannot be taken over."""
     keyspace = request.keyspace
-    for each in image.foreign if request.engines else ():
+    for each in image.external if request.engines else ():
         _check_backend(image, each)
-    if keyspace in image.foreign:
+    if keyspace in image.external:
         raise BackupError(
-            f"{keyspace} was stored in {image.foreign[keyspace]}; restore it from that backend's own backup"
+            f"{keyspace} was stored in {image.external[keyspace]}; restore it from that backend's own backup"
         )
-    if keyspace and keyspace not in image.placed:
+    if keyspace and keyspace not in image.shard_maps:
         raise BackupError(
-            f"keyspace {keyspace!r} is not in this recovery point, which has {', '.join(image.placed)}"
+            f"keyspace {keyspace!r} is not in this recovery point, which has {', '.join(image.shard_maps)}"
         )
 
 
 def _cluster_notes(image: Image, request: RestoreRequest, *, encrypted: bool) -> list[str]:
     """Return the warnings that apply only to a restore of the whole cluster."""
     outcome = "attached with its current data" if request.engines else "not restored; see --engines"
-    notes = [f"{name} is in {backend}: {outcome}" for name, backend in image.foreign.items()]
+    notes = [f"{name} is in {backend}: {outcome}" for name, backend in image.external.items()]
     if image.catalogue.users:
         notes.append("users have the passwords that they had at the recovery point")
     if request.encryption_key and not encrypted:
@@ -130,7 +130,7 @@ def _cluster_notes(image: Image, request: RestoreRequest, *, encrypted: bool) ->
 
 
 def keyspace_notes(
-    image: Image, point: RestorePoint, names: Collection[str], listing: Mapping[Name, int], partial: bool
+    image: Image, point: RestorePoint, names: Collection[str], listing: Mapping[PackName, int], partial: bool
 ) -> list[str]:
     """Return warnings about keyspaces that will differ from their state at the recovery point.
 
@@ -138,18 +138,18 @@ def keyspace_notes(
     """
     notes = []
     for name in names:
-        shares = [point.shares.get(number) for number in (0, *image.placed[name].groups)]
+        shares = [point.groups.get(number) for number in (0, *image.shard_maps[name].groups)]
         if not all(share and share.exact for share in shares):
             note = f"{name} could not be copied and may be stale or lack keys"
             if not partial:
                 before = newest(listing, point.at_ms - 1, WHOLE)
                 other = (
-                    f", or --at '{when(before.at_ms)}' for the previous complete recovery point"
+                    f", or --at '{format_time(before.at_ms)}' for the previous complete recovery point"
                     if before
                     else ""
                 )
                 raise BackupError(
-                    f"at {when(point.at_ms)}, {note}; pass --partial to restore it anyway{other}"
+                    f"at {format_time(point.at_ms)}, {note}; pass --partial to restore it anyway{other}"
                 )
             notes.append(note)
         group = shares[-1].group if shares[-1] else image.groups[0]
@@ -170,20 +170,20 @@ def keyspace_notes(
             notes.append(
                 f"{name} used the protocol plugin {group.replication}; a new cluster restores it as raft"
             )
-        if name in image.catalogue.wishes:
+        if name in image.catalogue.desired:
             notes.append(f"{name} was being migrated; it has its configuration from before the migration")
     return notes
 
 
 def _check_backend(image: Image, name: str) -> None:
     try:
-        with closing(drivers.connect(image.foreign[name])) as engine:
+        with closing(drivers.connect(image.external[name])) as engine:
             for group in image.catalogue.groups_of(name):
                 engine.read(Space(group.space, ERASED - 1), [VALUES])
     except EngineError as error:
         why = "its keys have since been migrated away" if isinstance(error, Fenced) else error
         raise BackupError(
-            f"--engines: {name} cannot be taken over from {image.foreign[name]}: {why}"
+            f"--engines: {name} cannot be taken over from {image.external[name]}: {why}"
         ) from None
 
 
@@ -212,12 +212,12 @@ def _restore_keyspace(image: Image, keyspace: str, name: str, url: str, bar: Pro
     count, size, total = 0, 0, image.count(keyspace)
     try:
         with _client(url) as client, client.pipeline(transaction=False) as pipe, bar("restoring") as advance:
-            for commands in renamed(image, keyspace, name):
+            for commands in restore_commands(image, keyspace, name):
                 count += 1
                 for args in commands:
                     pipe.execute_command(*args)
                     size += sum(map(len, args))
-                    if len(pipe) >= AT_ONCE or size >= AT_ONCE_BYTES:
+                    if len(pipe) >= BATCH_COMMANDS or size >= BATCH_BYTES:
                         pipe.execute()
                         size = 0
                         advance(count, total)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from functools import partial
 
-from comity.backup.bootstrap import found
+from comity.backup.bootstrap import bootstrap_cluster
 from comity.backup.errors import DamageError
-from comity.backup.format import Name
+from comity.backup.format import PackName
 from comity.backup.image import Image
 from comity.backup.replay import replay
-from comity.backup.salvage import opened, salvage
+from comity.backup.salvage import open_offline, salvage
 from comity.backup.verify import difference
 from comity.ops.backup.common import ProgressBar, archive_at, chosen, record_of, scratch
 from comity.server.config import ServerConfig
@@ -17,7 +17,7 @@ from comity.server.config import ServerConfig
 
 def verify_by_restoring(
     backup_url: str, encryption_key: str, at: str, bar: ProgressBar, *, all_segments: bool
-) -> tuple[Name, Image, dict[str, int], int]:
+) -> tuple[PackName, Image, dict[str, int], int]:
     """Restore a recovery point into a temporary node, and raise `DamageError` if the node's data differs.
 
     Return the recovery point's segment, its image (only the metadata remains readable), the number of keys in
@@ -35,8 +35,8 @@ def verify_by_restoring(
                 archive.check(list(listing), advance)
         settings = ServerConfig(data=str(path / "node-1"), encryption_key=encryption_key)
         with bar("restoring") as advance:
-            keys = found(image, settings, record_of(["verification"]), advance)
-        with opened(settings) as host:
+            keys = bootstrap_cluster(image, settings, record_of(["verification"]), advance)
+        with open_offline(settings) as host:
             if mismatch := difference(image, salvage([host], other)[0]):
                 raise DamageError(f"the test restore does not match {archive.url}/{name}: {mismatch}")
     return name, image, keys, len(listing)

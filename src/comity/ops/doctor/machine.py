@@ -14,10 +14,10 @@ from comity.formats.errors import CorruptLog
 from comity.node import WriteAheadLog
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, judged
 from comity.ops.local.preflight import taken
-from comity.server.datadir import identity_of, user_of, written_in
-from comity.server.encryption import is_sealed
+from comity.server.datadir import durable_sequence_in, identity_of, lock_holder
+from comity.server.encryption import is_encrypted
 from comity.server.listener import descriptors_for, split_address
-from comity.server.replacement import ASIDE, successor_in
+from comity.server.replacement import DAMAGED_PREFIX, read_replacement
 
 SYNCS = 50
 SYNCS_S = 1.0
@@ -89,13 +89,13 @@ def log(directory: Path, rebuild: str) -> Iterator[Finding]:
     not.
     """
     path = str(directory)
-    if user_of(path) or is_sealed(path) or not (directory / "wal").is_dir():
+    if lock_holder(path) or is_encrypted(path) or not (directory / "wal").is_dir():
         return
     segments = [(each.name, each.read_bytes()) for each in sorted(directory.glob("wal/*.wal"))]
     try:
-        WriteAheadLog.recover(segments, written_in(path))
+        WriteAheadLog.recover(segments, durable_sequence_in(path))
     except CorruptLog as error:
-        if not user_of(path):  # A node that has started since may have been writing to the WAL.
+        if not lock_holder(path):  # A node that has started since may have been writing to the WAL.
             text = f"{directory}/wal/{error.name} is damaged: {error.reason}"
             yield Finding(PROBLEM, "data", text, rebuild)
     else:
@@ -111,16 +111,16 @@ def leftovers(directory: Path, rebuild: str, members: Collection[int]) -> Iterat
 
     `members` is empty if the membership is unknown.
     """
-    successor, node = successor_in(directory), identity_of(str(directory)).get("node")
+    successor, node = read_replacement(directory), identity_of(str(directory)).get("node")
     if successor is not None and (not successor.begun or successor.replaces in members):
         yield Finding(PROBLEM, "leftovers", f"the rebuild of {directory} is not finished", rebuild)
         return
-    if node and members and node not in members and not user_of(str(directory)):
+    if node and members and node not in members and not lock_holder(str(directory)):
         text = f"{directory} holds the data of node {node}, which is not a member of this cluster"
         yield Finding(
             WARNING, "leftovers", text, "if the node was removed from this cluster, delete the directory"
         )
-    for aside in sorted([*directory.glob(f"{ASIDE}*"), *directory.glob("before-recovery-*")]):
+    for aside in sorted([*directory.glob(f"{DAMAGED_PREFIX}*"), *directory.glob("before-recovery-*")]):
         size = sum(path.lstat().st_size for path in aside.rglob("*"))
         text = f"{aside} holds {size / 1e6:.0f} MB from before a rebuild or recovery"
         yield Finding(WARNING, "leftovers", text, "delete it unless you need it to investigate the damage")

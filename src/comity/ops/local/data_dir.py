@@ -15,9 +15,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from comity.ops.login import Login, login_in
-from comity.server.datadir import user_of
+from comity.server.datadir import lock_holder
 from comity.server.errors import StartError
-from comity.server.replacement import successor_in
+from comity.server.replacement import read_replacement
 
 LOCK, URL, LOG = "up.lock", "up.url", "up.log"
 DISK_KEY = "secrets/disk.key"
@@ -34,14 +34,14 @@ def places_in(data: Path) -> dict[int, Path]:
 def number_at(data: Path, place: int) -> int:
     """Return a node's current ID in the cluster. It differs from the configured ID after a rebuild."""
     with suppress(StartError):  # The node reports this error when it starts.
-        if successor := successor_in(data / f"node-{place}"):
+        if successor := read_replacement(data / f"node-{place}"):
             return successor.node
     return place
 
 
 def runner_of(data: Path) -> int:
     """Return the process ID of the `comity up` that is running in `data`, or 0."""
-    return user_of(str(data), LOCK)
+    return lock_holder(str(data), LOCK)
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from comity.server.datadir import user_of
+from comity.server.datadir import lock_holder
 
 HAND_OVER_S = 10.0
 """How long to wait for the nodes of a killed `comity up` to exit before starting without them."""
@@ -20,7 +20,7 @@ def vacant(
     deadline_s = time.monotonic() + HAND_OVER_S
     said = False
     while True:
-        users = {node: user for node in nodes if (user := user_of(str(data / f"node-{node}")))}
+        users = {node: user for node in nodes if (user := lock_holder(str(data / f"node-{node}")))}
         if not users or stopping() or time.monotonic() > deadline_s:
             break
         if not said:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from comity.keyspaces.options import is_chartered, one_survives, promise_of
+from comity.keyspaces.options import guarantees_of, is_chartered, one_replica_suffices
 from comity.ops.keyspace_status import Known
 from comity.ops.node_status import Seen
 from comity.protocols import load
@@ -62,10 +62,10 @@ class Standing:
                 continue
             protocol, keyspace = PROTOCOLS.get(replication, RAFT), name.partition(":")[0]
             chosen = options[keyspace] if current.get(keyspace) == protocol.name else {}
-            promise = promise_of(protocol, chosen, len(nodes))
+            promise = guarantees_of(protocol, chosen, len(nodes))
             copies = (promise.holders if promise is not None else 0) or len(nodes)
             absent = [node for node in nodes if node in leaving or not self.works(node)]
-            if len(absent) * (1 if one_survives(protocol) else 2) >= copies:
+            if len(absent) * (1 if one_replica_suffices(protocol) else 2) >= copies:
                 yield (
                     f"keyspace {name!r} stores each key on {copies} of the nodes {_listed(nodes)}, and "
                     f"too few remain without {_listed(absent)}"
@@ -85,7 +85,7 @@ class Standing:
                     f"keyspace {each.name!r} needs the new node ID in its charter; run `comity charter amend`"
                 )
             elif (replicas := each.info.get("replicas", 0)) > 1:
-                promise = promise_of(protocol, each.info["options"], replicas)
+                promise = guarantees_of(protocol, each.info["options"], replicas)
                 if promise is not None and promise.write_quorum == 1:
                     yield (
                         f"keyspace {each.name!r} acknowledges writes on one replica; writes held only "

@@ -24,9 +24,9 @@ from comity.ops.node_status import NobodyAnswers, Seen, survey
 from comity.ops.rebuild.cluster_state import STEP, Standing, leader_among
 from comity.ops.redis_connection import execute, nodes_at
 from comity.server import pki_dir
-from comity.server.datadir import first_addresses, identity_of, user_of
+from comity.server.datadir import first_addresses, identity_of, lock_holder
 from comity.server.errors import StartError
-from comity.server.replacement import ASIDE, NAME, Replacement, successor_in
+from comity.server.replacement import DAMAGED_PREFIX, NAME, Replacement, read_replacement
 
 ELECTION_TIMEOUT_S = 3.0
 POLL_S = 0.25
@@ -44,7 +44,7 @@ def rebuild_node(node: int, data: Path, url: str, *, force: bool, timeout_s: int
     local = bool(places_in(data))
     directory = data / f"node-{node}" if local else data
     try:
-        successor = successor_in(directory)
+        successor = read_replacement(directory)
         _check_directory(directory, node, successor, local)
         addresses = first_addresses(str(directory))
         if own := url_of(data):
@@ -63,7 +63,7 @@ def rebuild_node(node: int, data: Path, url: str, *, force: bool, timeout_s: int
             _check_cluster(state, lineage, addresses, force)
             where = {port: (ports or state.leader.addresses[lineage[-1]])[port] for port in ("peer", "redis")}
             successor = _add_replacement(state, node, where, directory, data / "secrets", report)
-        if not successor.begun and (process := user_of(str(directory))):
+        if not successor.begun and (process := lock_holder(str(directory))):
             _stop_predecessor(directory, process, report)
     except (StartError, OSError) as error:
         raise CommandError(str(error), 1) from None
@@ -71,7 +71,7 @@ def rebuild_node(node: int, data: Path, url: str, *, force: bool, timeout_s: int
         raise CommandError(str(error), 2) from None
     _run_to_completion(url, successor, timeout_s, report)
     report(f"rebuilt: node {successor.node} has replaced node {node}")
-    for aside in sorted(directory.glob(f"{ASIDE}*")):
+    for aside in sorted(directory.glob(f"{DAMAGED_PREFIX}*")):
         report(f"the damaged files are in {aside}; remove them when you no longer need them")
 
 
@@ -193,8 +193,8 @@ def _issue_certificate(secrets: Path, node: int, host: str, report: Report) -> N
 def _stop_predecessor(directory: Path, process: int, report: Report) -> None:
     """Stop the process that uses the directory, unless it has already started as the replacement."""
     time.sleep(POLL_S)
-    successor = successor_in(directory)
-    if successor is not None and not successor.begun and user_of(str(directory)) == process:
+    successor = read_replacement(directory)
+    if successor is not None and not successor.begun and lock_holder(str(directory)) == process:
         with suppress(ProcessLookupError):
             os.kill(process, signal.SIGTERM)
         report(f"stopped process {process}, which ran with the old node ID")

@@ -49,11 +49,11 @@ NOT_BEGUN = ("failed to connect", "DNS resolution", "errors resolving", "no lead
 STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
 REJECTED = ("permission denied", "user name is", "authentication", "request is too", "too many operations")
 """These three lists have the prefixes of errors that guarantee that the request was not executed."""
-FEW, MANY, REMEMBERED = 3, 256, 10_000
-MOST_CHANGES = 10_000
+MIN_BATCH_ROWS, MAX_BATCH_ROWS, MAX_BATCH_SIZES = 3, 256, 10_000
+MAX_CHANGES = 10_000
 
 
-class TooMuch(EngineError):
+class ResponseTooLarge(EngineError):
     """The response exceeds the gRPC message size limit."""
 
 
@@ -80,14 +80,14 @@ class Watch:
         self.stream, self.skipped = stream, skipped
         self.places: list[bytes] = []
         self.begun = False
-        self.asked_s = time.monotonic()
+        self.polled_s = time.monotonic()
         self.thread = threading.Thread(target=self._listen, name="comity-etcd-watch", daemon=True)
         self.thread.start()
 
     def _listen(self) -> None:
         with suppress(grpc.RpcError):
             for news in self.stream:
-                if news.canceled or len(self.places) > MOST_CHANGES:
+                if news.canceled or len(self.places) > MAX_CHANGES:
                     break
                 self.begun = True
                 self.places.extend([event.kv.key[self.skipped :] for event in news.events])
@@ -117,7 +117,7 @@ class Etcd:
         self.members = [Member(address, bool(secure)) for address in addresses.split(",")]
         self._member = self.members[0]
         self._token = ""
-        self._rows: dict[str, int] = {}
+        self._batch_sizes: dict[str, int] = {}
         self._watches: dict[str, Watch] = {}
 
     def _metadata(self) -> list[tuple[str, str]]:
@@ -133,11 +133,11 @@ class Etcd:
             return method(member)(request, timeout=PATIENCE_S, metadata=self._metadata())
         except grpc.RpcError as error:
             details = str(error.details()).removeprefix("etcdserver: ")
-        said = f"{member.address}: {details}"[:300]
-        if "message larger than max" in said:
-            raise TooMuch(said)
+        message = f"{member.address}: {details}"[:300]
+        if "message larger than max" in message:
+            raise ResponseTooLarge(message)
         if details.startswith(REJECTED):
-            raise Rejected(said)
+            raise Rejected(message)
         if details.startswith(STALE_TOKEN):
             self._token = ""
         else:
@@ -145,9 +145,11 @@ class Etcd:
             for watch in list(self._watches.values()):
                 watch.stream.cancel()
             if not details.startswith(NOT_BEGUN):
-                raise EngineError(said)  # "database space exceeded" too: such a write may have been applied.
+                raise EngineError(
+                    message
+                )  # "database space exceeded" too: such a write may have been applied.
         if tries == len(self.members):
-            raise Unavailable(said)
+            raise Unavailable(message)
         return self._call(method, request, tries + 1)
 
     def _fence(self, name: str) -> bytes:
@@ -174,25 +176,25 @@ class Etcd:
         request.failure.add().request_txn.success.add(request_put=rpc.PutRequest(key=fence, value=value))
         self._call(lambda member: member.keys.Txn, request)
 
-    def _bounded(self, what: str, ask: Callable[[int], list[Row]]) -> list[Row]:
+    def _fetch_adaptively(self, what: str, ask: Callable[[int], list[Row]]) -> list[Row]:
         """Fetch rows with an adaptive batch size.
 
         etcd limits a response only by row count, and builds all of an oversized one. So batches start small,
         and grow while the rows are small.
         """
-        most = self._rows.get(what, FEW)
+        most = self._batch_sizes.get(what, MIN_BATCH_ROWS)
         try:
             rows = ask(most)
-        except TooMuch:
-            rows = ask(most := FEW)
+        except ResponseTooLarge:
+            rows = ask(most := MIN_BATCH_ROWS)
         except EngineError:
-            self._rows.pop(what, None)  # The failure may have been a timeout caused by the batch size.
+            self._batch_sizes.pop(what, None)  # The failure may have been a timeout caused by the batch size.
             raise
         size = sum([len(row.place) + len(row.value or b"") for row in rows])
-        if len(self._rows) > REMEMBERED:
-            self._rows.clear()
+        if len(self._batch_sizes) > MAX_BATCH_SIZES:
+            self._batch_sizes.clear()
         fitting = len(rows) * ANSWER_BYTES // (2 * size) if size else most
-        self._rows[what] = max(FEW, min(MANY, fitting, max(most, 4 * len(rows))))
+        self._batch_sizes[what] = max(MIN_BATCH_ROWS, min(MAX_BATCH_ROWS, fitting, max(most, 4 * len(rows))))
         return rows
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
@@ -209,7 +211,7 @@ class Etcd:
                 for place, rows in zip(places[:most], found, strict=True)
             ]
 
-        return self._bounded(f"read {space.name}", ask)
+        return self._fetch_adaptively(f"read {space.name}", ask)
 
     def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
         """Read up to `most` rows with one range request."""
@@ -222,7 +224,7 @@ class Etcd:
             found = self._fenced(space, request)[0].response_range.kvs
             return [Row(row.key[len(prefix) :], row.value, row.mod_revision) for row in found]
 
-        return self._bounded(f"scan {space.name} {end!r}", ask)
+        return self._fetch_adaptively(f"scan {space.name} {end!r}", ask)
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
         """Write rows in one transaction, with a nested transaction for each conditional row."""
@@ -248,7 +250,7 @@ class Etcd:
         watch, now_s = self._watches.get(space.name), time.monotonic()
         if watch is None or not watch.thread.is_alive():
             for name, other in list(self._watches.items()):
-                if now_s - other.asked_s > 60:
+                if now_s - other.polled_s > 60:
                     self._watches.pop(name, other).stream.cancel()
             self.read(space, [b""])  # Find a working member and authenticate.
             fence = self._fence(space.name)
@@ -258,7 +260,7 @@ class Etcd:
             stream = rpc.WatchStub(self._member.channel).Watch(iter([request]), metadata=self._metadata())
             self._watches[space.name] = Watch(stream, len(fence) + 1)
             return None
-        places, watch.asked_s = watch.places[:], now_s
+        places, watch.polled_s = watch.places[:], now_s
         del watch.places[: len(places)]
         if b"" in places:  # The fencing epoch was raised, so the keys may have migrated.
             watch.stream.cancel()

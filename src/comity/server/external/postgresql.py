@@ -83,7 +83,7 @@ INSPECT = """SELECT name, setting FROM pg_settings WHERE name IN
         WHERE oid IN (to_regclass('comity_rows'), to_regclass('comity_spaces')) AND relpersistence <> 'p'"""
 IN_DOUBT = ("08", "40003")
 """SQLSTATEs with an unknown outcome: the connection failed, or a proxy reports that it does not know."""
-PASSING = ("25", "40", "55", "57")
+TRANSIENT = ("25", "40", "55", "57")
 """SQLSTATE classes of transient errors: read-only mode, a conflict, a lock or a timeout."""
 PARAMETERS = {"host", "port", "user", "dbname", "options", "sslmode", "channel_binding", "application_name"}
 """The allowed URL parameters. None names a local file; use libpq's variables for those, such as
@@ -110,13 +110,13 @@ class PostgreSQL:
         try:
             given = conninfo_to_dict(url)
         except psycopg.Error as error:
-            raise ValueError(_said(error)) from None
+            raise ValueError(_first_line(error)) from None
         if others := sorted(given.keys() - PARAMETERS):
             raise ValueError(
                 f"unsupported URL parameter {others[0]}; supported: {', '.join(sorted(PARAMETERS))}"
             )
         usual = {"connect_timeout": 2, "application_name": "comity"}
-        self._words: dict[str, Any] = {**usual, **given, "target_session_attrs": "read-write"}
+        self._parameters: dict[str, Any] = {**usual, **given, "target_session_attrs": "read-write"}
         self._idle: list[psycopg.Connection[Any]] = []
 
     def _connection(self) -> tuple[psycopg.Connection[Any], bool]:
@@ -124,9 +124,9 @@ class PostgreSQL:
         with suppress(IndexError):
             return self._idle.pop(), False
         try:
-            return psycopg.connect(autocommit=True, **self._words), True
+            return psycopg.connect(autocommit=True, **self._parameters), True
         except psycopg.Error as error:
-            raise Unavailable(_said(error)) from None
+            raise Unavailable(_first_line(error)) from None
 
     def _run(self, statement: str, **given: Any) -> list[Any]:
         connection, new = self._connection()
@@ -138,7 +138,7 @@ class PostgreSQL:
 
         # Cancelling a commit that waits for a standby makes it visible, so a timeout disconnects instead.
         line = socket.socket(fileno=os.dup(connection.fileno()))
-        timer = threading.Timer(PATIENCE_S, _hang_up, [line])
+        timer = threading.Timer(PATIENCE_S, _shut_down_socket, [line])
         timer.start()
         connection.add_notice_handler(warned)
         try:
@@ -150,9 +150,9 @@ class PostgreSQL:
             connection.close()
             self.close()  # The idle connections go to the same server.
             if error.diag.severity_nonlocalized != "ERROR" or (error.sqlstate or "").startswith(IN_DOUBT):
-                raise EngineError(_said(error)) from None
-            raise (Unavailable if (error.sqlstate or "").startswith(PASSING) else Rejected)(
-                _said(error)
+                raise EngineError(_first_line(error)) from None
+            raise (Unavailable if (error.sqlstate or "").startswith(TRANSIENT) else Rejected)(
+                _first_line(error)
             ) from None
         finally:
             timer.cancel()
@@ -252,12 +252,12 @@ def findings(settings: dict[str, str]) -> Findings:
     )
 
 
-def _hang_up(line: socket.socket) -> None:
+def _shut_down_socket(line: socket.socket) -> None:
     with suppress(OSError):
         line.shutdown(socket.SHUT_RDWR)
 
 
-def _said(error: psycopg.Error) -> str:
+def _first_line(error: psycopg.Error) -> str:
     return str(error).partition("\n")[0][:300]
 
 

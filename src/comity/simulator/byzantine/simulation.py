@@ -157,7 +157,7 @@ def _claim(host: Host, number: int) -> None:
         level="linearizable",
         nodes=own,
         replicas=1,
-        founders=own,
+        initial_nodes=own,
         view=View(1, own),
     )
     host.control.put(replace(host.control.catalogue, keyspaces={NAME: group}, numbers=1), _ignore)
@@ -176,7 +176,7 @@ ABUSES = (
     lambda host: _put(
         host, settings={f"maxmemory:{NAME}": "1", f"maxmemory-policy:{NAME}": "allkeys-random"}
     ),
-    lambda host: _claim(host, definition.FIRST_NUMBER),
+    lambda host: _claim(host, definition.FIRST_GROUP_ID),
     lambda host: _claim(host, host.chartered[0].number),
     lambda host: _put(host, format=99),
     _expel,

@@ -12,7 +12,7 @@ from comity.formats.versions import SUPPORTED, WITH_SHARDS
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import Catalogue, DesiredState, ShardRange
-from comity.keyspaces.creation import KeyspaceSpec, begun, wanted_of
+from comity.keyspaces.creation import KeyspaceSpec, begin_if_ready, desired_state_of
 from comity.placement import HASH
 from comity.replica import (
     AddMember,
@@ -379,7 +379,9 @@ class Nemesis:
 
         def edit(catalogue: Catalogue) -> Catalogue:
             for group in catalogue.groups_of(NAME):
-                catalogue = definition.changed(catalogue, group.name, nodes=wanted, replicas=len(wanted))
+                catalogue = definition.with_group_fields(
+                    catalogue, group.name, nodes=wanted, replicas=len(wanted)
+                )
             return catalogue
 
         def holds(catalogue: Catalogue) -> bool:
@@ -420,14 +422,14 @@ class Nemesis:
         if leader is None or leader.host is None:
             return
         host, name = leader.host, spec.name
-        wanted = wanted_of(host.protocols, len(host.control.members.voters), spec)
+        wanted = desired_state_of(host.protocols, len(host.control.members.voters), spec)
 
         def edit(catalogue: Catalogue) -> Catalogue:
             if catalogue.format < WITH_SHARDS:
                 return catalogue
             after = _split_or_merge(catalogue, name, wanted, part) if part else wanted
-            wished = migrations.wish(catalogue, name, after)
-            return begun(wished, name, host.keyspaces.governor.nodes, host.control.driver)
+            wished = migrations.with_desired_state(catalogue, name, after)
+            return begin_if_ready(wished, name, host.keyspaces.governor.nodes, host.control.driver)
 
         leader.stimulus(leader.life, host.control.change, edit, name, lambda _: True, _ignore_reply)
 
@@ -539,13 +541,13 @@ def _add_references(counts: dict[Key, int], keys: Sequence[Key]) -> Callable[[],
 
 def _split_or_merge(catalogue: Catalogue, name: str, wanted: DesiredState, part: int) -> DesiredState:
     """Return a desired state that splits one shard or merges two, or `wanted` if that is not possible now."""
-    shards = catalogue.placed().get(name)
-    if shards is None or shards.partition != HASH or name in catalogue.wishes:
+    shards = catalogue.shard_maps().get(name)
+    if shards is None or shards.partition != HASH or name in catalogue.desired:
         return wanted
     at = part // 2 % len(shards.groups)
     pair, middle = shards.groups[at : at + 2], shards.middle_of(shards.groups[at])
     chosen = ShardRange(pair) if part % 2 or middle is None else ShardRange(pair[:1], (middle,))
-    return msgspec.structs.replace(migrations.as_it_is(catalogue, name, 0), part=chosen)
+    return msgspec.structs.replace(migrations.current_spec(catalogue, name, 0), part=chosen)
 
 
 def _ignore_reply(reply: bytes) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from comity.formats.versions import SUPPORTED, WITH_ELEMENTS, WITH_REVISIONS, Formats
-from comity.keyspaces.catalogue import Reader
+from comity.keyspaces.catalogue import CatalogueDecoder
 from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Fault, Settings
@@ -31,8 +31,8 @@ def check_readable(engine: Engine, formats: Formats, node: int) -> None:
         family = key[layout.PREFIX_BYTES]
         if family == layout.FAMILY_META:
             meta = decode_meta(value, layout.group_of(key))
-            catalogue, _ = Reader().read(meta.catalogue)
-            revised = catalogue.revisions or catalogue.exceptions
+            catalogue, _ = CatalogueDecoder().read(meta.catalogue)
+            revised = catalogue.revisions or catalogue.node_overrides
             readable = formats.include(max(meta.version, WITH_REVISIONS if revised else 0))
         else:
             # Values with elements came with format 3.

@@ -9,7 +9,7 @@ import msgspec
 
 from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import Catalogue
-from comity.keyspaces.migrations import SEALED
+from comity.keyspaces.migrations import FROZEN
 from comity.node.control.migration.log_source import LogSource
 from comity.node.control.migration.worker import MigrationWorker
 from comity.node.groups.log.writes import WritePipeline
@@ -33,7 +33,7 @@ def step_and_delete(self: MigrationWorker) -> None:
     """Delete the source's keys as soon as they are copied, before the catalogue records the new owner."""
     done = self.done
     _step(self)
-    if self.done and not done and self.move.stage == SEALED and self.move.targets:
+    if self.done and not done and self.move.stage == FROZEN and self.move.targets:
         self._send(self.source.served.number, [[b"FLUSHALL"]])
 
 
@@ -87,7 +87,7 @@ def skip_requeue(self: WritePipeline) -> None:
 
 def may_always_begin(catalogue: Catalogue, name: str) -> bool:
     """Let a migration start even if another one is moving the same keys."""
-    return name in catalogue.wishes and name not in catalogue.moves
+    return name in catalogue.desired and name not in catalogue.migrations
 
 
 def find_by_sequence(self: Receipts, sequence: int, scope: int, digest: bytes) -> Receipt | None:

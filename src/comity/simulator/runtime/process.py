@@ -13,7 +13,7 @@ from comity.formats.errors import CorruptLog
 from comity.formats.versions import SUPPORTED, Formats
 from comity.node import DriverHooks, Host, HostConfig, JournalWrite, KeyspaceConfig, NodeLimits, WriteAheadLog
 from comity.node.runtime.turn import Envelope, Job, Turn
-from comity.placement import NOWHERE, Machine
+from comity.placement import UNLABELLED, Machine
 from comity.protocols.byzantine.charter import write_charters
 from comity.replica import InvariantBroken, SeededRng
 from comity.simulator.byzantine.charters import charter_of, faulty_node_for, secret_of
@@ -108,7 +108,7 @@ class Process:
         self._loop_us = settings.loop_us
         self._election_state: tuple[int, int, bool] = (0, 0, False)
         self.processor = Processor(settings.speeds[number - 1]) if settings.speeds else None
-        self._machine = Machine({"zone": settings.zones[number - 1]}) if settings.zones else NOWHERE
+        self._machine = Machine({"zone": settings.zones[number - 1]}) if settings.zones else UNLABELLED
 
     @property
     def directory(self) -> str:

@@ -26,16 +26,16 @@ Row = tuple[bytes, bytes]
 class RowCipher(Protocol):
     """The cipher operations that the engine needs; see `security.ciphers.Cipher`."""
 
-    def seal(self, data: bytes, place: bytes = b"") -> bytes:
+    def encrypt(self, data: bytes, place: bytes = b"") -> bytes:
         """Encrypt and authenticate `data`, with `place` as associated data."""
 
-    def open(self, data: bytes, place: bytes = b"") -> bytes:
+    def decrypt(self, data: bytes, place: bytes = b"") -> bytes:
         """Decrypt and verify the output of `seal`."""
 
-    def hide(self, name: bytes) -> bytes:
+    def encrypt_name(self, name: bytes) -> bytes:
         """Encrypt a key name deterministically, so that it can be looked up."""
 
-    def reveal(self, hidden: bytes) -> bytes:
+    def decrypt_name(self, hidden: bytes) -> bytes:
         """Decrypt the output of `hide`."""
 
 
@@ -53,7 +53,7 @@ class EncryptedView:
         """Return the decrypted value of a key, or None."""
         place = _encrypt_key(self._cipher, key)
         found = self._view.get(place)
-        return None if found is None else self._cipher.open(found, place)
+        return None if found is None else self._cipher.decrypt(found, place)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
         """Yield the decrypted (key, value) pairs with start <= key < end, in plain-text byte order."""
@@ -65,7 +65,7 @@ class EncryptedView:
         if place_of_many and (seen, place_of_many) == (writes, at_start):
             for row in many:  # An earlier scan already sorted these rows.
                 if start <= row[0] < end:
-                    yield row[0], self._cipher.open(row[1], _encrypt_key(self._cipher, row[0]))
+                    yield row[0], self._cipher.decrypt(row[1], _encrypt_key(self._cipher, row[0]))
             start_of = (int.from_bytes(at_start, "big") + 1).to_bytes(_PLAIN_BYTES, "big")
         together: list[Row] = []
         shown = b""
@@ -82,7 +82,7 @@ class EncryptedView:
         """
         if not together:
             return
-        reveal, first = self._cipher.reveal, together[0][0]
+        reveal, first = self._cipher.decrypt_name, together[0][0]
         if _has_key_name(first):
             found = [
                 (place[:_PLAIN_BYTES] + reveal(place[_PLAIN_BYTES:]), value) for place, value in together
@@ -94,7 +94,7 @@ class EncryptedView:
             self._many = (writes, first[:_PLAIN_BYTES], found)
         for key, value in found:
             if start <= key < end:
-                yield key, self._cipher.open(value, _encrypt_key(self._cipher, key))
+                yield key, self._cipher.decrypt(value, _encrypt_key(self._cipher, key))
 
     def invalidate(self) -> None:
         """Invalidate the cached row order, because of a write."""
@@ -119,7 +119,7 @@ class EncryptedEngine:
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         places = [_encrypt_key(self._cipher, key) for key in keys]
         found = self._engine.get_many(places)
-        read = self._cipher.open
+        read = self._cipher.decrypt
         return [
             None if value is None else read(value, place) for place, value in zip(places, found, strict=True)
         ]
@@ -137,7 +137,7 @@ class EncryptedEngine:
     def _encrypt_puts(
         self, puts: Iterable[tuple[bytes, bytes | None]]
     ) -> Iterator[tuple[bytes, bytes | None]]:
-        seal = self._cipher.seal
+        seal = self._cipher.encrypt
         for key, value in puts:
             place = _encrypt_key(self._cipher, key)
             yield place, None if value is None else seal(value, place)
@@ -169,4 +169,4 @@ def _has_key_name(key: bytes) -> bool:
 
 def _encrypt_key(cipher: RowCipher, key: bytes) -> bytes:
     """Return the key under which a row is stored in the underlying engine."""
-    return key[:_PLAIN_BYTES] + cipher.hide(key[_PLAIN_BYTES:]) if _has_key_name(key) else key
+    return key[:_PLAIN_BYTES] + cipher.encrypt_name(key[_PLAIN_BYTES:]) if _has_key_name(key) else key

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from comity.keyspaces import migrations
-from comity.keyspaces.catalogue import Catalogue, DesiredState, KeyspaceError, Migration, decided
-from comity.keyspaces.migrations import CLEARING, COPYING, SEALED
+from comity.keyspaces.catalogue import Catalogue, DesiredState, KeyspaceError, Migration, with_decision
+from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.keyspaces.options import AnyProtocol, is_log, majority_settles
 from comity.node.control.migration.external_source import open_space
 from comity.node.runtime.config import MILLISECOND_NS
@@ -82,13 +82,13 @@ class MigrationCoordinator:
 
     def next(self, catalogue: Catalogue) -> Catalogue | None:
         """The next change of the catalogue, None where there is nothing to do."""
-        for name in [name for name in self._looked if name not in catalogue.moves]:
+        for name in [name for name in self._looked if name not in catalogue.migrations]:
             del self._looked[name]
-        for name, move in catalogue.moves.items():
+        for name, move in catalogue.migrations.items():
             after = self._step(catalogue, name, move)
             if after is not None:
                 return after
-        for name in catalogue.wishes:
+        for name in catalogue.desired:
             if migrations.may_begin(catalogue, name):
                 return self._try(
                     catalogue, name, lambda name: migrations.begin(catalogue, name, self.nodes, {})
@@ -100,7 +100,7 @@ class MigrationCoordinator:
             return change(name)
         except KeyspaceError as error:
             self._note(name, "given up", reason=str(error))
-            return migrations.given_up(catalogue, name, str(error))
+            return migrations.abort(catalogue, name, str(error))
 
     def _note(self, name: str, what: str, **fields: object) -> None:
         self.context.note("move " + what, keyspace=name, **fields)
@@ -117,28 +117,28 @@ class MigrationCoordinator:
         told = self._told(move)
         if reason := next((each.impossible for each in told.values() if each.impossible), ""):
             self._note(name, "given up", reason=reason)
-            return migrations.given_up(catalogue, name, reason)
+            return migrations.abort(catalogue, name, reason)
         if (reason := self._lost(move, told)) and move.stage != CLEARING:
             if now < looked.anew_ns:
                 return None
             looked.anew_ns, looked.wait_ns = now + looked.wait_ns, min(2 * looked.wait_ns, MOST_PAUSE_NS)
             self._note(name, "begins anew", reason=reason)
-            return self._try(catalogue, name, lambda name: migrations.anew(catalogue, name, self.nodes))
-        wished = catalogue.wishes.get(name)
-        if move.stage == COPYING and wished is not None and _overtakes(wished, move.wanted):
-            return self._try(catalogue, name, lambda name: migrations.anew(catalogue, name, self.nodes))
+            return self._try(catalogue, name, lambda name: migrations.restart(catalogue, name, self.nodes))
+        wished = catalogue.desired.get(name)
+        if move.stage == COPYING and wished is not None and _overtakes(wished, move.desired):
+            return self._try(catalogue, name, lambda name: migrations.restart(catalogue, name, self.nodes))
         if drivers := self._drivers(move):
-            return migrations.driven(catalogue, name, drivers)
+            return migrations.assign_workers(catalogue, name, drivers)
         done = all(source in told and told[source].done for source in move.sources)
         awaited: list[int] = []
         if move.after is None and move.stage != CLEARING:
-            awaited = [] if done or move.staying else self._serving(move)
+            awaited = [] if done or move.retained_sources else self._serving(move)
             # Nothing is lost that is not to be: it does not take those who had it to agree.
             done = done or move.stage == COPYING or not self._serving(move)
         if move.stage == COPYING:
             if done and now >= looked.again_ns:
                 return self._seal(catalogue, name, move)
-        elif move.stage == SEALED:
+        elif move.stage == FROZEN:
             if set(self._absent(catalogue, move)) > set(move.absent):
                 return self._seal(catalogue, name, move)
             if not all(map(self.present, awaited)):
@@ -151,16 +151,16 @@ class MigrationCoordinator:
                 if awaited:
                     nodes = ", ".join(map(str, awaited))
                     reason = f"{name}: dropped without node {nodes}, which erases its copy when it returns"
-                    catalogue = decided(catalogue, self.context.wall_ms, reason)
+                    catalogue = with_decision(catalogue, self.context.wall_ms, reason)
                 keys = sum(each.brought for each in told.values())
                 self._note(name, "switched", keys=keys, compared=sum(each.compared for each in told.values()))
-                return migrations.switched(catalogue, name, _floors(move, told))
+                return migrations.cut_over(catalogue, name, _floors(move, told))
             if now - looked.since_ns > looked.sealed_ns:
                 looked.again_ns = now + looked.pause_ns
                 looked.pause_ns = min(2 * looked.pause_ns, MOST_PAUSE_NS)
                 looked.sealed_ns = min(2 * looked.sealed_ns, MOST_SEALED_NS)
                 self._note(name, "opened again", pause_ms=looked.pause_ns // MILLISECOND_NS)
-                return migrations.opened(catalogue, name)
+                return migrations.unfreeze(catalogue, name)
         else:
             waited_out = now - looked.since_ns > WAITED_OUT_NS
             cleared = all(
@@ -169,7 +169,7 @@ class MigrationCoordinator:
             )
             if cleared and (not self.unconfirmed(move.since) or waited_out):
                 self._note(name, "is over")
-                return migrations.cleared(catalogue, name)
+                return migrations.finish(catalogue, name)
         return None
 
     def _shut(self, catalogue: Catalogue, move: Migration, looked: MigrationState) -> bool:
@@ -189,7 +189,7 @@ class MigrationCoordinator:
     def _ends_alone(self, move: Migration, source: int, waited_out: bool) -> bool:
         """Whether a source that nobody sees to can go. Others may yet ask a log what has become of
         transactions."""
-        return source not in move.staying and (waited_out or not is_log(self.protocol(source)))
+        return source not in move.retained_sources and (waited_out or not is_log(self.protocol(source)))
 
     def _seal(self, catalogue: Catalogue, name: str, move: Migration) -> Catalogue:
         protocols = {source: self.protocol(source) for source in move.sources if source}
@@ -200,11 +200,11 @@ class MigrationCoordinator:
         ]
         absent = self._absent(catalogue, move)
         self._note(name, "sealed", absent=absent)
-        if absent and move.wanted.force:
+        if absent and move.desired.force:
             nodes = ", ".join(map(str, absent))
             told = f"{name}: migrated without node {nodes}: writes held only there are lost"
-            catalogue = decided(catalogue, self.context.wall_ms, told)
-        return migrations.sealed(catalogue, name, absent, fenced)
+            catalogue = with_decision(catalogue, self.context.wall_ms, told)
+        return migrations.freeze(catalogue, name, absent, fenced)
 
     def _serving(self, move: Migration) -> list[int]:
         """Members that may still take something for the sources of a move. Who is away could get nothing into
@@ -219,7 +219,7 @@ class MigrationCoordinator:
         for group in catalogue.keyspaces.values():
             protocol = self.protocol(group.number)
             if group.number in move.sources and (
-                majority_settles(protocol) or (move.wanted.force and not is_log(protocol))
+                majority_settles(protocol) or (move.desired.force and not is_log(protocol))
             ):
                 absent += [node for node in group.view.nodes if not self.present(node)]
         return sorted(set(absent))
@@ -227,7 +227,7 @@ class MigrationCoordinator:
     def _told(self, move: Migration) -> dict[int, MigrationProgress]:
         """By source, what its driver says of the stage of now."""
         told = {}
-        for source, (node, incarnation) in move.drivers.items():
+        for source, (node, incarnation) in move.workers.items():
             report = self.reports.get(node)
             found = report.moves.get(source) if report and report.incarnation == incarnation else None
             if found is not None and found.drives and found.since == move.since:
@@ -236,7 +236,7 @@ class MigrationCoordinator:
 
     def _lost(self, move: Migration, told: Mapping[int, MigrationProgress]) -> str:
         """Why a move cannot go on as it is, "" where it can."""
-        for source, (node, incarnation) in move.drivers.items():
+        for source, (node, incarnation) in move.workers.items():
             report = self.reports.get(node)
             if not self.present(node) or (report is not None and report.incarnation > incarnation):
                 return f"node {node} is down or has restarted"
@@ -251,7 +251,7 @@ class MigrationCoordinator:
         """Nodes that could see to sources that nobody sees to any more."""
         found = {}
         for source in move.sources:
-            driver = move.drivers.get(source)
+            driver = move.workers.get(source)
             leader = self._leader(source, driver[0] if driver else 0)
             if leader and driver != leader:
                 found[source] = leader
@@ -270,7 +270,7 @@ class MigrationCoordinator:
 
 def _overtakes(wished: DesiredState, begun: DesiredState) -> bool:
     """Whether a wish does not wait for a copy, which may never end."""
-    return (wished.force and not begun.force) or (wished.gone and not begun.gone)
+    return (wished.force and not begun.force) or (wished.drop and not begun.drop)
 
 
 def _floors(move: Migration, told: Mapping[int, MigrationProgress]) -> dict[int, tuple[bytes, ...]]:

@@ -95,7 +95,7 @@ class DirtyKeyFeeds:
 
     def adopt(self, catalogue: Catalogue) -> None:
         """Let go of what no move has use for any more."""
-        self._leaving = {source for move in catalogue.moves.values() for source in move.sources}
+        self._leaving = {source for move in catalogue.migrations.values() for source in move.sources}
         for number in [number for number in self._givers if number not in self._leaving]:
             self._givers.pop(number).served.machine.stop_tracking_writes()
 

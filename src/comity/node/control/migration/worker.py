@@ -16,8 +16,8 @@ import msgspec
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, Migration
-from comity.keyspaces.migrations import CLEARING, COPYING, SEALED
-from comity.keyspaces.options import is_foreign, is_lattice
+from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
+from comity.keyspaces.options import is_external, is_lattice
 from comity.node.clients.connection import Connection
 from comity.node.clients.wording import reworded
 from comity.node.control.migration.client_export import ClientExport
@@ -88,7 +88,7 @@ class MigrationWorker:
         self.directory = directory
         self.spaces = spaces
         """Of targets in another engine."""
-        self.compares = bool(spaces) or is_foreign(source.served.protocol)
+        self.compares = bool(spaces) or is_external(source.served.protocol)
         self.comparison: CopyVerifier | None = None
         """Once all keys were brought, where it compares."""
         self.source = source
@@ -164,12 +164,12 @@ class MigrationWorker:
         self.impossible = self.impossible or self.source.impossible
         if self.trouble or self.impossible or self.source.trouble or served.installing:
             return
-        if self.done and stage == SEALED:
+        if self.done and stage == FROZEN:
             return  # The targets may have the keys already.
         if stage == CLEARING:
             self._clear()
             return
-        if stage == SEALED and not self.source.sealed:
+        if stage == FROZEN and not self.source.sealed:
             self.source.seal(self.move.since, self.move.absent)
         if not self.move.targets:  # The keyspace is no more, and its keys with it.
             self.done = stage == COPYING or self.source.sealed
@@ -177,7 +177,7 @@ class MigrationWorker:
             self._copy()
 
     def _room(self) -> bool:
-        if self.context.now_ns < self.rests_ns and self.move.stage != SEALED:
+        if self.context.now_ns < self.rests_ns and self.move.stage != FROZEN:
             self.due_ns = min(self.due_ns, self.rests_ns)
             return False
         if self.compares:  # No key is brought again while it is looked at.
@@ -280,7 +280,9 @@ class MigrationWorker:
             self.refused[number] = self.due_ns = 0
 
         space = Space(self.spaces[number], 0)
-        self.context.errand(self.move.wanted.options["url"], lambda engine: engine.fence(space), made, failed)
+        self.context.errand(
+            self.move.desired.options["url"], lambda engine: engine.fence(space), made, failed
+        )
 
     def _greet(self, number: int) -> None:
         """A target that has answered can take keys."""
@@ -342,7 +344,7 @@ class MigrationWorker:
     def _clear(self) -> None:
         """Delete what others have now."""
         source = self.source.served.number
-        if source not in self.move.staying:
+        if source not in self.move.retained_sources:
             self.done = self.source.forgotten
         elif self.name == DEFAULT:
             if not self.under_way and not self.done:
@@ -458,8 +460,8 @@ class MigrationWorkers:
         """See to what the catalogue says."""
         wanted = {
             source: (name, move)
-            for name, move in catalogue.moves.items()
-            for source, driver in move.drivers.items()
+            for name, move in catalogue.migrations.items()
+            for source, driver in move.workers.items()
             if driver == (self.context.node, self.context.incarnation)
         }
         for source in [source for source in self.drivers if source not in wanted]:
@@ -485,13 +487,13 @@ class MigrationWorkers:
 
     def _source(self, name: str, move: Migration, served: Replica, on_ready: Callable[[int], None]) -> Source:
         """What leaves a group: where it stays, for it has other keys too, those with the keyspace's name."""
-        prefix = f"{name}:".encode() if served.number in move.staying and name != DEFAULT else b""
+        prefix = f"{name}:".encode() if served.number in move.retained_sources and name != DEFAULT else b""
         if served.logged:
             return LogSource(served, prefix, on_ready)
         if isinstance(served, ExternalGroup):
             return EngineSource(served, move.since, on_ready)
         assert isinstance(served, KeyedReplica)
-        target, patient = max(move.targets, default=0), not move.wanted.force
+        target, patient = max(move.targets, default=0), not move.desired.force
         return RegisterSource(served, prefix, target, self.givers, on_ready, patient=patient)
 
     def on_told(self, peer: int, number: int, told: messages.DirtyKeysResponse) -> None:
@@ -522,7 +524,7 @@ class MigrationWorkers:
             for source, driver in self.drivers.items()
             if driver.source.served.follows
         }
-        for move in catalogue.moves.values():
+        for move in catalogue.migrations.values():
             for source in move.sources:
                 served = self.directory.replicas.get(source)
                 if source not in found and served is not None and served.drives:
@@ -543,4 +545,4 @@ def _keeps_order(target: GroupHandle) -> bool:
 def _same(before: Migration, now: Migration) -> bool:
     """Whether this is the same move, with the same targets, at some stage."""
     over = now.stage == CLEARING and before.sources == now.sources
-    return over or (before.targets == now.targets and now.stage in (COPYING, SEALED))
+    return over or (before.targets == now.targets and now.stage in (COPYING, FROZEN))
