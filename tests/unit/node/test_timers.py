@@ -1,7 +1,7 @@
 """The timer queue: earliest deadline, firing order, and caching of computed deadlines."""
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.runtime.timers import TimerId, TimerQueue

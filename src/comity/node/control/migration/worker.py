@@ -84,7 +84,9 @@ class MigrationWorker:
         open_source: SourceFactory,
         spaces: dict[int, str],
     ) -> None:
-        source = open_source(self.stir)
+        self.context = directory.default.context
+        self.due_ns = 0
+        source = open_source(self.stir)  # The source may call back at once, which needs the fields above.
         self.directory = directory
         self.spaces = spaces
         """Of targets in another engine."""
@@ -92,13 +94,11 @@ class MigrationWorker:
         self.comparison: CopyVerifier | None = None
         """Once all keys were brought, where it compares."""
         self.source = source
-        self.context = source.served.context
         self.name = name
         self.move = move
         self.done = False
         """Whether the stage can end."""
         self.trouble = self.impossible = ""
-        self.due_ns = 0
         self.floors: dict[int, bytes] = {}
         self.under_way = self.bytes = self.rounds = 0
         self.at_once = self.least = FAR if self.compares else LEAST
