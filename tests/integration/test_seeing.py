@@ -25,10 +25,10 @@ from comity.checkers import Status, analyse, open_history
 pytestmark = pytest.mark.slow
 
 LATE = """
-from comity.node.served.log import ReplicatedLog
-from comity.node.served.served import Served
+from comity.node.groups.log.replica import LogReplica
+from comity.node.groups.base import GroupHandle
 
-apply, begin = ReplicatedLog.apply, Served.__init__
+apply, begin = LogReplica.apply, GroupHandle.__init__
 
 
 def begin_weak(self, *given):
@@ -41,8 +41,8 @@ def apply_late(self, now_ns, most):
     return True if waits else apply(self, now_ns, most)
 
 
-ReplicatedLog.apply = apply_late
-Served.__init__ = begin_weak
+LogReplica.apply = apply_late
+GroupHandle.__init__ = begin_weak
 """
 """A node that answers from what it has applied, which is not always all."""
 
