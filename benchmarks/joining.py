@@ -15,8 +15,8 @@ import redis
 from benchmarks.machine import busy
 from comity.chaos.cluster import Cluster, Node, serve_command
 from comity.chaos.network import Loopback
-from comity.ops.admin_http import order
-from comity.ops.keyspace_status import known_at
+from comity.ops.admin_http import post_json
+from comity.ops.keyspace_status import query_keyspaces
 from comity.placement.slots import slot_of
 
 NAME = "orders"
@@ -163,7 +163,7 @@ def _add(cluster: Cluster, added: Node) -> None:
     leader, endpoint = cluster.wait_leader(), added.endpoint
     where = {"node": added.number, "peer": endpoint.peer_address, "redis": endpoint.redis_address}
     for body in ({"action": "add", **where}, {"action": "promote", "node": added.number}):
-        while order(leader.endpoint.admin_address, "/members", {**body, "keyspace": "default"})[0] != 200:
+        while post_json(leader.endpoint.admin_address, "/members", {**body, "keyspace": "default"})[0] != 200:
             time.sleep(0.2)  # It has not caught up.
 
 
@@ -174,7 +174,7 @@ async def _balanced(added: Node, client: redis.Redis, began: float, say: Callabl
     while time.perf_counter() - changed < QUIET_S or not last:
         if time.perf_counter() - began > PATIENCE_S:
             raise TimeoutError(f"not balanced after {PATIENCE_S:.0f} s")
-        (known,) = await asyncio.to_thread(known_at, f"{address['host']}:{address['port']}", NAME)
+        (known,) = await asyncio.to_thread(query_keyspaces, f"{address['host']}:{address['port']}", NAME)
         has = sum(added.number in shard["nodes"] for shard in known.shards)
         if has != last:
             last, changed = has, time.perf_counter()

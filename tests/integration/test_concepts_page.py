@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from comity.ops.local.data_dir import LOCK, runner_of
-from comity.ops.local.preflight import taken
+from comity.ops.local.data_dir import LOCK, supervisor_pid
+from comity.ops.local.preflight import bind_error
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/learning/distributed-systems-concepts.md"
@@ -53,7 +53,9 @@ class Reader:
             (folder / name).symlink_to(ROOT / name)
         ports = [port for port in range(7000, 7300) if PORT.match(str(port))]
         shifts = range(4000 + os.getpid() * 307 % 15_000, 25_000, 300)
-        self.shift = next(by for by in shifts if not any(taken("127.0.0.1", port + by) for port in ports))
+        self.shift = next(
+            by for by in shifts if not any(bind_error("127.0.0.1", port + by) for port in ports)
+        )
 
     def moved(self, text: str) -> str:
         return PORT.sub(lambda port: str(int(port[0]) + self.shift), text)
@@ -95,7 +97,7 @@ def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
         yield reader
     finally:
         for lock in reader.folder.glob(f"*/{LOCK}"):
-            if runner_of(lock.parent):
+            if supervisor_pid(lock.parent):
                 reader.run(f"comity down --data {lock.parent.name}")
 
 

@@ -23,8 +23,8 @@ import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
-from comity.ops.local.data_dir import runner_of
-from comity.ops.local.preflight import taken
+from comity.ops.local.data_dir import supervisor_pid
+from comity.ops.local.preflight import bind_error
 
 ROOT = Path(__file__).parents[2]
 QUICK_START = "docs/getting-started/quick-start.md"
@@ -92,7 +92,9 @@ class Terminal:
         self.directory = directory
         (directory / "examples").symlink_to(ROOT / "examples")
         offsets = range(4000 + os.getpid() * 401 % 15_000, 25_000, 400)
-        self.offset = next(by for by in offsets if not any(taken("127.0.0.1", port + by) for port in PORTS))
+        self.offset = next(
+            by for by in offsets if not any(bind_error("127.0.0.1", port + by) for port in PORTS)
+        )
 
     def redirect(self, text: str) -> str:
         text = text.replace("old-host:6379", f"127.0.0.1:{SOURCE_PORT}").replace("new-host", "127.0.0.1")
@@ -134,7 +136,7 @@ def terminal_in(directory: Path) -> Iterator[Terminal]:
     try:
         yield terminal
     finally:
-        if runner_of(directory / "comity-data"):
+        if supervisor_pid(directory / "comity-data"):
             terminal.run("comity down", [])
 
 
@@ -149,7 +151,7 @@ def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
 def test_quick_start(tmp_path: Path) -> None:
     with terminal_in(tmp_path) as terminal:
         terminal.follow(QUICK_START)
-        assert not runner_of(tmp_path / "comity-data")
+        assert not supervisor_pid(tmp_path / "comity-data")
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if page not in (QUICK_START, IMPORTING, RESHARDING)])

@@ -18,7 +18,7 @@ from rich.console import Console
 from comity.cli.main import main
 from comity.cli.tour import Guide
 from comity.learn.tour.steps import STOPS, Step
-from comity.ops.local.preflight import taken
+from comity.ops.local.preflight import bind_error
 from comity.ops.processes import wait_until
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -93,11 +93,11 @@ def test_a_visitor_may_type_anything_and_no_node_outlives_the_tour(tmp_path: Pat
         while not re.search("enough.*Enter", said, re.DOTALL) and (line := tour.stdout.readline()):
             said += line
         port = int(re.findall(r"-p\s(\d+)", said)[0])
-        assert taken("127.0.0.1", port)
+        assert bind_error("127.0.0.1", port)
         tour.send_signal(ending)
         status = tour.wait(60)
     assert re.search(".*".join(talk.values()), said, re.DOTALL), said
-    wait_until(lambda: not taken("127.0.0.1", port), 60, "the nodes to end")
+    wait_until(lambda: not bind_error("127.0.0.1", port), 60, "the nodes to end")
     if ending != signal.SIGKILL:
         assert (status, list(tmp_path.iterdir())) == (128 + ending, [])
 

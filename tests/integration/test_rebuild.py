@@ -17,7 +17,7 @@ from tests.support.local_cluster import COMITY, free_base
 from tests.support.real_nodes import running_cluster
 from tests.support.waiting import until
 
-from comity.ops.local.data_dir import places_in, runner_of
+from comity.ops.local.data_dir import node_directories, supervisor_pid
 from comity.server.datadir import lock_holder
 
 KINDS = {
@@ -48,8 +48,8 @@ def detached(data: Path, *flags: str) -> Iterator[int]:
         yield base
     finally:
         comity("down", "--data", data)
-    assert not runner_of(data)
-    assert not any(lock_holder(str(each)) for each in places_in(data).values())
+    assert not supervisor_pid(data)
+    assert not any(lock_holder(str(each)) for each in node_directories(data).values())
 
 
 def damage(directory: Path) -> tuple[str, bytes]:

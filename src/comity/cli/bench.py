@@ -10,7 +10,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.ops.bench import TESTS, BenchResult, LoadGenerator
-from comity.ops.redis_connection import nodes_at
+from comity.ops.redis_connection import resolve_url
 
 
 def bench(
@@ -39,7 +39,7 @@ def bench(
         if name not in TESTS:
             raise typer.BadParameter(f"unknown test {name!r}; choose from {', '.join(TESTS)}")
     try:
-        host, _, port = nodes_at(url)[0].rpartition(":")
+        host, _, port = resolve_url(url)[0].rpartition(":")
     except ValueError as error:
         fail("bench", str(error), 2)
     load = LoadGenerator(host.strip("[]"), int(port), clients, pipeline, size, keys)

@@ -10,7 +10,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import Url
-from comity.ops.node_status import NobodyAnswers, survey
+from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.support_bundle import collect, write_archive
 
 app = typer.Typer(no_args_is_help=True)
@@ -42,10 +42,10 @@ def bundle(
         comity debug bundle --output bundle.tar.gz
     """
     try:
-        seen = survey(url)
+        seen = query_members(url)
     except ValueError as error:
         fail("debug bundle", str(error), 2)
-    except NobodyAnswers as error:
+    except NoNodeReachableError as error:
         fail("debug bundle", str(error), 1)
     path = output or Path(time.strftime("comity-%Y%m%d-%H%M%S.tar.gz", time.gmtime()))
     files = collect(seen)

@@ -16,9 +16,9 @@ from comity.cli.options import AsJson, Config, Url
 from comity.node import NodeLimits
 from comity.ops.doctor import cluster, machine
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
-from comity.ops.local.data_dir import addresses_at, places_in, url_of
-from comity.ops.node_status import NobodyAnswers, Seen, survey
-from comity.ops.redis_connection import DEFAULT_NODES, explained, nodes_at
+from comity.ops.local.data_dir import addresses_at, node_directories, url_of
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
+from comity.ops.redis_connection import DEFAULT_NODES, explain_error, resolve_url
 from comity.server.config import ServerConfig, load
 from comity.server.datadir import first_addresses, identity_of, lock_holder
 from comity.server.errors import StartError
@@ -59,7 +59,7 @@ def doctor(
         settings = load(config, {"data": data})
         configured = bool(config or {"COMITY_CONFIG", "COMITY_REDIS"} & os.environ.keys())
         here, own_url = _served(settings) if configured else _found(Path(settings.data), bool(url))
-        nodes_at(url or own_url)
+        resolve_url(url or own_url)
     except (StartError, ValueError) as error:
         fail("doctor", str(error), 2)
     findings = list(dict.fromkeys(_findings(settings, here, url, own_url)))
@@ -88,7 +88,7 @@ def _found(data: Path, elsewhere: bool) -> tuple[list[Local], str]:
         successor = read_replacement(data)
         place = successor.place if successor else identity.get("node", 1)
         return [Local(place, data, [])], ",".join(first_addresses(str(data)))
-    url, places = url_of(data), places_in(data)
+    url, places = url_of(data), node_directories(data)
     if not places and not elsewhere:
         places = {place: data / f"node-{place}" for place in (1, 2, 3)}
     return [
@@ -100,10 +100,10 @@ def _found(data: Path, elsewhere: bool) -> tuple[list[Local], str]:
 def _findings(settings: ServerConfig, here: list[Local], url: str, own_url: str) -> Iterator[Finding]:
     data = Path(settings.data)
     processes = {each.place: lock_holder(str(each.directory)) for each in here}
-    seen: list[Seen] = []
+    seen: list[NodeStatus] = []
     try:
-        seen = survey(url or own_url)
-    except NobodyAnswers as error:
+        seen = query_members(url or own_url)
+    except NoNodeReachableError as error:
         if url or any(processes.values()):
             yield Finding(PROBLEM, "nodes", "cannot query the cluster", str(error))
         else:
@@ -129,4 +129,4 @@ def _findings(settings: ServerConfig, here: list[Local], url: str, own_url: str)
             yield Finding(PROBLEM, subject, error.what, error.remedy)
         except (OSError, redis.RedisError) as error:
             remedy = "fix the error, or run this command as the user that runs the node"
-            yield Finding(PROBLEM, subject, f"cannot be checked: {explained(error)}", remedy)
+            yield Finding(PROBLEM, subject, f"cannot be checked: {explain_error(error)}", remedy)

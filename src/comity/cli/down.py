@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from comity.cli.errors import fail
-from comity.ops.local.data_dir import LOCK, places_in, runner_of
+from comity.ops.local.data_dir import LOCK, node_directories, supervisor_pid
 from comity.server.datadir import lock_holder
 
 TIMEOUT_S = 30.0
@@ -35,11 +35,11 @@ def down(
         fail("down", f"found no `comity up` cluster in {data}; pass its directory with --data", 1)
     if not os.access(data / LOCK, os.W_OK):
         fail("down", f"the cluster in {data} belongs to another user; run this command as that user", 1)
-    if process := runner_of(data):
+    if process := supervisor_pid(data):
         with suppress(ProcessLookupError):
             os.kill(process, signal.SIGTERM)
         deadline_s = time.monotonic() + TIMEOUT_S
-        while runner_of(data) == process:
+        while supervisor_pid(data) == process:
             if time.monotonic() > deadline_s:
                 fail(
                     "down",
@@ -49,6 +49,6 @@ def down(
                 )
             time.sleep(0.02)
     typer.echo(f"stopped; the data remains in {data}" if process else f"no `comity up` is running in {data}")
-    for place, directory in places_in(data).items():
+    for place, directory in node_directories(data).items():
         if other := lock_holder(str(directory)):
             typer.echo(f"node {place} was started separately and is still running as process {other}")

@@ -10,7 +10,7 @@ import typer
 
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Consistency, KeyspaceName, ProtocolOption, Replication, Sources, Url
-from comity.ops.redis_connection import words_of
+from comity.ops.redis_connection import parse_options
 
 
 def explain(
@@ -87,7 +87,7 @@ def _described(
     try:
         protocol = choices.find_protocol(protocols, replication)
         replicas = replicas or choices.default_replicas(protocol)
-        checked = choices.checked_options(protocol, words_of(options))
+        checked = choices.checked_options(protocol, parse_options(options))
         given = choices.chosen_level(protocol, checked, replicas, level or None)
         explained = explain.explain("", protocol, checked, given, replicas, voters)
     except (KeyspaceError, ValueError) as error:

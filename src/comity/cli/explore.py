@@ -26,7 +26,7 @@ from comity.explorer.models import MODELS
 from comity.keyspaces.catalogue import KeyspaceError
 from comity.keyspaces.options import AnyProtocol, checked_options, chosen_level, find_protocol
 from comity.observe.process import resident_bytes
-from comity.ops.redis_connection import words_of
+from comity.ops.redis_connection import parse_options
 from comity.protocols import load, plugins
 from comity.replica import LINEARIZABLE
 from comity.simulator.mutants import MUTANTS, Mutant, inserted
@@ -162,7 +162,7 @@ def explore(
     given = {name: size for name, size in sizes.items() if size is not None}
     try:
         known = (
-            _cores(protocol, replication, words_of(option), given)
+            _cores(protocol, replication, parse_options(option), given)
             if protocol or replication
             else _models(model)
         )

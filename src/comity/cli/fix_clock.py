@@ -10,7 +10,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import Url
-from comity.ops.node_status import NobodyAnswers, survey
+from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.redis_connection import connect
 
 app = typer.Typer(add_completion=False)
@@ -42,10 +42,10 @@ def fix_clock(url: Url = "", short_ttl: ShortTtl = 3600) -> None:
       comity fix-clock
     """
     try:
-        seen = survey(url)
+        seen = query_members(url)
     except ValueError as error:
         fail(COMMAND, str(error), 2)
-    except NobodyAnswers as error:
+    except NoNodeReachableError as error:
         fail(COMMAND, str(error), 1)
     addresses = [each.redis for each in seen if each.status is not None]
     found: dict[str, int] = {}

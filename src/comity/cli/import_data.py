@@ -13,11 +13,11 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.formats.errors import FormatError
-from comity.ops.importer.live_source import SAMPLE, Changes, Copy
-from comity.ops.importer.rdb_source import File
+from comity.ops.importer.live_source import SAMPLE, ChangeTracker, LiveImport
+from comity.ops.importer.rdb_source import RdbImport
 from comity.ops.importer.target import WORKERS, Target
 from comity.ops.login import current
-from comity.ops.redis_connection import nodes_at
+from comity.ops.redis_connection import resolve_url
 from comity.security.redaction import redact_url
 from comity.store.glob import matcher
 
@@ -61,38 +61,39 @@ def import_(
 
     began = time.monotonic()
     try:
-        host, _, port = nodes_at(url)[0].rpartition(":")
+        host, _, port = resolve_url(url)[0].rpartition(":")
         options = with_defaults({"host": host.strip("[]"), "port": int(port), **current().for_redis}, Retry)
         target = Target([redis.Redis(**options) for _ in range(WORKERS)])
         changed = 0
         if "://" in source:
-            copy = Copy(redis.Redis.from_url(source), target, match)
+            copy = LiveImport(redis.Redis.from_url(source), target, match)
             copy.prepare()
             changed = _passes(copy, passes, as_json)
             if not changed and not as_json:
                 typer.echo(f"comparing {min(SAMPLE, len(copy.copied)):,} keys")
             keys, different = len(copy.copied), copy.differences() if not changed else []
         else:
-            file = File(Path(source), target, match, database)
+            file = RdbImport(Path(source), target, match, database)
             _whole(file)
             keys, different = file.keys, file.differences()
-            if file.elsewhere:
+            if file.other_database_keys:
                 typer.echo(
-                    f"skipped {file.elsewhere:,} keys in other databases; select one with --database",
+                    f"skipped {file.other_database_keys:,} keys in other databases; "
+                    "select one with --database",
                     err=True,
                 )
     except (redis.RedisError, ValueError, OSError, FormatError) as error:
         fail("import", f"{redact_url(source)}: {error}" if isinstance(error, FormatError) else str(error), 2)
     seconds = time.monotonic() - began
     if as_json:
-        lost = {"refused": len(target.refused), "different": len(different), "changing": changed}
+        lost = {"refused": len(target.rejected), "different": len(different), "changing": changed}
         typer.echo(json.dumps({"keys": keys, "seconds": round(seconds, 1), **lost}))
     else:
         typer.echo(f"imported {keys:,} keys in {seconds:.0f} s")
-    for key, reason in islice(target.refused.items(), SHOWN):
+    for key, reason in islice(target.rejected.items(), SHOWN):
         typer.echo(f"rejected: {key.decode('utf-8', 'backslashreplace')}: {reason}", err=True)
-    if len(target.refused) > SHOWN:
-        typer.echo(f"and {len(target.refused) - SHOWN:,} more were rejected", err=True)
+    if len(target.rejected) > SHOWN:
+        typer.echo(f"and {len(target.rejected) - SHOWN:,} more were rejected", err=True)
     for key in different:
         typer.echo(f"differs from the source: {key.decode('utf-8', 'backslashreplace')}", err=True)
     if changed:
@@ -100,7 +101,7 @@ def import_(
             f"{changed:,} keys changed during the last pass; stop the writers and run the import again",
             err=True,
         )
-    if target.refused or different or changed:
+    if target.rejected or different or changed:
         raise typer.Exit(1)
 
 
@@ -112,19 +113,19 @@ def _progress() -> Any:
     return Progress(*columns, console=Console(stderr=True), transient=True)
 
 
-def _whole(file: File) -> None:
+def _whole(file: RdbImport) -> None:
     """Copy a file."""
     with _progress() as progress:
         task = progress.add_task(file.path.name, total=file.path.stat().st_size)
         file.copy(lambda size: progress.advance(task, size))
 
 
-def _passes(copy: Copy, most: int, quiet: bool) -> int:
+def _passes(copy: LiveImport, most: int, quiet: bool) -> int:
     """Copy until nothing is new; how much was, in the last pass."""
     changed, matches = 0, matcher(copy.match.encode())
-    with _progress() as progress, Changes(copy.source) as changes:
+    with _progress() as progress, ChangeTracker(copy.source) as changes:
         for number in range(1, most + 1):
-            told = changes.take() if number > 1 else None
+            told = changes.drain() if number > 1 else None
             if told is not None:
                 told = {key for key in told if matches(key)}
             total = len(told) if told is not None else copy.source.dbsize() if copy.match == "*" else None
@@ -133,7 +134,7 @@ def _passes(copy: Copy, most: int, quiet: bool) -> int:
             def advance(count: int, task: Any = task) -> None:
                 progress.advance(task, count)
 
-            changed = copy.everything(advance) if told is None else copy.once(told, advance)
+            changed = copy.copy_all(advance) if told is None else copy.copy_keys(told, advance)
             progress.remove_task(task)
             if not quiet:
                 typer.echo(f"pass {number}: {changed:,} keys copied, updated or deleted")

@@ -12,8 +12,8 @@ import typer
 from comity.cli.errors import execute_or_exit, exit_on_error, fail
 from comity.cli.options import AsJson, Consistency, KeyspaceName, ProtocolOption, Replication, Url, among
 from comity.observe.tables import aligned
-from comity.ops.keyspace_status import is_watched, overview, poll_change, progress_of
-from comity.ops.redis_connection import again, words_of
+from comity.ops.keyspace_status import format_progress, is_interactive, overview, poll_change
+from comity.ops.redis_connection import parse_options, url_argument
 
 PROGRESS_INTERVAL_S = 10.0
 """The interval between progress lines when there is no terminal for a progress bar."""
@@ -68,7 +68,7 @@ def create(
     words = _words(replication, consistency, replicas, partition, shards, nodes, option)
     execute_or_exit("keyspace", url, "KEYSPACE", "CREATE", name, *words)
     if _is_over(name, url, wait):
-        typer.echo(f"created: {name}; run `comity explain {name}{again(url)}` to see its guarantees")
+        typer.echo(f"created: {name}; run `comity explain {name}{url_argument(url)}` to see its guarantees")
 
 
 @app.command("list")
@@ -82,7 +82,7 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
     with exit_on_error("keyspace"):
         known = overview(url)
     names = ("name", "replication", "level", "shards", "state")
-    rows = [(each.name, each.replication, each.level, each.count, each.state) for each in known]
+    rows = [(each.name, each.replication, each.level, each.shard_count, each.state) for each in known]
     if as_json:
         typer.echo(json.dumps([dict(zip(names, row, strict=True)) for row in rows], indent=1))
         return
@@ -178,7 +178,7 @@ def _ask_what_becomes(name: str, url: str) -> bool:
     counts = [shard["keys"] for shard in known.shards]
     # A node that lags may know of none where there are some.
     keys = f"has {sum(counts):,} keys" if counts and all(counts) else "may have keys"
-    if not (sys.stdin.isatty() and is_watched()):
+    if not (sys.stdin.isatty() and is_interactive()):
         fail(
             "keyspace",
             f"{name!r} {keys}; pass --delete to delete them, or --keep to move them to 'default'",
@@ -192,14 +192,16 @@ def _ask_what_becomes(name: str, url: str) -> bool:
 
 def _is_over(name: str, url: str, wanted: bool | None, *, gone: bool = False) -> bool:
     """Whether a change is over, waited for where that is wanted; else it is said how to see how far it is."""
-    if is_watched() if wanted is None else wanted:
+    if is_interactive() if wanted is None else wanted:
         _wait_for(url, name, gone=gone)
         return True
     with exit_on_error("keyspace"):
         known = overview(url, name)[0]
     if known.state in ("", "active"):
         return True
-    typer.echo(f"started: {name} is {known.state}; run `comity shards{again(url)}` to see the progress")
+    typer.echo(
+        f"started: {name} is {known.state}; run `comity shards{url_argument(url)}` to see the progress"
+    )
     return False
 
 
@@ -223,7 +225,7 @@ def _words(
     }
     words = [word for name, value in said.items() if value for word in (name, str(value))]
     try:
-        return words + [word for pair in words_of(option).items() for word in ("OPTION", *pair)]
+        return words + [word for pair in parse_options(option).items() for word in ("OPTION", *pair)]
     except ValueError as error:
         fail("keyspace", str(error), 2)
 
@@ -240,7 +242,9 @@ def _wait_for(url: str, name: str, *, gone: bool = False) -> None:
         task = progress.add_task(name, total=None, status="")
         printed_s = time.monotonic()
         for found in poll_change(url, name, gone=gone):
-            progress.update(task, description=f"{name}: {found.state}", status=progress_of(found.move))
+            progress.update(
+                task, description=f"{name}: {found.state}", status=format_progress(found.migration)
+            )
             if not console.is_terminal and time.monotonic() - printed_s > PROGRESS_INTERVAL_S:
                 printed_s = time.monotonic()
-                console.print(f"{name}: {found.state}: {progress_of(found.move)}", highlight=False)
+                console.print(f"{name}: {found.state}: {format_progress(found.migration)}", highlight=False)

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from comity.cli.errors import fail
-from comity.ops.local.data_dir import number_at, places_in
+from comity.ops.local.data_dir import current_node_id, node_directories
 from comity.server.datadir import lock_holder
 
 
@@ -28,7 +28,7 @@ def kill(
     Example:
       comity kill 1
     """
-    place = next((place for place in places_in(data) if number_at(data, place) == node), node)
+    place = next((place for place in node_directories(data) if current_node_id(data, place) == node), node)
     process = lock_holder(str(data / f"node-{place}"))
     if not process:
         fail(

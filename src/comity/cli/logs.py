@@ -14,7 +14,7 @@ from comity.cli.errors import fail
 from comity.cli.options import AsJson, Keyspace, Url, among, seconds_of
 from comity.observe.log import LEVELS
 from comity.observe.messages import message_of, shown_fields
-from comity.ops.node_status import NobodyAnswers, survey
+from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.redis_connection import connect
 
 POLL_S = 0.5
@@ -62,7 +62,7 @@ def logs(
             held += _ask(url, known)
         except ValueError as error:
             fail("logs", str(error), 2)
-        except NobodyAnswers as error:
+        except NoNodeReachableError as error:
             if not follow:
                 fail("logs", str(error), 1)
         limit = int(1e9 * (time.time() - HELD_BACK_S)) if follow else 1 << 63
@@ -81,10 +81,10 @@ def logs(
 def _known(url: str) -> set[str]:
     """The names of all keyspaces and shards."""
     try:
-        found = {name for each in survey(url) for name in each.keyspaces}
+        found = {name for each in query_members(url) for name in each.keyspaces}
     except ValueError as error:
         fail("logs", str(error), 2)
-    except NobodyAnswers as error:
+    except NoNodeReachableError as error:
         fail("logs", str(error), 1)
     return found | {name.partition(":")[0] for name in found}
 
@@ -94,7 +94,7 @@ def _ask(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:
     import redis
 
     found: list[dict[str, Any]] = []
-    for each in survey(url):
+    for each in query_members(url):
         if each.status is None:
             continue
         try:

@@ -192,12 +192,12 @@ class _Command:
     ) -> KeyspaceMode:
         from comity.keyspaces import options as choices
         from comity.measure.keyspaces import KeyspaceMode
-        from comity.ops.redis_connection import words_of
+        from comity.ops.redis_connection import parse_options
         from comity.protocols import load
 
         try:
             protocol = choices.find_protocol(load(), replication)
-            checked = choices.checked_options(protocol, words_of(options))
+            checked = choices.checked_options(protocol, parse_options(options))
             given = choices.chosen_level(protocol, checked, replicas, level or None)
         except ValueError as error:
             self.refuse(str(error))

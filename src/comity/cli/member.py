@@ -11,9 +11,9 @@ import typer
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Keyspace, Url
 from comity.observe.tables import aligned
-from comity.ops.admin_http import ask, order
+from comity.ops.admin_http import ask, post_json
 from comity.ops.login import current
-from comity.ops.node_status import NobodyAnswers, Seen, survey
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 
 ELECTION_S = 3.0
 COLUMNS = ("node", "role", "health", "peer", "redis", "admin")
@@ -35,10 +35,10 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
       comity member list
     """
     try:
-        members = _members(survey(url))
+        members = _members(query_members(url))
     except ValueError as error:
         fail("member", str(error), 2)
-    except NobodyAnswers as error:
+    except NoNodeReachableError as error:
         fail("member", str(error), 1)
     if as_json:
         typer.echo(json.dumps(members, indent=1))
@@ -47,10 +47,10 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
     typer.echo("\n".join(aligned([COLUMNS, *rows])))
 
 
-def _members(seen: list[Seen]) -> list[dict[str, Any]]:
+def _members(seen: list[NodeStatus]) -> list[dict[str, Any]]:
     """The membership according to the most up-to-date node that responded."""
 
-    def freshness(each: Seen) -> tuple[int, bool, int]:
+    def freshness(each: NodeStatus) -> tuple[int, bool, int]:
         group = each.keyspaces.get("default", {})
         return group.get("term", 0), group.get("leader") == each.node, group.get("applied", 0)
 
@@ -63,7 +63,7 @@ def _members(seen: list[Seen]) -> list[dict[str, Any]]:
     by_node = {each.node: each for each in seen}
     members = []
     for node in sorted(roles or by_node):
-        each, addresses = by_node.get(node, Seen(node, "", None)), source.addresses.get(node, {})
+        each, addresses = by_node.get(node, NodeStatus(node, "", None)), source.addresses.get(node, {})
         health = "unreachable" if each.status is None else "healthy" if each.status["ready"] else "not ready"
         members.append(
             {
@@ -115,7 +115,7 @@ def add(
         typer.echo(_start_hint(leader, node, peer, redis, invitation))
 
 
-def _start_hint(leader: Seen, node: int, peer: str, redis: str, token: str) -> str:
+def _start_hint(leader: NodeStatus, node: int, peer: str, redis: str, token: str) -> str:
     """Return the `comity serve` commands that start a new member, with and without a settings file."""
     members = ",".join(f"{each}={at['peer']}" for each, at in sorted(leader.addresses.items()))
     listen = f"--peer {peer}" + (f" --redis {redis}" if redis else "")
@@ -196,7 +196,7 @@ def transfer(
     )
 
 
-def _order(leader: Seen, body: dict[str, Any], success: str) -> None:
+def _order(leader: NodeStatus, body: dict[str, Any], success: str) -> None:
     """Send a membership change to the leader's admin port, and print `success` once it is done."""
     if not leader.admin:
         fail(
@@ -213,21 +213,21 @@ def _order(leader: Seen, body: dict[str, Any], success: str) -> None:
             "this command on its machine, or restart it with a reachable --admin address",
             1,
         )
-    status, answer = order(leader.admin, "/members", body)
+    status, answer = post_json(leader.admin, "/members", body)
     if status != 200:
         fail("member", str(answer.get("error", answer)), 2 if status == 400 else 1)
     typer.echo(success)
 
 
-def _leader(url: str, keyspace: str) -> Seen:
+def _leader(url: str, keyspace: str) -> NodeStatus:
     """The node that says it leads; where nobody does, an election may be under way."""
     deadline = time.monotonic() + ELECTION_S
     while True:
         try:
-            seen = survey(url)
+            seen = query_members(url)
         except ValueError as error:
             fail("member", str(error), 2)
-        except NobodyAnswers as error:
+        except NoNodeReachableError as error:
             fail("member", str(error), 1)
         known = {name for each in seen for name in each.keyspaces}
         if keyspace not in known:

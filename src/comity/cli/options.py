@@ -50,9 +50,9 @@ def _levels() -> list[str]:
 
 def _keyspaces(ctx: typer.Context) -> list[str]:
     """Those of the cluster that the words typed so far name; none where it does not answer."""
-    from comity.ops.redis_connection import keyspaces_at
+    from comity.ops.redis_connection import keyspace_names
 
-    return keyspaces_at(ctx.params.get("url") or "")
+    return keyspace_names(ctx.params.get("url") or "")
 
 
 Url = Annotated[

@@ -14,7 +14,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.ops.local.child import Parent
-from comity.ops.node_status import NobodyAnswers
+from comity.ops.node_status import NoNodeReachableError
 
 if TYPE_CHECKING:
     from comity.ops.probe.keyspace import KeyspaceProbe
@@ -57,7 +57,7 @@ def watch(
         runner = ProbeRunner(url, rate, keyspace or [], keep, lambda probe: _print_violation(probe, as_json))
     except ValueError as error:
         fail("probe", str(error), 2)
-    except NobodyAnswers as error:
+    except NoNodeReachableError as error:
         fail("probe", str(error), 1)
     runner.refresh()
     if missing := set(keyspace or ()) - runner.probes.keys():
@@ -91,7 +91,9 @@ def _print_violation(probe: KeyspaceProbe, as_json: bool) -> None:
     analysis = probe.analysis
     assert analysis is not None
     if as_json:
-        typer.echo(json.dumps({"keyspace": probe.name, "history": str(probe.kept), **analysis.to_json()}))
+        typer.echo(
+            json.dumps({"keyspace": probe.name, "history": str(probe.history_path), **analysis.to_json()})
+        )
     else:
         typer.echo(f"keyspace {probe.name} is not {probe.level}: {analysis.explanation}")
-        typer.echo(f"  inspect the history: comity check {probe.kept}")
+        typer.echo(f"  inspect the history: comity check {probe.history_path}")

@@ -12,7 +12,7 @@ import typer
 from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, KeyspaceName, Url
 from comity.observe.tables import aligned
-from comity.ops.keyspace_status import Known, overview, progress_of
+from comity.ops.keyspace_status import KeyspaceStatus, format_progress, overview
 
 HEADINGS = ("keyspace", "shard", "starts at", "nodes", "leader", "keys", "state")
 
@@ -42,7 +42,7 @@ def shards(keyspace: KeyspaceName = "", url: Url = "", as_json: AsJson = False) 
         typer.echo(line)
 
 
-def _described(known: Known) -> dict[str, Any]:
+def _described(known: KeyspaceStatus) -> dict[str, Any]:
     words: dict[str, Any] = {
         "name": known.name,
         "replication": known.replication,
@@ -55,7 +55,7 @@ def _described(known: Known) -> dict[str, Any]:
     return {**words, **told, "shards": known.shards}
 
 
-def _rows(known: Known) -> list[tuple[object, ...]]:
+def _rows(known: KeyspaceStatus) -> list[tuple[object, ...]]:
     return [
         (
             known.name,
@@ -77,12 +77,12 @@ def begins_at(partition: str, start: object) -> str:
     return str(start) or "-"
 
 
-def _notes(known: Sequence[Known]) -> list[str]:
+def _notes(known: Sequence[KeyspaceStatus]) -> list[str]:
     """What is under way, and what cannot be."""
     notes = []
     for each in known:
-        if each.move:
-            notes.append(f"{each.name}: {progress_of(each.move)}")
+        if each.migration:
+            notes.append(f"{each.name}: {format_progress(each.migration)}")
         elif each.state == "waiting":
             notes.append(f"{each.name}: waiting for other migrations to finish")
         notes += [
@@ -95,7 +95,7 @@ def _notes(known: Sequence[Known]) -> list[str]:
     return notes
 
 
-def _decisions(known: Sequence[Known]) -> list[str]:
+def _decisions(known: Sequence[KeyspaceStatus]) -> list[str]:
     """What was done that nobody had asked for, the oldest first."""
     made = sorted((each["at_ms"], each["reason"]) for one in known for each in one.info.get("decisions", ()))
     return [

@@ -13,7 +13,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Keyspace, Url
 from comity.observe.tables import aligned
-from comity.ops.node_status import NobodyAnswers, Seen, survey
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 
 HEADINGS = ("node", "redis", "role", "term", "applied", "behind", "clients")
 
@@ -46,10 +46,10 @@ def status(
             fail("status", f"found no `comity up` cluster in {data}; check --data, or pass --url", 1)
     while True:
         try:
-            seen = survey(url)
+            seen = query_members(url)
         except ValueError as error:
             fail("status", str(error), 2)
-        except NobodyAnswers as error:
+        except NoNodeReachableError as error:
             if not watch:
                 fail("status", str(error), 1)
             seen = []
@@ -68,7 +68,7 @@ def status(
     raise typer.Exit(1 if bad else 0)
 
 
-def _show(seen: Sequence[Seen], keyspace: str) -> None:
+def _show(seen: Sequence[NodeStatus], keyspace: str) -> None:
     """A line for every node, then what keeps it from serving."""
     known = {name: group for each in seen for name, group in each.keyspaces.items()}
     if keyspace not in known:
@@ -90,7 +90,7 @@ def _show(seen: Sequence[Seen], keyspace: str) -> None:
         typer.secho(f"other keyspaces: {', '.join(others)}", dim=True)
 
 
-def _row(each: Seen, group: dict[str, Any], furthest: int) -> tuple[object, ...]:
+def _row(each: NodeStatus, group: dict[str, Any], furthest: int) -> tuple[object, ...]:
     if each.status is None:
         return (each.node, each.redis or "-", "unreachable", *"----")
     role = group.get("role", "no replica")
@@ -99,7 +99,7 @@ def _row(each: Seen, group: dict[str, Any], furthest: int) -> tuple[object, ...]
     return (each.node, each.redis, role, *("-" if figure is None else figure for figure in figures))
 
 
-def _notes(seen: Sequence[Seen]) -> list[str]:
+def _notes(seen: Sequence[NodeStatus]) -> list[str]:
     notes = [
         f"node {each.node} is not ready: {each.status['health']}"
         for each in seen

@@ -15,7 +15,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.ops.keyspace_status import addresses
-from comity.ops.node_status import NobodyAnswers
+from comity.ops.node_status import NoNodeReachableError
 from comity.ops.redis_connection import connect
 
 LOOKS, LOOK_S = 4, 0.25
@@ -56,7 +56,7 @@ def trace(
                 spans = json.loads(client.execute_command("COMITY.SPANS", name))
     except ValueError as error:
         fail("trace", str(error), 2)
-    except NobodyAnswers as error:
+    except NoNodeReachableError as error:
         fail("trace", str(error), 1)
     except (redis.RedisError, OSError) as error:
         fail("trace", f"{error}; the command may have taken effect", 1)

@@ -12,7 +12,7 @@ import typer
 from comity.cli import detached
 from comity.cli.options import Config, Engine, RaftLogs, Sources, Wanted
 from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE, LocalCluster, say
-from comity.ops.local.data_dir import DISK_KEY, LOG, number_at, places_in, runner_of
+from comity.ops.local.data_dir import DISK_KEY, LOG, current_node_id, node_directories, supervisor_pid
 from comity.ops.login import Login, use
 
 
@@ -131,7 +131,7 @@ def _detach(context: typer.Context, data: Path) -> int:
     if context.params["stop_with_parent"]:
         say("--detach and --stop-with-parent cannot be combined; pass only one")
         return USAGE
-    if process := runner_of(data):
+    if process := supervisor_pid(data):
         say(
             f"the cluster in {data} is already running (process {process}); stop it with `comity "
             f"down --data {data}`"
@@ -168,7 +168,7 @@ def _secrets(data: Path, numbers: list[int], host: str) -> Path:
     from comity.server import pki_dir, tls
     from comity.server.errors import SettingsError
 
-    path, members = data / "secrets", [number_at(data, place) for place in numbers]
+    path, members = data / "secrets", [current_node_id(data, place) for place in numbers]
     hosts = list(dict.fromkeys([host, "localhost", "127.0.0.1"]))
     try:
         if (path / tls.AUTHORITY).exists():
@@ -226,7 +226,7 @@ def _check(
 def _numbers(data: Path, engine: str, wanted: int | None) -> list[int]:
     """The nodes to run. A cluster that has begun decides itself who belongs to it: all nodes that have data
     are started, and those that were removed are found out."""
-    found = places_in(data)
+    found = node_directories(data)
     begun = any((data / f"node-{node}" / "identity.json").exists() for node in found)
     if engine == "memory" or not begun:
         return list(range(1, (wanted or 3) + 1))

@@ -10,8 +10,8 @@ import typer
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url
 from comity.observe.tables import aligned
-from comity.ops.node_status import NobodyAnswers, Seen, survey
-from comity.ops.redis_connection import again
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
+from comity.ops.redis_connection import url_argument
 
 app = typer.Typer(add_completion=False)
 
@@ -69,10 +69,10 @@ def finalize(url: Url = "") -> None:
 
 def _standing(url: str) -> dict[str, Any]:
     try:
-        nodes = [_node(each) for each in survey(url)]
+        nodes = [_node(each) for each in query_members(url)]
     except ValueError as error:
         fail("upgrade", str(error), 2)
-    except NobodyAnswers as error:
+    except NoNodeReachableError as error:
         fail("upgrade", str(error), 1)
     written, newest = (max(node[what] or 0 for node in nodes) for what in ("writes", "reads"))
     if waits_for := [node["node"] for node in nodes if node["reads"] is None]:
@@ -84,7 +84,7 @@ def _standing(url: str) -> dict[str, Any]:
     return {"state": state, "format": written, "newest": newest, "waits_for": waits_for, "nodes": nodes}
 
 
-def _node(seen: Seen) -> dict[str, Any]:
+def _node(seen: NodeStatus) -> dict[str, Any]:
     said = seen.status or {}
     return {
         "node": seen.node,
@@ -97,5 +97,5 @@ def _node(seen: Seen) -> dict[str, Any]:
 
 
 def _advice(found: dict[str, Any], url: str) -> str:
-    words = found | {"waits_for": ", ".join(map(str, found["waits_for"])), "url": again(url)}
+    words = found | {"waits_for": ", ".join(map(str, found["waits_for"])), "url": url_argument(url)}
     return ADVICE[found["state"]].format_map(words)

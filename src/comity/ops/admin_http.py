@@ -18,26 +18,26 @@ ADMIN_SCHEME = "admin://"
 def ask(address: str, path: str, timeout_s: float = 2.0) -> dict[str, Any] | None:
     """Send a GET request and return the JSON object in the response, or None on any failure."""
     try:
-        with _opened(address, path, None, timeout_s) as answer:
+        with _open(address, path, None, timeout_s) as answer:
             found = json.loads(answer.read())
             return found if isinstance(found, dict) else None
     except (OSError, ValueError, urllib.error.URLError):
         return None
 
 
-def _opened(address: str, path: str, body: bytes | None, timeout_s: float) -> Any:
+def _open(address: str, path: str, body: bytes | None, timeout_s: float) -> Any:
     """Send a request with this process's credentials and return the open response."""
     login = current()
     headers = {**login.for_http, **({"Content-Type": "application/json"} if body is not None else {})}
     return open_url(f"http{'s' * login.secure}://{address}{path}", body, headers, timeout_s, login.context)
 
 
-def order(address: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+def post_json(address: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
     """POST a JSON body and return the HTTP status and the JSON response. The status is 0 if no valid response
     arrived.
     """
     try:
-        with _opened(address, path, json.dumps(body).encode(), TIMEOUT_S) as answer:
+        with _open(address, path, json.dumps(body).encode(), TIMEOUT_S) as answer:
             return answer.status, json.loads(answer.read())
     except urllib.error.HTTPError as error:
         try:

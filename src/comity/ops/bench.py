@@ -15,7 +15,7 @@ from typing import Any, cast
 import hiredis
 
 from comity.ops.login import Login, current
-from comity.ops.redis_connection import explained
+from comity.ops.redis_connection import explain_error
 
 CONNECT_TIMEOUT_S = 5.0
 REPLY_TIMEOUT_S = 30.0
@@ -169,7 +169,7 @@ class _Connection(asyncio.Protocol):
         self._transport.write(hiredis.pack_command(words))  # type: ignore[arg-type]
         reply = await self._auth_reply
         if isinstance(reply, hiredis.ReplyError):
-            raise UnreachableError(explained(reply))
+            raise UnreachableError(explain_error(reply))
 
     def send(self) -> None:
         """Send the next pipeline."""

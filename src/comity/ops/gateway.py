@@ -10,13 +10,13 @@ import threading
 import time
 from collections.abc import Callable
 
-from comity.ops.admin_http import order
-from comity.ops.node_status import NobodyAnswers, Seen, survey
+from comity.ops.admin_http import post_json
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 from comity.server.config import ServerConfig
 from comity.server.errors import SettingsError
 
 RETRY_S = 0.5
-LONGEST_S = 10.0
+MAX_RETRY_S = 10.0
 
 
 def join(settings: ServerConfig, note: Callable[..., None]) -> None:
@@ -38,21 +38,21 @@ def join(settings: ServerConfig, note: Callable[..., None]) -> None:
 def _join(url: str, settings: ServerConfig, note: Callable[..., None]) -> None:
     pause_s, last = RETRY_S, ""
     while True:
-        trouble = _add(url, settings)
-        if not trouble:
+        error = _add(url, settings)
+        if not error:
             return
-        if trouble != last:
-            note("gateway not known yet", reason=trouble)
-        last = trouble
+        if error != last:
+            note("gateway not known yet", reason=error)
+        last = error
         time.sleep(pause_s)
-        pause_s = min(2 * pause_s, LONGEST_S)
+        pause_s = min(2 * pause_s, MAX_RETRY_S)
 
 
 def _add(url: str, settings: ServerConfig) -> str:
     """Ask the leader to add this node. Return "" if the node is now a member, or else an error message."""
     try:
-        seen = survey(url)
-    except (NobodyAnswers, ValueError) as error:
+        seen = query_members(url)
+    except (NoNodeReachableError, ValueError) as error:
         return str(error)
     leader = next((each for each in seen if _leads(each)), None)
     if leader is None:
@@ -62,9 +62,9 @@ def _add(url: str, settings: ServerConfig) -> str:
     if not leader.admin:
         return f"the leader, node {leader.node}, has no admin port; add the gateway with `comity member add`"
     where = {"node": settings.node, "peer": settings.peer, "redis": settings.redis}
-    status, answer = order(leader.admin, "/members", {"action": "add", "keyspace": "default", **where})
+    status, answer = post_json(leader.admin, "/members", {"action": "add", "keyspace": "default", **where})
     return "" if status == 200 else str(answer.get("error", answer))
 
 
-def _leads(seen: Seen) -> bool:
+def _leads(seen: NodeStatus) -> bool:
     return seen.keyspaces.get("default", {}).get("leader") == seen.node

@@ -13,16 +13,16 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from comity.ops.errors import CommandError
-from comity.ops.node_status import NobodyAnswers, survey
+from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.redis_connection import connect
 
 POLL_S = 0.2
-PATIENCE_S = 10.0
+STATUS_TIMEOUT_S = 10.0
 """How long `poll_change` tolerates unreachable nodes, or a keyspace that the cluster does not list."""
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class KeyspaceStatus:
     """A keyspace's status according to one node."""
 
     name: str
@@ -53,18 +53,18 @@ class Known:
         return [one | {key: info[key] for key in ("keys", "keys_exact")}]
 
     @property
-    def count(self) -> int:
+    def shard_count(self) -> int:
         """The number of shards, or the planned number if the keyspace is being created."""
-        return len(self.shards) or int(self.move.get("shards", 1))
+        return len(self.shards) or int(self.migration.get("shards", 1))
 
     @property
-    def move(self) -> dict[str, Any]:
+    def migration(self) -> dict[str, Any]:
         """The status of the running migration, or an empty dictionary."""
         found: dict[str, Any] = self.info.get("move", {})
         return found
 
 
-def known_at(address: str, name: str = "") -> list[Known]:
+def query_keyspaces(address: str, name: str = "") -> list[KeyspaceStatus]:
     """Query one node for the status of all keyspaces, or of the named one.
 
     Raise `redis.RedisError` or `OSError` if the query fails.
@@ -86,7 +86,7 @@ def known_at(address: str, name: str = "") -> list[Known]:
         answers = [json.dumps({"trouble": str(found)}) for found in answers]
     infos = [{} if isinstance(found, redis.RedisError) else json.loads(found) for found in answers]
     return [
-        Known(name, replication, level, state, info)
+        KeyspaceStatus(name, replication, level, state, info)
         for (name, replication, level, state), info in zip(rows, infos, strict=True)
     ]
 
@@ -96,12 +96,12 @@ def addresses(url: str) -> dict[int, str]:
 
     Raise `ValueError` if the URL is invalid, and `NoNodeReachableError` if no node responds.
     """
-    seen = [each for each in survey(url) if each.status is not None]
+    seen = [each for each in query_members(url) if each.status is not None]
     leaders = {each.keyspaces["default"].get("leader") for each in seen}
     return {each.node: each.redis for each in sorted(seen, key=lambda each: each.node not in leaders)}
 
 
-def overview(url: str, name: str = "") -> list[Known]:
+def overview(url: str, name: str = "") -> list[KeyspaceStatus]:
     """Return the status of all keyspaces, or of the named one, with their shards.
 
     Raise `CommandError` if the URL is invalid or no node responds.
@@ -111,7 +111,7 @@ def overview(url: str, name: str = "") -> list[Known]:
     try:
         nodes = addresses(url)
         first = next(iter(nodes.values()))
-        known = known_at(first, name)
+        known = query_keyspaces(first, name)
         missing = {
             node
             for each in known
@@ -120,36 +120,36 @@ def overview(url: str, name: str = "") -> list[Known]:
             for node in shard["nodes"]
             if node in nodes
         }
-        told = [found for node in sorted(missing) for found in known_at(nodes[node], name)]
+        others = [found for node in sorted(missing) for found in query_keyspaces(nodes[node], name)]
     except ValueError as error:
         raise CommandError(str(error), 2) from None
-    except (NobodyAnswers, redis.RedisError, OSError) as error:
+    except (NoNodeReachableError, redis.RedisError, OSError) as error:
         raise CommandError(str(error), 1) from None
-    return [replace(each, info=completed(each, told)) for each in known]
+    return [replace(each, info=merge_shard_info(each, others)) for each in known]
 
 
-def completed(known: Known, told: Sequence[Known]) -> dict[str, Any]:
+def merge_shard_info(known: KeyspaceStatus, others: Sequence[KeyspaceStatus]) -> dict[str, Any]:
     """Return a keyspace's info, in which shards without a key count are replaced by the other
     nodes' entries.
     """
-    held = {shard["number"]: shard for each in told for shard in each.shards if shard["keys"] is not None}
+    held = {shard["number"]: shard for each in others for shard in each.shards if shard["keys"] is not None}
     shards = [held.get(shard["number"], shard) if shard["keys"] is None else shard for shard in known.shards]
     return known.info | {"shards": shards} if shards else known.info
 
 
-def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[Known]:
+def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[KeyspaceStatus]:
     """Yield a keyspace's status until it is active or, with `gone`, until it has been dropped.
 
     Raise `CommandError` if the change failed, or if the status is unavailable for too long.
     """
     last_seen_s = time.monotonic()
     while True:
-        found, error = _look(url, name)
+        found, error = _query_status(url, name)
         if found is not None and found.state:
             last_seen_s = time.monotonic()
         if found is not None and (found.state == "active" or (gone and not found.state)):
             break
-        if time.monotonic() - last_seen_s > PATIENCE_S:
+        if time.monotonic() - last_seen_s > STATUS_TIMEOUT_S:
             raise CommandError(
                 f"{error}; the change may still be in progress, check `comity keyspace list`", 1
             )
@@ -160,18 +160,18 @@ def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[Known]:
         raise CommandError(f"keyspace {name!r} was not changed: {found.info['trouble']}", 1)
 
 
-def _look(url: str, name: str) -> tuple[Known | None, str]:
+def _query_status(url: str, name: str) -> tuple[KeyspaceStatus | None, str]:
     """Return the keyspace's current status, or None if the query failed, and any error message."""
     import redis
 
     try:
-        found = known_at(next(iter(addresses(url).values())), name)[0]
-    except (NobodyAnswers, redis.RedisError, OSError) as error:
+        found = query_keyspaces(next(iter(addresses(url).values())), name)[0]
+    except (NoNodeReachableError, redis.RedisError, OSError) as error:
         return None, str(error)
     return found, found.info.get("trouble", "")
 
 
-def progress_of(move: Mapping[str, Any]) -> str:
+def format_progress(move: Mapping[str, Any]) -> str:
     """Format the progress of a migration as one line."""
     if not move:
         return ""
@@ -183,6 +183,6 @@ def progress_of(move: Mapping[str, Any]) -> str:
     return f"{move['stage']}{where}{several}{brought}" + (f" ({reason})" if reason else "")
 
 
-def is_watched() -> bool:
+def is_interactive() -> bool:
     """Return whether standard error is a terminal."""
     return sys.stderr.isatty()

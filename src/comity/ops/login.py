@@ -56,19 +56,19 @@ class Login(NamedTuple):
         return context
 
 
-_given = Login()
+_current = Login()
 """The credentials of this process. They are global because a command talks to only one cluster."""
 
 
 def current() -> Login:
     """Return the credentials that this process uses."""
-    return _given
+    return _current
 
 
 def use(login: Login) -> None:
     """Set the credentials for all later connections of this process."""
-    global _given  # noqa: PLW0603
-    _given = login
+    global _current  # noqa: PLW0603
+    _current = login
 
 
 def login_in(url: str) -> tuple[Login, str]:

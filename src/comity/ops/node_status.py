@@ -8,18 +8,18 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from comity.ops.redis_connection import connect, explained, nobody, nodes_at
+from comity.ops.redis_connection import connect, explain_error, resolve_url, unreachable_message
 
 STATUS_TIMEOUT_S = 2.0
-ASKED_AT_ONCE = 16
+MAX_CONCURRENT_QUERIES = 16
 
 
-class NobodyAnswers(RuntimeError):
+class NoNodeReachableError(RuntimeError):
     """No node responded at any of the given addresses."""
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class NodeStatus:
     """The result of querying one member for its status."""
 
     node: int
@@ -49,28 +49,32 @@ class Seen:
         return host + colon + port
 
 
-def survey(url: str) -> list[Seen]:
+def query_members(url: str) -> list[NodeStatus]:
     """Query every member that the first responding node knows, and return the results in node ID order.
 
     Raise `ValueError` if the URL is invalid, and `NoNodeReachableError` if no node responds.
     """
-    addresses = nodes_at(url)
-    with ThreadPoolExecutor(ASKED_AT_ONCE) as pool:
+    addresses = resolve_url(url)
+    with ThreadPoolExecutor(MAX_CONCURRENT_QUERIES) as pool:
         asked = dict(zip(addresses, pool.map(_status, addresses), strict=True))
         answers = {address: found if isinstance(found, dict) else None for address, found in asked.items()}
         first = next((status for status in answers.values() if status is not None), None)
         if first is None:
-            raise NobodyAnswers(nobody(addresses, f"{addresses[0]}: {asked[addresses[0]]}"))
+            raise NoNodeReachableError(
+                unreachable_message(addresses, f"{addresses[0]}: {asked[addresses[0]]}")
+            )
         members = {int(node): found["redis"] for node, found in first["addresses"].items()}
         unasked = [redis for redis in members.values() if redis and redis not in answers]
         for address, found in zip(unasked, pool.map(_status, unasked), strict=True):
             answers[address] = found if isinstance(found, dict) else None
-    return _seen(members, answers.items())
+    return _match_replies(members, answers.items())
 
 
-def _seen(members: dict[int, str], answers: Iterable[tuple[str, dict[str, Any] | None]]) -> list[Seen]:
+def _match_replies(
+    members: dict[int, str], answers: Iterable[tuple[str, dict[str, Any] | None]]
+) -> list[NodeStatus]:
     by_node = {status["node"]: (address, status) for address, status in answers if status is not None}
-    return [Seen(node, *by_node.get(node, (redis, None))) for node, redis in sorted(members.items())]
+    return [NodeStatus(node, *by_node.get(node, (redis, None))) for node, redis in sorted(members.items())]
 
 
 def _status(address: str) -> dict[str, Any] | str:
@@ -81,7 +85,7 @@ def _status(address: str) -> dict[str, Any] | str:
     try:
         found = json.loads(client.execute_command("COMITY.STATUS"))
     except (redis.RedisError, OSError, ValueError) as error:
-        return explained(error)
+        return explain_error(error)
     finally:
         client.close()
     return found if isinstance(found, dict) and "addresses" in found else "the server is not a comity node"

@@ -19,11 +19,11 @@ DEFAULT_DATA = Path("comity-data")
 REDIS_PORT = 6379
 """The port for an address that has none."""
 CONNECT_TIMEOUT_S = 2.0
-ANSWER_TIMEOUT_S = 20.0
+REPLY_TIMEOUT_S = 20.0
 COMPLETION_TIMEOUT_S = 1.0
 
 
-def words_of(options: list[str] | None) -> dict[str, str]:
+def parse_options(options: list[str] | None) -> dict[str, str]:
     """Parse `name=value` options into a dictionary. Raise `ValueError` for a malformed option.
 
     Names are converted to lower case with underscores, as the protocols spell them.
@@ -37,14 +37,14 @@ def words_of(options: list[str] | None) -> dict[str, str]:
     return found
 
 
-def again(url: str) -> str:
+def url_argument(url: str) -> str:
     """Return the ` --url ...` suffix that makes a suggested command use the same cluster, or "" if none is
     needed.
     """
     return f" --url {redact_url(url)}" if url and url != os.environ.get("COMITY_URL") else ""
 
 
-def nodes_at(url: str) -> list[str]:
+def resolve_url(url: str) -> list[str]:
     """Return the HOST:PORT addresses in a --url, and use its credentials for later connections.
 
     An empty URL means the local cluster of `comity up`. Raise `ValueError` if the URL is invalid.
@@ -53,7 +53,7 @@ def nodes_at(url: str) -> list[str]:
     if not url:
         return list(DEFAULT_NODES)
     if url.startswith(ADMIN_SCHEME):
-        return _behind_admin_ports(url.removeprefix(ADMIN_SCHEME))
+        return _resolve_admin_addresses(url.removeprefix(ADMIN_SCHEME))
     login, rest = login_in(url)
     use(login)
     rest, _, database = rest.partition("/")
@@ -74,9 +74,9 @@ def _local_url() -> str:
     """
     if not os.path.exists(DEFAULT_DATA):
         return ""
-    from comity.ops.local.data_dir import runner_of, url_of
+    from comity.ops.local.data_dir import supervisor_pid, url_of
 
-    return url_of(DEFAULT_DATA) if runner_of(DEFAULT_DATA) else ""
+    return url_of(DEFAULT_DATA) if supervisor_pid(DEFAULT_DATA) else ""
 
 
 def _address(url: str, part: str) -> str:
@@ -88,7 +88,7 @@ def _address(url: str, part: str) -> str:
     return f"{host}:{port}"
 
 
-def _behind_admin_ports(admins: str) -> list[str]:
+def _resolve_admin_addresses(admins: str) -> list[str]:
     """Query each of the comma-separated admin addresses, and return those nodes' Redis addresses."""
     wanted = [part.strip() for part in admins.split(",") if part.strip()]
     answers = [admin_http.ask(address, "/status") for address in wanted]
@@ -102,7 +102,7 @@ def _behind_admin_ports(admins: str) -> list[str]:
     return [address for address in found if address]
 
 
-def connect(address: str, answer_timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
+def connect(address: str, answer_timeout_s: float = REPLY_TIMEOUT_S) -> Any:
     """Return a client for a Redis address. It never retries, because a failed command may have been
     executed.
     """
@@ -133,16 +133,16 @@ def execute(url: str, *args: str) -> Any:
     from comity.client.errors import INDETERMINATE, reply_code
 
     try:
-        addresses = nodes_at(url)
+        addresses = resolve_url(url)
     except ValueError as error:
         raise CommandError(str(error), 2) from None
-    trouble = ""
+    first_error = ""
     for address in addresses:
         client = connect(address)
         try:
             client.ping()
         except (redis.RedisError, OSError) as error:
-            trouble = trouble or f"{address}: {explained(error)}"
+            first_error = first_error or f"{address}: {explain_error(error)}"
             continue
         try:
             return client.execute_command(*args)
@@ -159,10 +159,10 @@ def execute(url: str, *args: str) -> Any:
             ) from None
         finally:
             client.close()
-    raise CommandError(nobody(addresses, trouble), 1)
+    raise CommandError(unreachable_message(addresses, first_error), 1)
 
 
-def explained(error: Exception) -> str:
+def explain_error(error: Exception) -> str:
     """Return advice for a known connection or authentication error, or else the error's own message."""
     text = str(error)
     said = text.lower()
@@ -188,26 +188,26 @@ _ADVICE = {
 """Maps a lowercase fragment of an error message to advice for the operator."""
 
 
-def nobody(addresses: list[str], trouble: str = "") -> str:
+def unreachable_message(addresses: list[str], cause: str = "") -> str:
     """Return the error message for a cluster in which no node could be queried. `cause` is one
     node's error.
     """
-    if trouble and "refused" not in trouble:
-        return f"cannot query any node: {trouble}"
+    if cause and "refused" not in cause:
+        return f"cannot query any node: {cause}"
     return (
         f"no node is reachable at {', '.join(addresses)}; start a cluster with `comity up`, "
         "or set its address with --url or COMITY_URL"
     )
 
 
-def keyspaces_at(url: str) -> list[str]:
+def keyspace_names(url: str) -> list[str]:
     """Return the keyspace names for shell completion, or an empty list if the first node does not respond
     quickly.
     """
     import redis
 
     try:
-        with connect(nodes_at(url)[0], COMPLETION_TIMEOUT_S) as client:
+        with connect(resolve_url(url)[0], COMPLETION_TIMEOUT_S) as client:
             return [row[0] for row in client.execute_command("KEYSPACE", "LIST")]
     except (ValueError, redis.RedisError, OSError):
         return []

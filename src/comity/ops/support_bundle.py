@@ -12,15 +12,15 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from comity.ops.node_status import Seen
-from comity.ops.redis_connection import connect, explained
+from comity.ops.node_status import NodeStatus
+from comity.ops.redis_connection import connect, explain_error
 
 REDACTED = "(redacted)"
 SECRET_WORDS = ("pass", "auth", "secret", "token", "alert-to", "traces-to")
 """A setting is redacted if its name contains one of these words."""
 
 
-def collect(nodes: Iterable[Seen]) -> dict[str, str]:
+def collect(nodes: Iterable[NodeStatus]) -> dict[str, str]:
     """Query the nodes and return the contents of the bundle by file name."""
     files = {"machine.json": _machine_info()}
     for each in nodes:
@@ -46,7 +46,7 @@ def _machine_info() -> str:
     return json.dumps(found, indent=1)
 
 
-def _node_files(seen: Seen) -> dict[str, str]:
+def _node_files(seen: NodeStatus) -> dict[str, str]:
     """Return one node's diagnostics by file name."""
     import redis
 
@@ -65,7 +65,7 @@ def _node_files(seen: Seen) -> dict[str, str]:
             try:
                 files[name] = _redacted(name, client.execute_command(*words))
             except (redis.RedisError, OSError) as error:
-                files[name] = f"{explained(error)}\n"
+                files[name] = f"{explain_error(error)}\n"
     return files
 
 

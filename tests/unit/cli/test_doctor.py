@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from comity.ops.doctor import cluster, machine
-from comity.ops.node_status import Seen
+from comity.ops.node_status import NodeStatus
 
 
 def test_a_taken_port_a_low_limit_and_leftovers_are_found_before_a_node_runs(tmp_path: Path) -> None:
@@ -48,8 +48,8 @@ def test_a_wrong_clock_is_told_and_a_slow_answer_is_not_taken_for_one() -> None:
 def test_other_versions_and_links_that_work_one_way_are_told() -> None:
     addresses = {node: {"peer": f"host{node}:1", "admin": ""} for node in "12"}
     seen = [
-        Seen(1, "", {"version": "8.0.0", "addresses": addresses, "links": {"2": False}}),
-        Seen(2, "", {"version": "9.0.0", "addresses": addresses, "links": {"1": True}}),
+        NodeStatus(1, "", {"version": "8.0.0", "addresses": addresses, "links": {"2": False}}),
+        NodeStatus(2, "", {"version": "9.0.0", "addresses": addresses, "links": {"1": True}}),
     ]
     assert [each.level for each in cluster.versions(seen)] == ["warning"]
     problems = [each.text for each in cluster.links(seen) if each.level == "problem"]
@@ -61,7 +61,7 @@ def test_node_with_an_empty_directory_is_advised_to_rebuild_and_not_to_open_port
     healthy = {"addresses": addresses, "links": {"2": False}, "ready": True, "insecure": False}
     health = "node 1 refuses this node: node 2 is back with an empty data directory"
     emptied = {"addresses": addresses, "links": {"1": False}, "ready": False, "health": health}
-    seen = [Seen(1, "", healthy), Seen(2, "", emptied)]
+    seen = [NodeStatus(1, "", healthy), NodeStatus(2, "", emptied)]
     findings = [*cluster.nodes(seen), *cluster.links(seen)]
     (remedy,) = [each.remedy for each in findings if each.level == "problem"]
     assert "comity rebuild 2" in remedy

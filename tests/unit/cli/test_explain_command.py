@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from comity.cli.main import main
-from comity.ops.redis_connection import words_of
+from comity.ops.redis_connection import parse_options
 
 
 class Done(NamedTuple):
@@ -130,5 +130,5 @@ def test_an_alteration_of_nothing_exits_2(run: Run) -> None:
 
 
 def test_options_are_spelled_as_the_protocols_do() -> None:
-    assert words_of(["Loss-Entries= 9", "mode=async"]) == {"loss_entries": "9", "mode": "async"}
-    assert words_of(None) == {}
+    assert parse_options(["Loss-Entries= 9", "mode=async"]) == {"loss_entries": "9", "mode": "async"}
+    assert parse_options(None) == {}

@@ -32,7 +32,7 @@ def test_doctor_names_the_command_that_resets_every_log(monkeypatch):
     seen = [SimpleNamespace(node=node, redis=node, status={}) for node in cluster.hosts]
     monkeypatch.setattr(doctor, "connect", connect)
     monkeypatch.setattr(fix_clock, "connect", connect)
-    monkeypatch.setattr(fix_clock, "survey", lambda url: seen)
+    monkeypatch.setattr(fix_clock, "query_members", lambda url: seen)
     monkeypatch.setattr(fix_clock, "POLL_S", 0)
 
     def problems():

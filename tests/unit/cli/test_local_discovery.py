@@ -8,9 +8,9 @@ import pytest
 
 from comity.cli import status
 from comity.cli.main import main
-from comity.ops.local.data_dir import running
-from comity.ops.node_status import Seen
-from comity.ops.redis_connection import DEFAULT_DATA, DEFAULT_NODES, nodes_at
+from comity.ops.local.data_dir import register_supervisor
+from comity.ops.node_status import NodeStatus
+from comity.ops.redis_connection import DEFAULT_DATA, DEFAULT_NODES, resolve_url
 
 URL = "redis://127.0.0.1:8001,127.0.0.1:8002"
 
@@ -20,10 +20,10 @@ def test_the_default_is_the_cluster_running_in_this_directory(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     DEFAULT_DATA.mkdir()
-    with running(DEFAULT_DATA, URL):
-        assert nodes_at("") == ["127.0.0.1:8001", "127.0.0.1:8002"]
-        assert nodes_at("redis://a:1") == ["a:1"]
-    assert nodes_at("") == list(DEFAULT_NODES)
+    with register_supervisor(DEFAULT_DATA, URL):
+        assert resolve_url("") == ["127.0.0.1:8001", "127.0.0.1:8002"]
+        assert resolve_url("redis://a:1") == ["a:1"]
+    assert resolve_url("") == list(DEFAULT_NODES)
 
 
 def test_status_finds_a_cluster_by_its_data_directory(
@@ -31,14 +31,14 @@ def test_status_finds_a_cluster_by_its_data_directory(
 ) -> None:
     asked: list[str] = []
 
-    def survey(url: str) -> list[Seen]:
+    def survey(url: str) -> list[NodeStatus]:
         asked.append(url)
         return []
 
-    monkeypatch.setattr(status, "survey", survey)
+    monkeypatch.setattr(status, "query_members", survey)
     with pytest.raises(SystemExit, match="1"):
         main(["status", "--data", str(tmp_path)])
     assert "found no `comity up` cluster" in capsys.readouterr().err
-    with running(tmp_path, URL), pytest.raises(SystemExit, match="0"):
+    with register_supervisor(tmp_path, URL), pytest.raises(SystemExit, match="0"):
         main(["status", "--data", str(tmp_path)])
     assert asked == [URL]

@@ -8,16 +8,16 @@ import pytest
 
 from comity.cli import member
 from comity.cli.main import main
-from comity.ops.node_status import Seen
+from comity.ops.node_status import NodeStatus
 
 ADDRESSES = {str(n): {"redis": f"h{n}:1", "peer": f"h{n}:2", "admin": f"h{n}:3"} for n in (1, 2, 3, 4)}
 
 
-def node(number: int, term: int, leader: int, *, ready: bool = True) -> Seen:
+def node(number: int, term: int, leader: int, *, ready: bool = True) -> NodeStatus:
     members = {"voters": [1, 2, 3], "outgoing": [], "learners": [4] if term > 1 else []}
     group = {"term": term, "leader": leader, "applied": 7, "members": members}
     status = {"node": number, "ready": ready, "addresses": ADDRESSES, "groups": {"default": group}}
-    return Seen(number, f"h{number}:1", status)
+    return NodeStatus(number, f"h{number}:1", status)
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: str) -> str:
@@ -29,8 +29,8 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> str:
 def test_the_list_follows_the_newest_leader_and_includes_unreachable_members(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    seen = [node(1, 1, 1, ready=False), node(2, 2, 2), Seen(3, "h3:1", None), node(4, 2, 2)]
-    monkeypatch.setattr(member, "survey", lambda url: seen)
+    seen = [node(1, 1, 1, ready=False), node(2, 2, 2), NodeStatus(3, "h3:1", None), node(4, 2, 2)]
+    monkeypatch.setattr(member, "query_members", lambda url: seen)
     assert [" ".join(line.split()) for line in run(capsys).splitlines()] == [
         "node role health peer redis admin",
         "1 voter not ready h1:2 h1:1 h1:3",

@@ -15,7 +15,7 @@ from typer.main import get_command
 
 from comity.cli.deprecated_options import RENAMED, rewritten
 from comity.cli.main import COMMANDS, SECTIONS, application
-from comity.ops.redis_connection import DEFAULT_NODES, again, nodes_at
+from comity.ops.redis_connection import DEFAULT_NODES, resolve_url, url_argument
 
 GONE = ("--level", "--node", "--admin")
 """Names that only a node's own settings have now."""
@@ -99,7 +99,7 @@ def test_earlier_names_lead_to_options_that_there_are() -> None:
     ],
 )
 def test_a_url_names_one_node_or_several(url: str, addresses: list[str]) -> None:
-    assert nodes_at(url) == addresses
+    assert resolve_url(url) == addresses
 
 
 @pytest.mark.parametrize(
@@ -207,10 +207,10 @@ def test_where_the_cluster_is_may_come_from_the_environment(
 
 
 def test_a_command_that_is_suggested_asks_the_same_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert again("") == ""
-    assert again("redis://a:1") == " --url redis://a:1"
+    assert url_argument("") == ""
+    assert url_argument("redis://a:1") == " --url redis://a:1"
     monkeypatch.setenv("COMITY_URL", "redis://a:1")
-    assert again("redis://a:1") == ""
+    assert url_argument("redis://a:1") == ""
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from comity.ops.keyspace_status import Known
-from comity.ops.node_status import Seen
-from comity.ops.rebuild.cluster_state import Standing
+from comity.ops.keyspace_status import KeyspaceStatus
+from comity.ops.node_status import NodeStatus
+from comity.ops.rebuild.cluster_state import ClusterState
 from comity.server.datadir import DataDirectory
 from comity.server.errors import DataDirectoryError
 from comity.server.replacement import Replacement
@@ -35,9 +35,13 @@ def test_node_3_is_given_up_only_where_enough_copies_are_left_while_5_is_refused
         "default": {"protocol": "raft", "leader": 1, "members": {"voters": [1, 2, 3, 4, 5]}},
         "orders:7": {"protocol": replication, "nodes": nodes},
     }
-    seen = {node: Seen(node, "", {"groups": groups, "links": {"1": node != 5}}) for node in (1, 2, 4, 5)}
-    standing = Standing(seen[1], seen, [Known("orders", replication, "", "active", {"options": options})])
-    assert bool(list(standing.objections([3]))) == refused
+    seen = {
+        node: NodeStatus(node, "", {"groups": groups, "links": {"1": node != 5}}) for node in (1, 2, 4, 5)
+    }
+    standing = ClusterState(
+        seen[1], seen, [KeyspaceStatus("orders", replication, "", "active", {"options": options})]
+    )
+    assert bool(list(standing.removal_blockers([3]))) == refused
 
 
 def test_damaged_files_are_put_aside_once_also_across_a_crash(tmp_path: Path) -> None:

@@ -10,8 +10,8 @@ import pytest
 from comity.cli import keyspace
 from comity.cli.main import main
 from comity.ops import keyspace_status
-from comity.ops.keyspace_status import Known, progress_of
-from comity.ops.node_status import NobodyAnswers
+from comity.ops.keyspace_status import KeyspaceStatus, format_progress
+from comity.ops.node_status import NoNodeReachableError
 
 NODES = {2: "b:2", 1: "a:1", 3: "c:3"}
 MOVE = {"stage": "copying", "to": "paxos", "shards": 3, "brought": 12_000, "trouble": " ", "reason": "asked"}
@@ -29,17 +29,20 @@ def shard(number: int, start: object, keys: int | None) -> dict[str, Any]:
     }
 
 
-def carts(*keys: int | None, state: str = "active", **more: Any) -> Known:
+def carts(*keys: int | None, state: str = "active", **more: Any) -> KeyspaceStatus:
     shards = [shard(number, number * 8192, count) for number, count in enumerate(keys)]
     info = {"name": "carts", "number": 0, "partition": "hash", "shards": shards, **more}
-    return Known("carts", "raft", "linearizable", state, info)
+    return KeyspaceStatus("carts", "raft", "linearizable", state, info)
 
 
 def run(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, says: dict[str, Known], *words: str
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    says: dict[str, KeyspaceStatus],
+    *words: str,
 ) -> tuple[object, str, str]:
     monkeypatch.setattr(keyspace_status, "addresses", lambda url: NODES)
-    monkeypatch.setattr(keyspace_status, "known_at", lambda address, name="": [says[address]])
+    monkeypatch.setattr(keyspace_status, "query_keyspaces", lambda address, name="": [says[address]])
     with pytest.raises(SystemExit) as ended:
         main(words)
     return ended.value.code, *capsys.readouterr()
@@ -65,7 +68,7 @@ def test_what_moves_stands_below_with_its_stage_and_why(
     says = {"b:2": carts(4, 5, state="moving", move=MOVE)}
     _, out, _ = run(capsys, monkeypatch, says, "shards")
     assert out.splitlines()[-1] == "carts: copying to paxos in 3 shards, 12,000 keys copied (asked)"
-    assert progress_of({**MOVE, "to": "nothing", "brought": 0, "shards": 0, "reason": ""}) == "copying"
+    assert format_progress({**MOVE, "to": "nothing", "brought": 0, "shards": 0, "reason": ""}) == "copying"
 
 
 def test_a_shard_that_goes_to_another_node_is_named(
@@ -114,13 +117,13 @@ def test_a_keyspace_with_keys_is_not_dropped_without_a_word(
 def test_who_waits_is_told_why_a_change_cannot_be(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looks: list[Known | Exception] = [
+    looks: list[KeyspaceStatus | Exception] = [
         carts(4, state="moving", move=MOVE),
-        NobodyAnswers("nobody"),
+        NoNodeReachableError("nobody"),
         carts(4, trouble="a list"),
     ]
 
-    def known_at(address: str, name: str) -> list[Known]:
+    def known_at(address: str, name: str) -> list[KeyspaceStatus]:
         found = looks.pop(0)
         if isinstance(found, Exception):
             raise found
@@ -128,7 +131,7 @@ def test_who_waits_is_told_why_a_change_cannot_be(
 
     monkeypatch.setattr(keyspace_status, "POLL_S", 0)
     monkeypatch.setattr(keyspace_status, "addresses", lambda url: NODES)
-    monkeypatch.setattr(keyspace_status, "known_at", known_at)
+    monkeypatch.setattr(keyspace_status, "query_keyspaces", known_at)
     with pytest.raises(BaseException) as ended:  # noqa: PT011 - typer has no public name for it
         keyspace._wait_for("", "carts")
     assert getattr(ended.value, "exit_code", None) == 1

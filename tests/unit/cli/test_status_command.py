@@ -9,12 +9,12 @@ import pytest
 
 from comity.cli import status
 from comity.cli.main import main
-from comity.ops.node_status import Seen
+from comity.ops.node_status import NodeStatus
 
 ADDRESSES = {str(node): {"redis": f"192.168.100.{node}:16379", "peer": "", "admin": ""} for node in (1, 2, 3)}
 
 
-def node(number: int, role: str, applied: int, health: str = "ready", **more: Any) -> Seen:
+def node(number: int, role: str, applied: int, health: str = "ready", **more: Any) -> NodeStatus:
     group = {
         "protocol": "raft",
         "role": role,
@@ -34,13 +34,13 @@ def node(number: int, role: str, applied: int, health: str = "ready", **more: An
         "catalogue": {"settings": {}},
         **more,
     }
-    return Seen(number, ADDRESSES[str(number)]["redis"], said)
+    return NodeStatus(number, ADDRESSES[str(number)]["redis"], said)
 
 
 def run(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, seen: list[Seen], *words: str
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, seen: list[NodeStatus], *words: str
 ) -> tuple[object, str, str]:
-    monkeypatch.setattr(status, "survey", lambda url: seen)
+    monkeypatch.setattr(status, "query_members", lambda url: seen)
     with pytest.raises(SystemExit) as ended:
         main(["status", *words])
     return ended.value.code, *capsys.readouterr()
@@ -52,7 +52,7 @@ def test_every_node_has_a_line_and_one_that_is_away_fails_the_command(
     seen = [
         node(1, "leader", 1_234_567),
         node(2, "pre-candidate", 1_000_000, "keyspace default has no leader that this node knows of"),
-        Seen(3, ADDRESSES["3"]["redis"], None),
+        NodeStatus(3, ADDRESSES["3"]["redis"], None),
     ]
     code, out, err = run(capsys, monkeypatch, seen)
     assert (code, err) == (1, "")
@@ -80,7 +80,7 @@ def test_a_node_that_does_not_hold_the_keyspace_says_so(
 def test_json_has_everything_by_address(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    seen = [node(1, "leader", 5), Seen(2, "b:2", None), Seen(3, "", None)]
+    seen = [node(1, "leader", 5), NodeStatus(2, "b:2", None), NodeStatus(3, "", None)]
     code, out, _ = run(capsys, monkeypatch, seen, "--json")
     found = json.loads(out)
     assert code == 1
@@ -90,6 +90,6 @@ def test_json_has_everything_by_address(
 
 def test_an_admin_port_that_listens_everywhere_is_where_the_redis_port_is() -> None:
     addresses = {"1": {"redis": "10.0.0.1:6379", "peer": "", "admin": "0.0.0.0:6579"}}
-    assert Seen(1, "10.0.0.1:6379", {"addresses": addresses}).admin == "10.0.0.1:6579"
+    assert NodeStatus(1, "10.0.0.1:6379", {"addresses": addresses}).admin == "10.0.0.1:6579"
     addresses["1"]["admin"] = ""
-    assert not Seen(1, "10.0.0.1:6379", {"addresses": addresses}).admin
+    assert not NodeStatus(1, "10.0.0.1:6379", {"addresses": addresses}).admin

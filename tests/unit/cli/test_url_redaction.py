@@ -6,7 +6,7 @@ from comity.backup.errors import BackupError
 from comity.backup.targets import target_at
 from comity.node.runtime.dynamic_config import SettingError, where_to_tell
 from comity.ops import login
-from comity.ops.redis_connection import again, nodes_at
+from comity.ops.redis_connection import resolve_url, url_argument
 from comity.security.redaction import redact_url
 
 
@@ -35,12 +35,12 @@ def restored_login():
 )
 def test_error_about_url_option_hides_the_password(url):
     with pytest.raises(ValueError, match="--url") as caught:
-        nodes_at(url)
+        resolve_url(url)
     assert "hunter2" not in str(caught.value)
 
 
 def test_suggested_command_hides_the_password():
-    assert again("rediss://admin:hunter2@host:1") == " --url rediss://admin:***@host:1"
+    assert url_argument("rediss://admin:hunter2@host:1") == " --url rediss://admin:***@host:1"
 
 
 @pytest.mark.parametrize("url", ["smtps://me:hunter2@host/to@example.org", "smtp://me:hunter2@host/"])

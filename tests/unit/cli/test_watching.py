@@ -10,8 +10,8 @@ from typing import Any, cast
 import pytest
 
 from comity.checkers import Status, analyse, open_history
-from comity.ops.probe.keyspace import MOST_OPERATIONS, KeyspaceProbe
-from comity.ops.probe.sessions import Refused, Session, Unknown
+from comity.ops.probe.keyspace import MAX_HISTORY_OPERATIONS, KeyspaceProbe
+from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, Session
 
 
 class Store:
@@ -26,7 +26,7 @@ class Store:
 
     def refuse(self) -> None:
         """As a node does that is away."""
-        raise Unknown("no answer")
+        raise IndeterminateError("no answer")
 
     def session(self, node: int) -> Session:
         store = self
@@ -61,12 +61,12 @@ def test_a_node_that_answers_with_old_values_is_found(pool: ThreadPoolExecutor, 
     sessions = [store.session(node) for node in (1, 2, 3)]
     for _ in range(10):
         watched.burst(sessions, pool)
-        if not watched.judge():
+        if not watched.check():
             break
     assert not watched.verdict.holds
-    assert watched.kept is not None
-    assert watched.verdict.history == str(watched.kept)
-    reading = open_history(str(watched.kept))
+    assert watched.history_path is not None
+    assert watched.verdict.history == str(watched.history_path)
+    reading = open_history(str(watched.history_path))
     analysis = analyse(reading.history, "register", models=["linearizable"])
     assert analysis.models["linearizable"] is Status.VIOLATION
     assert watched.stale_ms > 0
@@ -77,16 +77,16 @@ def test_a_store_that_keeps_its_promise_is_never_blamed(pool: ThreadPoolExecutor
     watched = KeyspaceProbe("default", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
     operations = 0
-    while operations <= 2 * MOST_OPERATIONS:
+    while operations <= 2 * MAX_HISTORY_OPERATIONS:
         operations += watched.burst(sessions, pool)
-        assert watched.judge()
+        assert watched.check()
     assert watched.verdict.holds
     assert watched.verdict.operations == operations
     assert not any(":" in key for key in store.values), "a key of `default` is in no other keyspace"
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("trouble", [Refused("no leader"), Unknown("no answer")])
+@pytest.mark.parametrize("trouble", [DefiniteFailureError("no leader"), IndeterminateError("no answer")])
 def test_a_store_that_is_away_has_broken_nothing(
     pool: ThreadPoolExecutor, tmp_path: Path, trouble: Exception
 ) -> None:
@@ -99,8 +99,8 @@ def test_a_store_that_is_away_has_broken_nothing(
     assert watched.unavailable_s > 0
     store.away = None
     watched.burst(sessions, pool)
-    assert watched.judge()
-    assert str(trouble) in watched.trouble
+    assert watched.check()
+    assert str(trouble) in watched.last_error
     away_s = watched.unavailable_s
     watched.burst(sessions, pool)
     assert watched.unavailable_s == away_s
@@ -116,13 +116,13 @@ def test_a_store_that_somebody_has_emptied_has_broken_nothing(
         watched.burst(sessions, pool)
         store.values.clear()
         store.flushes += 1
-        assert watched.judge()
+        assert watched.check()
     store.values.clear()
     lost = False
     for _ in range(20):
         watched.burst(sessions, pool)
         store.values.clear()
-        lost = lost or not watched.judge()
+        lost = lost or not watched.check()
     assert lost, "keys that are gone although nobody has removed them are a broken promise"
 
 
@@ -130,10 +130,10 @@ def test_one_node_that_is_away_is_no_outage(pool: ThreadPoolExecutor, tmp_path: 
     store = Store()
     watched = KeyspaceProbe("orders", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
-    sessions[0].ask = lambda *words: store.refuse()  # type: ignore[method-assign]
+    sessions[0].execute = lambda *words: store.refuse()  # type: ignore[method-assign]
     for _ in range(30):
         watched.burst(sessions, pool)
-        assert watched.judge()
+        assert watched.check()
     assert watched.unavailable_s == 0
 
 
@@ -185,5 +185,5 @@ def test_a_session_that_goes_to_another_node_finds_there_what_it_has_written(
     held = True
     for _ in range(10):
         watched.burst(sessions, pool)
-        held = held and watched.judge()
+        held = held and watched.check()
     assert held is heeds

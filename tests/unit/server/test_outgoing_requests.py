@@ -37,7 +37,7 @@ def test_redirected_post_counts_as_failed(status):
         assert str(status) in note["error"]
         with pytest.raises(OSError, match=str(status)):
             tracing.post(f"http://127.0.0.1:{port}", b"{}")
-        assert admin_http.order(f"127.0.0.1:{port}", "/members", {})[0] == status
+        assert admin_http.post_json(f"127.0.0.1:{port}", "/members", {})[0] == status
 
 
 @pytest.mark.parametrize(

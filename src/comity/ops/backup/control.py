@@ -21,7 +21,7 @@ from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
 from comity.node.runtime.backup_messages import OF, RUN, Progress
 from comity.ops.errors import CommandError
-from comity.ops.redis_connection import connect, execute, nodes_at
+from comity.ops.redis_connection import connect, execute, resolve_url
 
 RECOVERY_POINT_TIMEOUT_S = 20.0
 """How long `start` waits for the first recovery point, and `stop` for the last."""
@@ -55,7 +55,7 @@ def create_service(
     """Register a new backup session with the cluster, replacing any other, and return its service."""
     session = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}_{secrets.token_hex(4)}"
     execute(url, "CONFIG", "SET", RUN, session)
-    return Service(RespNodes(_connection), nodes_at(url), session, spool, plan, verify, log)
+    return Service(RespNodes(_connection), resolve_url(url), session, spool, plan, verify, log)
 
 
 def stop_backup(url: str) -> tuple[Progress, bool]:

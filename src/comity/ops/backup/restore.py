@@ -22,7 +22,7 @@ from comity.backup.restore_online import definition_of, restore_commands, source
 from comity.keyspaces.catalogue import KeyspaceError, check_name
 from comity.ops.backup.common import ProgressBar, archive_at, chosen, disk_key, record_of, scratch, time_of
 from comity.ops.errors import CommandError
-from comity.ops.node_status import survey
+from comity.ops.node_status import query_members
 from comity.ops.redis_connection import connect, execute
 from comity.protocols import load
 from comity.protocols.engine.contract import ERASED, VALUES, EngineError, Fenced, Space
@@ -201,7 +201,7 @@ def _check_name(name: str, url: str) -> None:
 
 
 def _client(url: str) -> Any:
-    client = connect(next(seen.redis for seen in survey(url) if seen.status))
+    client = connect(next(seen.redis for seen in query_members(url) if seen.status))
     client.connection_pool.connection_kwargs["decode_responses"] = False
     return client
 

@@ -8,21 +8,21 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from comity.node.groups.peers import LOST_STATE
 from comity.ops import admin_http
-from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, judged
-from comity.ops.node_status import STATUS_TIMEOUT_S, Seen
+from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, check_result
+from comity.ops.node_status import STATUS_TIMEOUT_S, NodeStatus
 from comity.ops.redis_connection import connect
 from comity.version import __version__
 
-APART_MS = 500
+MAX_CLOCK_SKEW_MS = 500
 """The clock skew above which to warn. Synchronized clocks are much closer."""
-ALL_OFF_MS = 5_000
+MAX_LOCAL_CLOCK_OFFSET_MS = 5_000
 
 
-def _lost_state(node: Seen) -> bool:
+def _lost_state(node: NodeStatus) -> bool:
     return node.status is not None and f"node {node.node} {LOST_STATE}" in node.status.get("health", "")
 
 
-def nodes(seen: Sequence[Seen]) -> Iterator[Finding]:
+def nodes(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Check that every member is reachable and ready, and does not run with --insecure."""
     for each in seen:
         if each.status is None and not each.redis:
@@ -44,7 +44,7 @@ def nodes(seen: Sequence[Seen]) -> Iterator[Finding]:
         yield Finding(FINE, "nodes", f"all members are healthy: {', '.join(str(each.node) for each in seen)}")
 
 
-def links(seen: Sequence[Seen]) -> Iterator[Finding]:
+def links(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Check that the responding nodes can reach each other, and that this machine can reach their admin
     ports.
     """
@@ -69,17 +69,17 @@ def links(seen: Sequence[Seen]) -> Iterator[Finding]:
     yield from found or [Finding(FINE, "ports", "all responding nodes can reach each other")]
 
 
-def versions(seen: Sequence[Seen]) -> Iterator[Finding]:
+def versions(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Check that all nodes run the same version as this command."""
     running = {__version__: ["this command"]}
     for each in seen:
         if each.status is not None:
             running.setdefault(each.status["version"], []).append(f"node {each.node}")
     text = "; ".join(f"{version}: {', '.join(names)}" for version, names in running.items())
-    yield judged(len(running) > 1, WARNING, "versions", text, "finish the upgrade, one node at a time")
+    yield check_result(len(running) > 1, WARNING, "versions", text, "finish the upgrade, one node at a time")
 
 
-def clocks_and_alerts(seen: Sequence[Seen]) -> Iterator[Finding]:
+def clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Check the clocks and report active alerts. One COMITY.CLUSTER reply per node provides both."""
     ahead_ms: dict[int, tuple[float, float]] = {}
     alerts: dict[str, Finding] = {}
@@ -90,18 +90,21 @@ def clocks_and_alerts(seen: Sequence[Seen]) -> Iterator[Finding]:
         with connect(each.redis, STATUS_TIMEOUT_S) as client:
             client.ping()
             before_ms = 1000 * time.time()
-            told = json.loads(client.execute_command("COMITY.CLUSTER"))
-            ahead_ms[each.node] = (told["at_ms"] - 1000 * time.time(), told["at_ms"] + 1 - before_ms)
-        logs_ahead_ms |= told.get("logs_ahead_ms", {})
-        for alert in told["alerts"]:
-            remedy = told["remedies"].get(alert["name"].partition(" ")[0], "see `comity alerts`")
+            reply = json.loads(client.execute_command("COMITY.CLUSTER"))
+            ahead_ms[each.node] = (reply["at_ms"] - 1000 * time.time(), reply["at_ms"] + 1 - before_ms)
+        logs_ahead_ms |= reply.get("logs_ahead_ms", {})
+        for alert in reply["alerts"]:
+            remedy = reply["remedies"].get(alert["name"].partition(" ")[0], "see `comity alerts`")
             alerts[alert["name"]] = Finding(PROBLEM, "alerts", f"{alert['name']}: {alert['text']}", remedy)
-        for name, sentences in told.get("ineffective_settings", {}).items():
+        for name, sentences in reply.get("ineffective_settings", {}).items():
             # This replaces the alert of the same name, and does not wait for it to fire.
-            text, remedy = f"keyspace {name}: {'; '.join(sentences)}", told["remedies"]["setting-ineffective"]
+            text, remedy = (
+                f"keyspace {name}: {'; '.join(sentences)}",
+                reply["remedies"]["setting-ineffective"],
+            )
             alerts[f"setting-ineffective keyspace {name}"] = Finding(WARNING, "settings", text, remedy)
     yield clocks(ahead_ms)
-    if (off_ms := min(max(least, -most) for least, most in ahead_ms.values())) > ALL_OFF_MS:
+    if (off_ms := min(max(least, -most) for least, most in ahead_ms.values())) > MAX_LOCAL_CLOCK_OFFSET_MS:
         text = f"every node's clock differs from this machine's by {off_ms / 1000:,.0f} s or more"
         yield Finding(WARNING, "clocks", text, "correct the wrong clocks, then run `comity doctor` again")
     for name, log_ms in sorted(logs_ahead_ms.items()):
@@ -118,7 +121,7 @@ def clocks(ahead_ms: Mapping[int, tuple[float, float]]) -> Finding:
     """
     first = max(ahead_ms, key=lambda node: ahead_ms[node][0])
     last = min(ahead_ms, key=lambda node: ahead_ms[node][1])
-    if (apart_ms := ahead_ms[first][0] - ahead_ms[last][1]) > APART_MS:
+    if (apart_ms := ahead_ms[first][0] - ahead_ms[last][1]) > MAX_CLOCK_SKEW_MS:
         text = f"the clock of node {first} is {apart_ms:.0f} ms ahead of that of node {last}"
         return Finding(
             WARNING,

@@ -16,8 +16,8 @@ class Finding(NamedTuple):
     remedy: str = ""
 
 
-def judged(wrong: bool, level: str, subject: str, text: str, remedy: str) -> Finding:
+def check_result(failed: bool, level: str, subject: str, text: str, remedy: str) -> Finding:
     """Return a finding with `level` and `remedy` if the check failed, or else an OK finding with the same
     text.
     """
-    return Finding(level, subject, text, remedy) if wrong else Finding(FINE, subject, text)
+    return Finding(level, subject, text, remedy) if failed else Finding(FINE, subject, text)

@@ -12,24 +12,24 @@ from pathlib import Path
 
 from comity.formats.errors import CorruptLog
 from comity.node import WriteAheadLog
-from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, judged
-from comity.ops.local.preflight import taken
+from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, check_result
+from comity.ops.local.preflight import bind_error
 from comity.server.datadir import durable_sequence_in, identity_of, lock_holder
 from comity.server.encryption import is_encrypted
 from comity.server.listener import descriptors_for, split_address
 from comity.server.replacement import DAMAGED_PREFIX, read_replacement
 
-SYNCS = 50
-SYNCS_S = 1.0
+MAX_FSYNC_SAMPLES = 50
+FSYNC_TEST_S = 1.0
 SLOW_SYNC_MS = 10.0
 LARGE_LOG_BYTES = 100_000_000
-FORGETFUL = ("tmpfs", "ramfs", "overlay")
+VOLATILE_FILE_SYSTEMS = ("tmpfs", "ramfs", "overlay")
 """File systems that lose their data when the machine or container stops."""
 
 
 def ports(addresses: Collection[str]) -> Iterator[Finding]:
     """Check that the addresses of stopped nodes are free."""
-    reasons = {address: reason for address in addresses if (reason := taken(*split_address(address)))}
+    reasons = {address: reason for address in addresses if (reason := bind_error(*split_address(address)))}
     for address, reason in reasons.items():
         remedy = "stop the process that uses it (see `ss -ltnp`), or choose another address or --base-port"
         yield Finding(PROBLEM, "ports", f"cannot listen on {address}: {reason}", remedy)
@@ -46,7 +46,9 @@ def limits(process: int, clients: int) -> Iterator[Finding]:
     most, size = int(said["Max open files"][1]), said["Max file size"][0]
     wanted = descriptors_for(clients)
     text = f"the open file limit is {most:,}; a node needs {wanted:,} for {clients:,} clients"
-    yield judged(most < wanted, WARNING, "limits", text, "raise `ulimit -Hn`, or LimitNOFILE= of systemd")
+    yield check_result(
+        most < wanted, WARNING, "limits", text, "raise `ulimit -Hn`, or LimitNOFILE= of systemd"
+    )
     if size != "unlimited":
         yield Finding(PROBLEM, "limits", f"the file size limit is {size} bytes", "set `ulimit -f unlimited`")
 
@@ -58,7 +60,7 @@ def disk(data: Path) -> Iterator[Finding]:
     there = next(path for path in (data.resolve(), *data.resolve().parents) if path.exists())
     room = shutil.disk_usage(there)
     text = f"{room.free / 1e9:.1f} of {room.total / 1e9:.1f} GB are free at {there}"
-    yield judged(
+    yield check_result(
         10 * room.free < room.total,
         WARNING,
         "disk",
@@ -68,12 +70,12 @@ def disk(data: Path) -> Iterator[Finding]:
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines()]
     kinds = {Path(words[1]): words[2] for words in mounts}
     kind = next((kinds[path] for path in (there, *there.parents) if path in kinds), "")
-    if kind in FORGETFUL:
+    if kind in VOLATILE_FILE_SYSTEMS:
         text = f"{there} is on {kind}, which loses its data with the machine or container"
         yield Finding(WARNING, "disk", text, "put the data on a persistent disk or volume")
     took_ms: list[float] = []
     with tempfile.TemporaryFile(dir=there, buffering=0) as file:
-        while len(took_ms) < SYNCS and sum(took_ms) < 1000 * SYNCS_S:
+        while len(took_ms) < MAX_FSYNC_SAMPLES and sum(took_ms) < 1000 * FSYNC_TEST_S:
             began_s = time.monotonic()
             file.write(os.urandom(4096))
             os.fdatasync(file.fileno())
@@ -81,7 +83,7 @@ def disk(data: Path) -> Iterator[Finding]:
     usual_ms = statistics.median(took_ms)
     text = f"fsync latency: median {usual_ms:.1f} ms, max {max(took_ms):.1f} ms ({len(took_ms)} samples)"
     remedy = "every write waits for fsync; use a dedicated local SSD"
-    yield judged(usual_ms > SLOW_SYNC_MS, WARNING, "disk", text, remedy)
+    yield check_result(usual_ms > SLOW_SYNC_MS, WARNING, "disk", text, remedy)
 
 
 def log(directory: Path, rebuild: str) -> Iterator[Finding]:

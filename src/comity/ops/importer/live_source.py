@@ -14,15 +14,15 @@ from typing import Any
 
 from comity.ops.importer.target import WORKERS, Target
 
-AT_ONCE = 250
+BATCH_KEYS = 250
 """The number of keys in one pipeline."""
 SAMPLE = 1000
 """The number of keys that are compared after the import."""
 ELEMENTS = 100
-SHIFT_MS = 2000
+EXPIRY_TOLERANCE_MS = 2000
 """Two expiry times that differ by less than this count as equal, since each is computed from a PTTL reply."""
 LISTEN_S = 0.2
-LOGS = (b"raft", b"chain", b"primary-backup")
+IMPORTABLE_PROTOCOLS = (b"raft", b"chain", b"primary-backup")
 
 SIZES = {
     "list": "LLEN",
@@ -42,19 +42,19 @@ size.
 """
 
 
-class Changes:
+class ChangeTracker:
     """Tracks the keys that change on the source, using keyspace notifications if the source allows that."""
 
     def __init__(self, source: Any) -> None:
         self.source = source
-        self.told = False
+        self.is_tracking = False
         self._keys: set[bytes] = set()
         self._lock = threading.Lock()
         self._before: str | None = None
-        self._ends = threading.Event()
+        self._stop = threading.Event()
         self._thread = threading.Thread(target=self._listen, daemon=True)
 
-    def __enter__(self) -> Changes:
+    def __enter__(self) -> ChangeTracker:
         import redis
 
         with suppress(redis.RedisError):  # Without notifications, every pass scans all keys.
@@ -64,14 +64,14 @@ class Changes:
             self._messages = self.source.pubsub(ignore_subscribe_messages=True)
             self._messages.psubscribe("__keyevent@*")
             self._messages.get_message(timeout=5)
-            self.told = True
+            self.is_tracking = True
             self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
         import redis
 
-        self._ends.set()
+        self._stop.set()
         if self._thread.is_alive():
             self._thread.join()
         if self._before is not None:
@@ -82,26 +82,26 @@ class Changes:
         import redis
 
         try:
-            while not self._ends.is_set():
+            while not self._stop.is_set():
                 message = self._messages.get_message(timeout=LISTEN_S)
                 if message is not None:
                     with self._lock:
                         self._keys.add(message["data"])
         except (redis.RedisError, OSError):
-            self.told = False  # Later changes are no longer tracked.
+            self.is_tracking = False  # Later changes are no longer tracked.
 
-    def take(self) -> set[bytes] | None:
+    def drain(self) -> set[bytes] | None:
         """Return the keys that changed since the last call, or None if changes are not being tracked."""
-        if not self.told:
+        if not self.is_tracking:
             return None
         time.sleep(2 * LISTEN_S)  # Wait for the notifications of writes that preceded this call.
         with self._lock:
             keys, self._keys = self._keys, set()
-        return keys if self.told else None
+        return keys if self.is_tracking else None
 
 
 @dataclass
-class Copy:
+class LiveImport:
     """Copies keys in passes. Each pass copies the keys that have changed since the previous one."""
 
     source: Any
@@ -130,8 +130,8 @@ class Copy:
         for name, protocol, level, _ in self.source.execute_command("KEYSPACE", "LIST"):
             if name == b"default":
                 continue
-            if protocol not in LOGS:
-                self.target.refused[name + b":*"] = (
+            if protocol not in IMPORTABLE_PROTOCOLS:
+                self.target.rejected[name + b":*"] = (
                     f"{protocol.decode()} keyspaces are not created by import; use examples/copy_data.py"
                 )
                 continue
@@ -140,7 +140,7 @@ class Copy:
                 words = ("REPLICATION", protocol, "CONSISTENCY", level)
                 target.execute_command("KEYSPACE", "CREATE", name, *words)
 
-    def once(self, keys: Iterable[bytes], advance: Callable[[int], None]) -> int:
+    def copy_keys(self, keys: Iterable[bytes], advance: Callable[[int], None]) -> int:
         """Copy the given keys, and return how many were new, changed or deleted.
 
         `advance` is called with the size of each batch.
@@ -148,14 +148,14 @@ class Copy:
         changed = 0
         with ThreadPoolExecutor(WORKERS) as pool:
             under_way: list[Future[int]] = []
-            for some in _parts(keys):
+            for some in _batches(keys):
                 if len(under_way) >= 2 * WORKERS:
                     changed += under_way.pop(0).result()
-                under_way.append(pool.submit(self._some, some))
+                under_way.append(pool.submit(self._copy_batch, some))
                 advance(len(some))
             return changed + sum(each.result() for each in under_way)
 
-    def everything(self, advance: Callable[[int], None]) -> int:
+    def copy_all(self, advance: Callable[[int], None]) -> int:
         """Copy every matching key, and delete copied keys that the source no longer has. Return the number of
         changes.
         """
@@ -163,15 +163,15 @@ class Copy:
 
         def fresh() -> Iterator[bytes]:
             for pattern in self.patterns or [self.match]:
-                for key in self.source.scan_iter(pattern, count=4 * AT_ONCE):
+                for key in self.source.scan_iter(pattern, count=4 * BATCH_KEYS):
                     if key not in seen:
                         seen[key] = None
                         yield key
 
-        changed = self.once(fresh(), advance)
-        return changed + self.once([key for key in self.copied if key not in seen], lambda _: None)
+        changed = self.copy_keys(fresh(), advance)
+        return changed + self.copy_keys([key for key in self.copied if key not in seen], lambda _: None)
 
-    def _some(self, keys: list[bytes]) -> int:
+    def _copy_batch(self, keys: list[bytes]) -> int:
         """Copy or delete the keys of a batch that have changed, and return their number."""
         with self.source.pipeline(transaction=False) as pipe:
             for key in keys:
@@ -187,7 +187,7 @@ class Copy:
                 continue
             expires_ms = now_ms + left_ms if left_ms > 0 else 0
             before = self.copied.get(key, (0, -1))
-            if before[0] != hash(dump) or abs(before[1] - expires_ms) >= SHIFT_MS:
+            if before[0] != hash(dump) or abs(before[1] - expires_ms) >= EXPIRY_TOLERANCE_MS:
                 items.append((key, expires_ms, dump))
                 hashes[key] = hash(dump), expires_ms
         if gone:
@@ -198,17 +198,17 @@ class Copy:
     def differences(self) -> list[bytes]:
         """Return the keys of a random sample that differ between source and target."""
         keys = random.sample(sorted(self.copied), min(SAMPLE, len(self.copied)))
-        here, there = _shown(self.source, keys), _shown(self.target.clients[0], keys)
+        here, there = _summaries(self.source, keys), _summaries(self.target.clients[0], keys)
         return [key for key, one, other in zip(keys, here, there, strict=True) if one != other]
 
 
-def _parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
+def _batches(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
     left = iter(keys)
-    while some := list(islice(left, AT_ONCE)):
+    while some := list(islice(left, BATCH_KEYS)):
         yield some
 
 
-def _shown(client: Any, keys: list[bytes]) -> list[object]:
+def _summaries(client: Any, keys: list[bytes]) -> list[object]:
     """Return each key's type, size and, for ordered types, first elements."""
     with client.pipeline(transaction=False) as pipe:
         for key in keys:

@@ -17,8 +17,8 @@ from comity.store.glob import matcher
 from comity.store.rdb.files import Entry, entries
 from comity.store.rdb.reading import decode_value
 
-AT_ONCE = 250
-AT_ONCE_BYTES = 1 << 20
+BATCH_KEYS = 250
+BATCH_BYTES = 1 << 20
 SAMPLE = 1000
 SAMPLED_BYTES = 64 << 10
 """Larger values are left out of the verification sample."""
@@ -26,7 +26,7 @@ FOOTER_BYTES = 10
 
 
 @dataclass
-class File:
+class RdbImport:
     """The import of one RDB file."""
 
     path: Path
@@ -35,7 +35,7 @@ class File:
     database: int
     keys: int = 0
     """The number of keys imported so far."""
-    elsewhere: int = 0
+    other_database_keys: int = 0
     """The number of keys skipped because they belong to another database."""
     sample: list[tuple[bytes, bytes]] = field(default_factory=list)
     _seen: int = 0
@@ -63,12 +63,12 @@ class File:
                 if entry.is_library:
                     self._library(entry)
                 elif entry.database != self.database:
-                    self.elsewhere += 1
+                    self.other_database_keys += 1
                 elif matches(entry.key) and not 0 < entry.expires_ms <= now_ms:
                     items.append((entry.key, entry.expires_ms, entry.dump))
                     size += len(entry.dump)
-                    self._remember(entry)
-                if len(items) >= AT_ONCE or size >= AT_ONCE_BYTES:
+                    self._add_to_sample(entry)
+                if len(items) >= BATCH_KEYS or size >= BATCH_BYTES:
                     if len(under_way) >= 2 * WORKERS:
                         self.keys += len(under_way.pop(0).result())
                     under_way.append(pool.submit(self.target.restore, items))
@@ -83,9 +83,9 @@ class File:
         try:
             self.target.clients[0].execute_command("FUNCTION", "LOAD", "REPLACE", entry.dump)
         except redis.ResponseError as error:
-            self.target.refused[entry.dump.partition(b"\n")[0]] = str(error)
+            self.target.rejected[entry.dump.partition(b"\n")[0]] = str(error)
 
-    def _remember(self, entry: Entry) -> None:
+    def _add_to_sample(self, entry: Entry) -> None:
         """Offer a key to the reservoir sample that is verified after the import."""
         if len(entry.dump) > SAMPLED_BYTES:
             return
@@ -101,7 +101,7 @@ class File:
         return [
             key
             for key, dump in self.sample
-            if key not in self.target.refused and _content(client.dump(key)) != _content(dump)
+            if key not in self.target.rejected and _content(client.dump(key)) != _content(dump)
         ]
 
 

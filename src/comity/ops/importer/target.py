@@ -10,7 +10,7 @@ from typing import Any
 from comity.store.rdb.crc64 import crc64
 
 WORKERS = 4
-MOST_BYTES = 15 << 20
+MAX_VALUE_BYTES = 15 << 20
 """The maximum size of a serialized value. It leaves room within the 16 MB limit of a request."""
 UNCHECKED = b"\0" * 8
 """An all-zero DUMP checksum, which comity accepts without verifying it."""
@@ -24,9 +24,9 @@ class Target:
     """The import's destination. Up to one thread per client may call `restore` at a time."""
 
     clients: list[Any]
-    refused: dict[bytes, str] = field(default_factory=dict)
+    rejected: dict[bytes, str] = field(default_factory=dict)
     """The error message for each key that could not be imported."""
-    checked: bool | None = None
+    needs_checksums: bool | None = None
     """Whether the server requires checksums, as Redis does. None until the first `restore`."""
     _free: list[Any] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -39,16 +39,18 @@ class Target:
         with self._lock:
             client = self._free.pop()
         try:
-            if self.checked is None:
-                self.checked = "comity_version" not in client.info("server")
+            if self.needs_checksums is None:
+                self.needs_checksums = "comity_version" not in client.info("server")
             with client.pipeline(transaction=False) as pipe:
                 sent = []
                 for key, expires_ms, dump in items:
-                    if len(dump) > MOST_BYTES:
-                        self.refused[key] = f"value too large: {len(dump):,} bytes (limit {MOST_BYTES:,})"
+                    if len(dump) > MAX_VALUE_BYTES:
+                        self.rejected[key] = (
+                            f"value too large: {len(dump):,} bytes (limit {MAX_VALUE_BYTES:,})"
+                        )
                         continue
                     data = dump[:-8] + UNCHECKED
-                    if self.checked:
+                    if self.needs_checksums:
                         data = dump if any(dump[-8:]) else dump[:-8] + crc64(dump[:-8]).to_bytes(8, "little")
                     pipe.execute_command("RESTORE", key, expires_ms, data, "REPLACE", "ABSTTL")
                     sent.append(key)
@@ -59,8 +61,8 @@ class Target:
         kept = []
         for key, answer in zip(sent, answers, strict=True):
             if isinstance(answer, Exception):
-                self.refused[key] = str(answer)
+                self.rejected[key] = str(answer)
             else:
-                self.refused.pop(key, None)
+                self.rejected.pop(key, None)
                 kept.append(key)
         return kept

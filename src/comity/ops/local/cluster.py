@@ -11,21 +11,21 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from comity.ops.admin_http import ask, order
+from comity.ops.admin_http import ask, post_json
 from comity.ops.local.child import Child, Parent
-from comity.ops.local.data_dir import PORTS, number_at, places_in, running
-from comity.ops.local.preflight import taken, vacant
+from comity.ops.local.data_dir import PORTS, current_node_id, node_directories, register_supervisor
+from comity.ops.local.preflight import bind_error, wait_for_unused_nodes
 from comity.ops.login import Login, current
 from comity.ops.processes import ServerProcess
 from comity.ops.redis_connection import DEFAULT_DATA, DEFAULT_NODES
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0
-WATCHER_TIMEOUT_S = 2.0
+PROBE_STOP_TIMEOUT_S = 2.0
 KEYSPACES_TIMEOUT_S = 15.0
-PATIENT_S = 3.0
+SLOW_START_S = 3.0
 """If startup takes longer than this, check for members whose data directory is missing."""
-LOOK_S = 5.0
+MEMBERSHIP_CHECK_S = 5.0
 """The interval between checks for nodes that were removed from the cluster."""
 DEFAULT_BASE_PORT = 7001
 CLUSTER_PORT = ("cluster", 300)
@@ -65,16 +65,16 @@ class LocalCluster:
         self.parent = Parent(parent)
         self.children: dict[int, Child] = {}
         """The node processes, by configured ID."""
-        self.numbers: dict[int, int] = {}
+        self.node_ids: dict[int, int] = {}
         """Each node's current ID in the cluster, by configured ID."""
-        self.beside: list[int] = []
+        self.external_nodes: list[int] = []
         """The configured IDs of nodes that another process has started."""
-        self.told: dict[int, str] = {}
+        self.reported_exits: dict[int, str] = {}
         """The last exit message printed for each node that is down, to suppress duplicates."""
         self.signalled = False
-        self.watches = watch
+        self.probe_enabled = watch
         """Whether to run `comity probe` against the cluster."""
-        self.watcher: ServerProcess | None = None
+        self.probe: ServerProcess | None = None
 
     @property
     def stopping(self) -> bool:
@@ -94,10 +94,10 @@ class LocalCluster:
             # SIGHUP.
             if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, self._on_signal)
-        own = vacant(self.data, numbers, lambda: self.stopping, say)
+        own = wait_for_unused_nodes(self.data, numbers, lambda: self.stopping, say)
         if not own or not self._ports_free(own):
             return 0 if self.stopping else 1
-        self.beside = [node for node in numbers if node not in own]
+        self.external_nodes = [node for node in numbers if node not in own]
         try:
             for node in own:
                 # Create all directories before any node starts, so that a missing one always means lost data.
@@ -105,11 +105,11 @@ class LocalCluster:
         except OSError as error:
             say(f"{self.data} cannot be created: {error.strerror}; choose another with --data")
             return 2
-        self.numbers = {node: number_at(self.data, node) for node in numbers}
+        self.node_ids = {node: current_node_id(self.data, node) for node in numbers}
         url = Login(self.secrets is not None).url(",".join(map(self.address, sorted({1, *numbers}))))
         with ExitStack() as stack:
             try:
-                stack.enter_context(running(self.data, url))
+                stack.enter_context(register_supervisor(self.data, url))
             except OSError as error:  # On a full disk the nodes still serve reads.
                 say(f"`comity down` may not find this process, {os.getpid()}: {error.strerror}")
             stack.callback(self._stop)
@@ -117,16 +117,16 @@ class LocalCluster:
                 self._start(node)
             if not self._wait_ready():
                 return 0 if self.stopping else 1
-            self._tell_addresses()
-            self._say_ready(self._wait_keyspaces())
-            if self.watches:
-                self._begin_to_watch()
-            return self._watch()
+            self._update_addresses()
+            self._print_ready(self._wait_keyspaces())
+            if self.probe_enabled:
+                self._start_probe()
+            return self._supervise()
 
     def _start(self, node: int) -> None:
         members = ",".join(
             f"{number}={self.address(place, 100)}/{self.address(place)}"
-            for place, number in self.numbers.items()
+            for place, number in self.node_ids.items()
         )
         self.children[node] = Child(node, self._command(node, members), self.data / f"node-{node}.log")
         self.children[node].start()
@@ -139,7 +139,7 @@ class LocalCluster:
         command += ["--data", str(self.data / f"node-{node}"), "--members", members]
         command += ["--redis", self.address(node), "--peer", self.address(node, 100)]
         if self.secrets is not None:
-            command += ["--secrets", str(self.secrets / f"node-{self.numbers.get(node, node)}")]
+            command += ["--secrets", str(self.secrets / f"node-{self.node_ids.get(node, node)}")]
         if CLUSTER_PORT in self.ports:
             command += ["--cluster-port", self.address(node, CLUSTER_PORT[1]).rpartition(":")[2]]
         return [*command, "--admin", self.address(node, 200), *self.shared]
@@ -150,7 +150,7 @@ class LocalCluster:
         for name, offset in self.ports:
             for node in numbers:
                 address = self.address(node, offset)
-                reason = taken(self.host, self.base_port + offset + node - 1)
+                reason = bind_error(self.host, self.base_port + offset + node - 1)
                 if reason:
                     say(
                         f"cannot listen on the {name} port {address}: {reason}; stop the process that uses "
@@ -167,19 +167,19 @@ class LocalCluster:
         Return False if at least half of the nodes have failed, on a timeout, or if a stop is requested.
         """
         deadline_s = time.monotonic() + READY_TIMEOUT_S
-        patient_s = time.monotonic() + PATIENT_S
+        patient_s = time.monotonic() + SLOW_START_S
         asked = looked = False
         while not self.stopping:
-            self._look_after()
-            if not asked and (self.beside or any(child.ready for child in self.children.values())):
-                asked = self._part_with_strangers()
-            lost = [node for node, child in self.children.items() if self._lost(child)]
+            self._poll_children()
+            if not asked and (self.external_nodes or any(child.ready for child in self.children.values())):
+                asked = self._stop_removed_nodes()
+            lost = [node for node, child in self.children.items() if self._has_failed(child)]
             waiting = [node for node, child in self.children.items() if not child.ready and node not in lost]
             if 2 * len(lost) >= len(self.children):
                 return False
             if not looked and (not waiting or time.monotonic() > patient_s):
                 looked = True
-                self._tell_missing()
+                self._warn_missing_members()
             if not waiting:
                 return True
             if time.monotonic() > deadline_s:
@@ -188,9 +188,9 @@ class LocalCluster:
             time.sleep(0.02)
         return False
 
-    def _lost(self, child: Child) -> bool:
+    def _has_failed(self, child: Child) -> bool:
         """Return whether a node has exited, and either will not be restarted or has failed repeatedly."""
-        return child.exit_code is not None and (not self._starts_again(child) or child.failures > 1)
+        return child.exit_code is not None and (not self._should_restart(child) or child.failures > 1)
 
     def _status(self, serving: bool = True) -> dict[str, Any]:
         """Return the /status of the first node that responds, or an empty dictionary.
@@ -199,7 +199,7 @@ class LocalCluster:
         """
         alive = [node for node, child in self.children.items() if child.exit_code is None]
         own = [node for node in alive if self.children[node].ready or not serving]
-        for node in [*own, *self.beside]:
+        for node in [*own, *self.external_nodes]:
             if status := ask(self.address(node, 200), "/status"):
                 return status
         return {}
@@ -208,10 +208,10 @@ class LocalCluster:
         """Return the IDs of the cluster's members, or an empty set if no node responds."""
         return _members_in(self._status())
 
-    def _tell_missing(self) -> None:
+    def _warn_missing_members(self) -> None:
         """Warn about members that are unreachable and have no data directory here."""
         status = self._status(serving=False)
-        known = {*self.numbers, *self.numbers.values()}
+        known = {*self.node_ids, *self.node_ids.values()}
         for node in sorted(_members_in(status) - known):
             if not status["links"].get(str(node)):
                 say(
@@ -220,36 +220,36 @@ class LocalCluster:
                     "majority of nodes is lost, run `comity recover`"
                 )
 
-    def _tell_addresses(self) -> None:
+    def _update_addresses(self) -> None:
         """Update the cluster's record of each node whose addresses have changed.
 
         That happens with another --base-port, or if a node was added with other ports.
         """
         status = self._status()
         known = status.get("addresses", {})
-        places = {number: place for place, number in self.numbers.items()}
+        places = {number: place for place, number in self.node_ids.items()}
         for place in self.children:
-            node, now = self.numbers[place], {"peer": self.address(place, 100), "redis": self.address(place)}
+            node, now = self.node_ids[place], {"peer": self.address(place, 100), "redis": self.address(place)}
             if now.items() <= known.get(str(node), now).items():
                 continue
             leads = status["groups"]["default"]["leader"]
             leader = self.address(places.get(leads, leads), 200)
-            code, answer = order(leader, "/members", {"action": "add", "node": node, **now})
+            code, answer = post_json(leader, "/members", {"action": "add", "node": node, **now})
             if code != 200:
                 say(
                     f"could not update the address of node {node}: {answer['error']}; run: comity member "
                     f"update {node} {now['peer']} {now['redis']} --url redis://{now['redis']}"
                 )
 
-    def _part_with_strangers(self) -> bool:
+    def _stop_removed_nodes(self) -> bool:
         """Stop the nodes that are no longer members. Return False if the membership is unknown."""
         members = self._members()
-        for node in [node for node in self.children if members and self.numbers[node] not in members]:
+        for node in [node for node in self.children if members and self.node_ids[node] not in members]:
             say(
                 f"node {node} was removed from the cluster and will not run; you can delete "
                 f"{self.data}/node-{node}"
             )
-            self._end([self.children.pop(node)])
+            self._stop_children([self.children.pop(node)])
         return bool(members)
 
     def _wait_keyspaces(self) -> dict[str, str]:
@@ -259,7 +259,7 @@ class LocalCluster:
         """
         deadline = time.monotonic() + KEYSPACES_TIMEOUT_S
         while True:
-            found = [each for node in self.children for each in self._settled(node).items()]
+            found = [each for node in self.children for each in self._configured_keyspaces(node).items()]
             said = dict(found)
             # Only the leader knows why a keyspace cannot be created.
             errors = {name: each["error"] for name, each in found if each["error"]}
@@ -276,13 +276,13 @@ class LocalCluster:
             if each["state"] == "active"
         }
 
-    def _settled(self, node: int) -> dict[str, dict[str, str]]:
+    def _configured_keyspaces(self, node: int) -> dict[str, dict[str, str]]:
         """Return a node's status for each configured keyspace, or an empty dictionary if it is not ready."""
         status = ask(self.address(node, 200), "/status", 5.0) if self.children[node].ready else None
         settings: dict[str, dict[str, str]] = status["catalogue"]["settings"] if status else {}
         return settings
 
-    def _say_ready(self, keyspaces: dict[str, str]) -> None:
+    def _print_ready(self, keyspaces: dict[str, str]) -> None:
         nodes = [node for node, child in self.children.items() if child.ready]
         said = " ".join(
             f"{name.lower()}={','.join(self.address(node, offset) for node in nodes)}"
@@ -290,10 +290,10 @@ class LocalCluster:
         )
         if keyspaces:
             said += " keyspaces=" + ",".join(f"{name}={kind}" for name, kind in keyspaces.items())
-        self._say_login(nodes[0])  # Print this first, because --detach shows nothing after 'ready'.
+        self._print_login(nodes[0])  # Print this first, because --detach shows nothing after 'ready'.
         _print(f"ready {said} data={self.data}", sys.stdout)
 
-    def _say_login(self, node: int) -> None:
+    def _print_login(self, node: int) -> None:
         """Print how to connect to a node, and the address of its dashboard."""
         address, admin = self.address(node), self.address(node, 200)
         host, _, port = address.rpartition(":")
@@ -316,7 +316,7 @@ class LocalCluster:
 
     # -- supervision
 
-    def _begin_to_watch(self) -> None:
+    def _start_probe(self) -> None:
         """Start `comity probe` in a child process that stops with this one."""
         urls = ",".join(self.address(node) for node in self.children)
         login = current()
@@ -325,58 +325,58 @@ class LocalCluster:
             environment["COMITY_CA"] = login.ca
         command = [sys.executable, "-m", "comity", "probe", "--keep", str(self.data / "broken")]
         command += ["--stop-with-parent", str(os.getpid())]
-        self.watcher = ServerProcess(
+        self.probe = ServerProcess(
             "probe", command, self.data / "watch.log", environment=environment, log_command=False
         )
-        self.watcher.start()
+        self.probe.start()
 
-    def _watch(self) -> int:
-        look_s = time.monotonic() + LOOK_S
+    def _supervise(self) -> int:
+        look_s = time.monotonic() + MEMBERSHIP_CHECK_S
         while not self.stopping:
-            self._start_successors()
-            self._look_after()
+            self._start_replacements()
+            self._poll_children()
             if time.monotonic() > look_s:
-                look_s = time.monotonic() + LOOK_S
-                self._part_with_strangers()
+                look_s = time.monotonic() + MEMBERSHIP_CHECK_S
+                self._stop_removed_nodes()
             away = [child for child in self.children.values() if child.exit_code is not None]
-            if len(away) == len(self.children) and not any(map(self._starts_again, away)):
+            if len(away) == len(self.children) and not any(map(self._should_restart, away)):
                 break
             time.sleep(0.1)
         return 1 if any(child.exit_code is not None for child in self.children.values()) else 0
 
-    def _start_successors(self) -> None:
+    def _start_replacements(self) -> None:
         """Start the replacements that `comity rebuild` has registered, even if the old node was not being
         restarted.
         """
-        for place in places_in(self.data):
-            number = number_at(self.data, place)
-            if number > self.numbers.get(place, place) and place not in self.beside:
+        for place in node_directories(self.data):
+            number = current_node_id(self.data, place)
+            if number > self.node_ids.get(place, place) and place not in self.external_nodes:
                 say(f"rebuilding node {place} as node {number}")
-                self.numbers[place] = number
+                self.node_ids[place] = number
                 if place in self.children:
-                    self._end([self.children[place]])
+                    self._stop_children([self.children[place]])
                 self._start(place)
 
-    def _look_after(self) -> None:
+    def _poll_children(self) -> None:
         """Report nodes that have exited or recovered, and restart those whose backoff has elapsed."""
         for node, child in list(self.children.items()):
             if child.exit_code is None:
-                if child.becomes_ready() and self.told.pop(node, ""):
+                if child.becomes_ready() and self.reported_exits.pop(node, ""):
                     say(f"node {node} is healthy again")
             elif child.restart_at_s is None:
                 pause_s = child.schedule_restart()
-                self._tell(child, pause_s if self._starts_again(child) else None)
-            elif self._starts_again(child) and child.restart_due:
+                self._report_exit(child, pause_s if self._should_restart(child) else None)
+            elif self._should_restart(child) and child.restart_due:
                 members = self._members()
-                if members and self.numbers[node] not in members:
-                    self._part_with_strangers()
+                if members and self.node_ids[node] not in members:
+                    self._stop_removed_nodes()
                 else:
                     child.start()
 
-    def _starts_again(self, child: Child) -> bool:
+    def _should_restart(self, child: Child) -> bool:
         return self.restart and child.exit_code != USAGE
 
-    def _tell(self, child: Child, pause_s: float | None) -> None:
+    def _report_exit(self, child: Child, pause_s: float | None) -> None:
         words = child.exit_reason()
         reason = f"node {child.node} exited with code {child.exit_code}"
         if child.exit_code is not None and child.exit_code < 0:
@@ -386,19 +386,19 @@ class LocalCluster:
             reason += f": {words[0]}"
         else:
             reason += f"; last lines of {child.log}:" + "".join(f"\n    {line}" for line in words)
-        if self.told.get(child.node) != reason:
-            self.told[child.node] = reason
+        if self.reported_exits.get(child.node) != reason:
+            self.reported_exits[child.node] = reason
             say(reason + (f"\ncomity up: restarting node {child.node} in {pause_s:g} s" if pause_s else ""))
 
     # -- shutdown
 
     def _stop(self) -> None:
-        if self.watcher is not None:
-            self.watcher.terminate()
-            self.watcher.wait_or_kill(WATCHER_TIMEOUT_S)
-        self._end(list(self.children.values()))
+        if self.probe is not None:
+            self.probe.terminate()
+            self.probe.wait_or_kill(PROBE_STOP_TIMEOUT_S)
+        self._stop_children(list(self.children.values()))
 
-    def _end(self, children: list[Child]) -> None:
+    def _stop_children(self, children: list[Child]) -> None:
         for child in children:
             child.terminate()
         deadline = time.monotonic() + STOP_TIMEOUT_S

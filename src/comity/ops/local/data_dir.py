@@ -25,13 +25,13 @@ DISK_KEY = "secrets/disk.key"
 PORTS = (("Redis", 0), ("peer", 100), ("admin", 200))
 
 
-def places_in(data: Path) -> dict[int, Path]:
+def node_directories(data: Path) -> dict[int, Path]:
     """Return the node directories in `data`, by configured node ID."""
     found = [path for path in data.glob("node-*") if re.fullmatch(r"node-[1-9]\d{0,3}", path.name)]
     return dict(sorted((int(path.name.removeprefix("node-")), path) for path in found if path.is_dir()))
 
 
-def number_at(data: Path, place: int) -> int:
+def current_node_id(data: Path, place: int) -> int:
     """Return a node's current ID in the cluster. It differs from the configured ID after a rebuild."""
     with suppress(StartError):  # The node reports this error when it starts.
         if successor := read_replacement(data / f"node-{place}"):
@@ -39,17 +39,17 @@ def number_at(data: Path, place: int) -> int:
     return place
 
 
-def runner_of(data: Path) -> int:
+def supervisor_pid(data: Path) -> int:
     """Return the process ID of the `comity up` that is running in `data`, or 0."""
     return lock_holder(str(data), LOCK)
 
 
 @contextmanager
-def running(data: Path, url: str) -> Iterator[None]:
+def register_supervisor(data: Path, url: str) -> Iterator[None]:
     """Record this process as the `comity up` of `data`, unless one is already running. May raise
     `OSError`.
     """
-    if runner_of(data):
+    if supervisor_pid(data):
         yield
         return
     with (data / LOCK).open("wb", buffering=0) as lock:

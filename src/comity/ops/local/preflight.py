@@ -9,15 +9,15 @@ from pathlib import Path
 
 from comity.server.datadir import lock_holder
 
-HAND_OVER_S = 10.0
+SHUTDOWN_WAIT_S = 10.0
 """How long to wait for the nodes of a killed `comity up` to exit before starting without them."""
 
 
-def vacant(
+def wait_for_unused_nodes(
     data: Path, nodes: Sequence[int], stopping: Callable[[], bool], say: Callable[[str], None]
 ) -> list[int]:
     """Return the nodes whose data directories are not in use, after waiting for exiting processes."""
-    deadline_s = time.monotonic() + HAND_OVER_S
+    deadline_s = time.monotonic() + SHUTDOWN_WAIT_S
     said = False
     while True:
         users = {node: user for node in nodes if (user := lock_holder(str(data / f"node-{node}")))}
@@ -25,7 +25,7 @@ def vacant(
             break
         if not said:
             said = True
-            say(f"{_running(users)}; waiting up to {HAND_OVER_S:g} s for shutdown")
+            say(f"{_running(users)}; waiting up to {SHUTDOWN_WAIT_S:g} s for shutdown")
         time.sleep(0.1)
     free = [node for node in nodes if node not in users]
     if users and free:
@@ -43,7 +43,7 @@ def _running(users: dict[int, int]) -> str:
     return f"{found} {'is' if len(users) == 1 else 'are'} running"
 
 
-def taken(host: str, port: int) -> str:
+def bind_error(host: str, port: int) -> str:
     """Try to bind a port. Return the error message, or "" if the port is free."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -13,9 +13,9 @@ from threading import Event, Lock
 from comity.checkers import Analysis, Limits, Recorder, Status, analyse, write_history
 from comity.checkers.models import LEVELS
 from comity.node.runtime.messages import Verdict
-from comity.ops.probe.sessions import Refused, Session, Traveller, Unknown
+from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, RoamingSession, Session
 
-Client = Session | Traveller
+Client = Session | RoamingSession
 KEYS = 4
 WRITES = 2
 """The number of sequential writes in a burst, all through one node."""
@@ -23,15 +23,15 @@ READS = 12
 """The maximum number of reads through each other node while a burst's writes are running."""
 PAUSE_S = 0.001
 """The first pause between those reads. It doubles each time, so that the reads also span a slow write."""
-TRAVELLED = 3
+ROAMING_COST = 3
 """The extra cost, in operations, of moving a session to a node: a connection and two token commands."""
-AT_ONCE = 3
+NODES_PER_BURST = 3
 """The number of nodes that take part in a burst."""
-MOST_OPERATIONS = 400
+MAX_HISTORY_OPERATIONS = 400
 """The length at which a history ends and a new one starts with fresh keys."""
-KEPT_S = 600
+KEY_TTL_S = 600
 """The TTL of the probe's keys, which removes those of earlier histories."""
-REMEMBERED_S = 3600
+VIOLATION_RETENTION_S = 3600
 """How long the verdict stays negative after the latest violation."""
 CHECK_LIMIT_NS = 5_000_000_000
 LATENCIES = 1000
@@ -49,17 +49,17 @@ class KeyspaceProbe:
         self.level = level
         self.operations = 0
         self.since_s = time.time()
-        self.broken_s = 0.0
+        self.violation_at_s = 0.0
         self.analysis: Analysis | None = None
         """The analysis of the latest violation."""
-        self.kept: Path | None = None
+        self.history_path: Path | None = None
         """The file with the history of the latest violation."""
-        self._away_s = 0.0
+        self._past_outages_s = 0.0
         """The total duration of past write outages."""
-        self._away_since_s = 0.0
+        self._outage_since_s = 0.0
         """The start of the current write outage, or 0 if the last burst could write."""
         self.stale_ms = 0.0
-        self.trouble = ""
+        self.last_error = ""
         """The error message of the last failed operation."""
         self._prefix = (
             f"{'' if name == 'default' else name + ':'}comity-watch-{time.time_ns() // 1_000_000:x}"
@@ -67,21 +67,21 @@ class KeyspaceProbe:
         self._directory = directory
         self._generation = 0
         self._latencies: deque[float] = deque(maxlen=LATENCIES)
-        self._draw = random.Random(self._prefix)
+        self._rng = random.Random(self._prefix)
         self._sessions: Sequence[Session] = ()
-        self._traveller = Traveller()
+        self._roaming = RoamingSession()
         self._counting = Lock()
-        self._remember()
-        self._begin()
+        self._load_last_violation()
+        self._start_history()
 
-    def _remember(self) -> None:
+    def _load_last_violation(self) -> None:
         """Load the latest violation that an earlier probe saved for this keyspace."""
         for path in self._directory.glob("*.jsonl"):
             name, _, when = path.stem.rpartition("-")
-            if name == self.name and when.isdigit() and float(when) > self.broken_s:
-                self.broken_s, self.kept = float(when), path
+            if name == self.name and when.isdigit() and float(when) > self.violation_at_s:
+                self.violation_at_s, self.history_path = float(when), path
 
-    def _begin(self) -> None:
+    def _start_history(self) -> None:
         """Start a new history with fresh keys, so that unknown outcomes on the old keys do not affect it."""
         self._generation += 1
         self._recorder = Recorder()
@@ -103,9 +103,9 @@ class KeyspaceProbe:
         self._sessions = sessions
         if not self._count:
             self._removed = self._removals()
-        chosen = self._draw.sample(list(sessions), min(AT_ONCE, len(sessions)))
-        key = f"{self._prefix}-{self._generation}-{self._draw.randrange(KEYS)}"
-        if self._draw.random() < 0.5:  # Prefer the key's last writer, which may use a fast path.
+        chosen = self._rng.sample(list(sessions), min(NODES_PER_BURST, len(sessions)))
+        key = f"{self._prefix}-{self._generation}-{self._rng.randrange(KEYS)}"
+        if self._rng.random() < 0.5:  # Prefer the key's last writer, which may use a fast path.
             chosen.sort(key=lambda session: session.node != self._writers.get(key))
         writer, *readers = chosen
         self._writers[key] = writer.node
@@ -116,7 +116,7 @@ class KeyspaceProbe:
         under_way = [pool.submit(self._read_until, done, reader, key) for reader in readers]
         try:
             # Read only sometimes: a read that times out on a partitioned node would delay the writes.
-            if self._draw.random() < 0.5:
+            if self._rng.random() < 0.5:
                 self._read(writer, key)  # The earlier value must still be there.
             written = [self._write(writer, key, value) for value in values]
         finally:
@@ -128,28 +128,28 @@ class KeyspaceProbe:
             written = [any(self._write(reader, key, str(self._written)) for reader in readers)]
         for each in [pool.submit(self._read, session, key) for session in (writer, *readers)]:
             each.result()
-        self._note_writes(began_s, any(written))
-        travelled = self._travel(sessions, key) if self.level in LEVELS else 0
+        self._track_outage(began_s, any(written))
+        travelled = self._roam(sessions, key) if self.level in LEVELS else 0
         return self._count - count + travelled
 
-    def _travel(self, sessions: Sequence[Session], key: str) -> int:
+    def _roam(self, sessions: Sequence[Session], key: str) -> int:
         """Write through one node and read through another in the same session, to test session guarantees.
 
         Return the extra cost in operations, beyond the write and the read.
         """
-        first, *others = self._draw.sample(list(sessions), min(2, len(sessions)))
+        first, *others = self._rng.sample(list(sessions), min(2, len(sessions)))
         self._written += 1
-        self._traveller.arrive(first)
-        self._write(self._traveller, key, str(self._written))
+        self._roaming.move_to(first)
+        self._write(self._roaming, key, str(self._written))
         for session in others:
-            self._traveller.arrive(session)
-            self._read(self._traveller, key)
-        self._traveller.leave()
-        return TRAVELLED * (1 + len(others))
+            self._roaming.move_to(session)
+            self._read(self._roaming, key)
+        self._roaming.close()
+        return ROAMING_COST * (1 + len(others))
 
     def _write(self, session: Client, key: str, value: str) -> bool:
         """Write a value and return whether the write was acknowledged."""
-        if self._ask(session, "write", key, value) is None:
+        if self._execute(session, "write", key, value) is None:
             return False
         self._times.setdefault(key, []).append((value, time.monotonic()))
         return True
@@ -162,14 +162,14 @@ class KeyspaceProbe:
 
     def _read(self, session: Client, key: str) -> None:
         began_s = time.monotonic()
-        found = self._ask(session, "read", key, None)
+        found = self._execute(session, "read", key, None)
         if found is None:
             return
         newer = [at_s for value, at_s in self._times.get(key, ()) if int(value) > int(found[0] or 0)]
         if newer and newer[0] < began_s:
             self.stale_ms = max(self.stale_ms, 1000 * (began_s - newer[0]))
 
-    def _ask(self, session: Client, f: str, key: str, value: str | None) -> tuple[str | None] | None:
+    def _execute(self, session: Client, f: str, key: str, value: str | None) -> tuple[str | None] | None:
         """Execute and record a read or write. Return its result in a 1-tuple, or None if it failed or timed
         out.
         """
@@ -181,42 +181,42 @@ class KeyspaceProbe:
         recorder.invoke(process, f, key, value, time_ns=time.monotonic_ns())
         try:
             if value is None:
-                result = session.ask("GET", key)
+                result = session.execute("GET", key)
             else:
-                session.ask("SET", key, value, "EX", str(KEPT_S))
+                session.execute("SET", key, value, "EX", str(KEY_TTL_S))
                 result = value
-        except (Refused, Unknown) as error:
-            end = recorder.fail if isinstance(error, Refused) else recorder.info
+        except (DefiniteFailureError, IndeterminateError) as error:
+            end = recorder.fail if isinstance(error, DefiniteFailureError) else recorder.info
             end(process, time_ns=time.monotonic_ns())
-            self.trouble = f"node {session.node}: {error}"
+            self.last_error = f"node {session.node}: {error}"
             return None
         recorder.ok(process, result, time_ns=time.monotonic_ns())
         self._latencies.append(time.monotonic() - began_s)
         return (result,)
 
-    def _note_writes(self, began_s: float, written: bool) -> None:
+    def _track_outage(self, began_s: float, written: bool) -> None:
         """Update the outage time, given whether any write succeeded in the burst that started at
         `began_s`.
         """
         if not written:
-            self._away_since_s = self._away_since_s or began_s
-        elif self._away_since_s:
-            self._away_s += began_s - self._away_since_s
-            self._away_since_s = 0.0
+            self._outage_since_s = self._outage_since_s or began_s
+        elif self._outage_since_s:
+            self._past_outages_s += began_s - self._outage_since_s
+            self._outage_since_s = 0.0
 
     @property
     def unavailable_s(self) -> float:
         """The total time during which no write succeeded, including a current outage."""
-        since_s = self._away_since_s
-        return self._away_s + (time.monotonic() - since_s if since_s else 0.0)
+        since_s = self._outage_since_s
+        return self._past_outages_s + (time.monotonic() - since_s if since_s else 0.0)
 
     def _removals(self) -> dict[int, int]:
         """Return the number of FLUSHALL and FLUSHDB calls plus evicted keys for each responding node."""
         found = {}
         for session in self._sessions:
             try:
-                told = session.ask("INFO", "everything")
-            except (Refused, Unknown):
+                told = session.execute("INFO", "everything")
+            except (DefiniteFailureError, IndeterminateError):
                 continue
             flushes = sum(int(told.get(f"cmdstat_{name}", {}).get("calls", 0)) for name in FLUSHES)
             found[session.node] = flushes + int(told.get("evicted_keys", 0))
@@ -224,41 +224,41 @@ class KeyspaceProbe:
 
     # -- checking
 
-    def judge(self) -> bool:
+    def check(self) -> bool:
         """Check the current history. If it has a violation, save the history and return False."""
         history = self._recorder.history()
         models = LEVELS.get(self.level, (self.level,))
         analysis = analyse(history, "register", models=models, limits=Limits(time_ns=CHECK_LIMIT_NS))
         broken = Status.VIOLATION in analysis.models.values()
         if broken and self._removals().items() - self._removed.items():
-            self._begin()  # A flush or eviction may have removed the keys, which is not a violation.
+            self._start_history()  # A flush or eviction may have removed the keys, which is not a violation.
             return True
         if broken:
-            self.analysis, self.broken_s = analysis, time.time()
+            self.analysis, self.violation_at_s = analysis, time.time()
             self._directory.mkdir(parents=True, exist_ok=True)
-            self.kept = self._directory / f"{self.name}-{int(self.broken_s)}.jsonl"
-            write_history(history, self.kept)
-        late = time.monotonic() - self._began_s > KEPT_S / 2  # Start a new history before the keys expire.
-        if broken or late or self._count >= MOST_OPERATIONS:
+            self.history_path = self._directory / f"{self.name}-{int(self.violation_at_s)}.jsonl"
+            write_history(history, self.history_path)
+        late = time.monotonic() - self._began_s > KEY_TTL_S / 2  # Start a new history before the keys expire.
+        if broken or late or self._count >= MAX_HISTORY_OPERATIONS:
             self.operations += self._count
-            self._begin()
+            self._start_history()
         return not broken
 
     @property
     def verdict(self) -> Verdict:
         """The verdict to report to the nodes."""
         now_s = time.time()
-        holds = now_s - self.broken_s > REMEMBERED_S
+        holds = now_s - self.violation_at_s > VIOLATION_RETENTION_S
         latencies = sorted(self._latencies)
         return Verdict(
             keyspace=self.name,
             level=self.level,
             holds=holds,
             operations=self.operations + self._count,
-            since_s=int(max(self.since_s, self.broken_s)),
+            since_s=int(max(self.since_s, self.violation_at_s)),
             at_s=int(now_s),
             p99_ms=round(1000 * latencies[99 * len(latencies) // 100], 1) if latencies else 0.0,
             unavailable_ms=int(1000 * self.unavailable_s),
             stale_ms=int(self.stale_ms),
-            history=str(self.kept) if self.kept is not None and not holds else "",
+            history=str(self.history_path) if self.history_path is not None and not holds else "",
         )

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import msgspec
 
-from comity.ops.node_status import NobodyAnswers, survey
+from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.probe.keyspace import KeyspaceProbe
-from comity.ops.probe.sessions import Refused, Session, Unknown
+from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, Session
 
 REFRESH_INTERVAL_S = 5.0
 """The interval between queries for the cluster's nodes and keyspaces."""
@@ -22,14 +22,14 @@ REPORT_INTERVAL_S = 2.0
 def _sessions(url: str, known: Sequence[Session]) -> list[Session]:
     """Return a session for each member of the cluster, reusing those in `known`."""
     at = {(session.node, session.address): session for session in known}
-    members = [(each.node, each.redis) for each in survey(url) if each.redis]
+    members = [(each.node, each.redis) for each in query_members(url) if each.redis]
     return [at.get(member) or Session(*member) for member in members]
 
 
 class ProbeRunner:
     """Probes the keyspaces in round-robin order.
 
-    The constructor raises `ValueError` for an invalid URL, and `NobodyAnswers` if no node responds.
+    The constructor raises `ValueError` for an invalid URL, and `NoNodeReachableError` if no node responds.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class ProbeRunner:
         if self._waiting:
             probe = self._waiting.pop(0)
             operations = probe.burst(self.nodes, self._pool)
-            if not probe.judge():
+            if not probe.check():
                 self.violations += 1
                 self.on_violation(probe)
             self._report(probe)
@@ -83,7 +83,7 @@ class ProbeRunner:
         self._refreshed_s = time.monotonic()
         try:
             self.nodes = _sessions(self.url, self.nodes)
-        except NobodyAnswers:
+        except NoNodeReachableError:
             return
         levels = self._keyspaces()
         for name, level in levels.items():
@@ -99,8 +99,8 @@ class ProbeRunner:
         """
         for session in self.nodes:
             try:
-                rows = session.ask("KEYSPACE", "LIST")
-            except (Refused, Unknown):
+                rows = session.execute("KEYSPACE", "LIST")
+            except (DefiniteFailureError, IndeterminateError):
                 continue
             return {
                 name: level
@@ -118,6 +118,6 @@ class ProbeRunner:
         verdict = msgspec.json.encode(probe.verdict).decode()
         for session in self.nodes:
             try:
-                session.ask("COMITY.VERDICT", verdict)
-            except (Refused, Unknown):
+                session.execute("COMITY.VERDICT", verdict)
+            except (DefiniteFailureError, IndeterminateError):
                 continue  # The other nodes may still receive the verdict.

@@ -13,16 +13,16 @@ from comity.checkers import Outcome
 from comity.ops.login import current
 from comity.ops.outcomes import connection_usable, outcome_of
 
-GO_ON = "COMITY.SESSION"
+SESSION_COMMAND = "COMITY.SESSION"
 TIMEOUT_S = 1.0
 """Short, so that the probe sends more requests to a partitioned node while the partition lasts."""
 
 
-class Refused(Exception):
+class DefiniteFailureError(Exception):
     """The command was definitely not executed."""
 
 
-class Unknown(Exception):
+class IndeterminateError(Exception):
     """The command may or may not have been executed."""
 
 
@@ -32,31 +32,31 @@ class Session:
     def __init__(self, node: int, address: str) -> None:
         self.node = node
         self.address = address
-        self.number = 0
+        self.generation = 0
         """A counter that changes on each reconnect, because session guarantees hold only within one
         connection.
         """
         self._client: Any = None
 
-    def ask(self, *words: str) -> Any:
+    def execute(self, *words: str) -> Any:
         """Send a command and return the reply. Raise `DefiniteFailureError` or `IndeterminateError` if it
         fails.
         """
         try:
             if self._client is None:
-                self._client = self._connected()
+                self._client = self._connect()
         except (redis.RedisError, OSError) as error:
-            raise Refused(str(error)) from error
+            raise DefiniteFailureError(str(error)) from error
         try:
             return self._client.execute_command(*words)
         except redis.RedisError as error:
             if outcome_of(error) is Outcome.FAIL:
-                raise Refused(str(error)) from error
+                raise DefiniteFailureError(str(error)) from error
             if not connection_usable(error):
                 self.close()
-            raise Unknown(str(error)) from error
+            raise IndeterminateError(str(error)) from error
 
-    def _connected(self) -> Any:
+    def _connect(self) -> Any:
         host, _, port = self.address.rpartition(":")
         return redis.Redis(
             host=host.strip("[]"),
@@ -72,52 +72,54 @@ class Session:
     @property
     def client(self) -> Hashable:
         """The session's client identity in a history."""
-        return self.node, self.number
+        return self.node, self.generation
 
-    def another(self) -> Session:
+    def clone(self) -> Session:
         """Return a new session with the same node."""
         return Session(self.node, self.address)
 
     def close(self) -> None:
         """Close the connection. The next command starts a new session."""
         client, self._client = self._client, None
-        self.number += 1
+        self.generation += 1
         if client is not None:
             client.close()
 
 
-class Traveller:
+class RoamingSession:
     """A client session that moves between nodes and carries its session token along."""
 
     client = "traveller"
 
     def __init__(self) -> None:
-        self._seen = ""
-        self._here: Session | None = None
+        self._token = ""
+        self._session: Session | None = None
 
-    def arrive(self, session: Session) -> None:
+    def move_to(self, session: Session) -> None:
         """Continue this session on a new connection to the node of `session`."""
-        self.leave()
-        self._here = session.another()
+        self.close()
+        self._session = session.clone()
 
-    def leave(self) -> None:
+    def close(self) -> None:
         """Close the current connection, if there is one."""
-        if self._here is not None:
-            self._here.close()
+        if self._session is not None:
+            self._session.close()
 
     @property
     def node(self) -> int:
         """The ID of the current node, or 0 before the first move."""
-        return self._here.node if self._here is not None else 0
+        return self._session.node if self._session is not None else 0
 
-    def ask(self, *words: str) -> Any:
+    def execute(self, *words: str) -> Any:
         """Send the session token and a command, then fetch the new token. Return the command's reply."""
-        assert self._here is not None, "it has arrived nowhere"
-        if self._seen:
-            self._here.ask(GO_ON, self._seen)
-        answer = self._here.ask(*words)
+        assert self._session is not None, "it has arrived nowhere"
+        if self._token:
+            self._session.execute(SESSION_COMMAND, self._token)
+        answer = self._session.execute(*words)
         try:
-            self._seen = self._here.ask(GO_ON)
-        except Refused as error:
-            raise Unknown(str(error)) from error  # The command ran, but the session token does not cover it.
+            self._token = self._session.execute(SESSION_COMMAND)
+        except DefiniteFailureError as error:
+            raise IndeterminateError(
+                str(error)
+            ) from error  # The command ran, but the session token does not cover it.
         return answer

@@ -7,64 +7,64 @@ from dataclasses import dataclass
 from typing import Any
 
 from comity.keyspaces.options import guarantees_of, is_chartered, one_replica_suffices
-from comity.ops.keyspace_status import Known
-from comity.ops.node_status import Seen
+from comity.ops.keyspace_status import KeyspaceStatus
+from comity.ops.node_status import NodeStatus
 from comity.protocols import load
 
 PROTOCOLS = load()
 RAFT = PROTOCOLS["raft"]
 """The stand-in for a protocol plugin, which is assumed to need a majority."""
-STEP = 1000
+REBUILD_ID_STEP = 1000
 """The increment of a node's ID in each rebuild: node 3 becomes 1003, then 2003.
 
 The new ID has never been used, shows which node it replaces, and leaves 4 free for the next member.
 """
-CLOSE_ENTRIES = 1000
+MAX_LAG_ENTRIES = 1000
 """A replacement counts as caught up when it is at most this many entries behind the leader."""
 
 
 @dataclass(frozen=True)
-class Standing:
+class ClusterState:
     """A snapshot of the status of the responding members and of all keyspaces."""
 
-    leader: Seen
+    leader: NodeStatus
     """The leader of the metadata group."""
-    answering: Mapping[int, Seen]
-    keyspaces: Sequence[Known]
+    responding: Mapping[int, NodeStatus]
+    keyspaces: Sequence[KeyspaceStatus]
 
-    def in_place(self, place: int) -> list[int]:
+    def lineage(self, place: int) -> list[int]:
         """Return the members that are the configured node or its replacements at the same address, oldest
         first.
         """
         addresses = self.leader.addresses
-        line = sorted(node for node in addresses if node >= place and (node - place) % STEP == 0)
+        line = sorted(node for node in addresses if node >= place and (node - place) % REBUILD_ID_STEP == 0)
         return [node for node in line if addresses[node]["peer"] == addresses[line[0]]["peer"]]
 
-    def works(self, node: int) -> bool:
+    def is_healthy(self, node: int) -> bool:
         """Return whether a node responds, and either is the leader or is connected to the leader.
 
         A node that restarted with an empty disk still receives the leader's messages, but the leader rejects
         its outgoing connection.
         """
-        status = self.answering[node].status if node in self.answering else None
+        status = self.responding[node].status if node in self.responding else None
         return status is not None and (
             node == self.leader.node or bool(status["links"].get(str(self.leader.node)))
         )
 
-    def objections(self, leaving: Collection[int]) -> Iterator[str]:
+    def removal_blockers(self, leaving: Collection[int]) -> Iterator[str]:
         """Yield a message for each group that would have too few working replicas without the `leaving`
         members.
         """
         options = {each.name: each.info.get("options", {}) for each in self.keyspaces}
         current = {each.name: each.replication for each in self.keyspaces}
-        for name, replication, nodes in self._holders():
+        for name, replication, nodes in self._replica_sets():
             if not set(nodes) & set(leaving):
                 continue
             protocol, keyspace = PROTOCOLS.get(replication, RAFT), name.partition(":")[0]
             chosen = options[keyspace] if current.get(keyspace) == protocol.name else {}
             promise = guarantees_of(protocol, chosen, len(nodes))
             copies = (promise.holders if promise is not None else 0) or len(nodes)
-            absent = [node for node in nodes if node in leaving or not self.works(node)]
+            absent = [node for node in nodes if node in leaving or not self.is_healthy(node)]
             if len(absent) * (1 if one_replica_suffices(protocol) else 2) >= copies:
                 yield (
                     f"keyspace {name!r} stores each key on {copies} of the nodes {_listed(nodes)}, and "
@@ -92,9 +92,9 @@ class Standing:
                         "by this node are lost"
                     )
 
-    def _holders(self) -> Iterator[tuple[str, str, Sequence[int]]]:
+    def _replica_sets(self) -> Iterator[tuple[str, str, Sequence[int]]]:
         """Yield each group's name, protocol and replicas. Outgoing replicas are yielded as a separate set."""
-        deleted = {each.name for each in self.keyspaces if each.move.get("to") == "nothing"}
+        deleted = {each.name for each in self.keyspaces if each.migration.get("to") == "nothing"}
         for name, group in self.leader.keyspaces.items():
             if (
                 not is_chartered(PROTOCOLS.get(group["protocol"], RAFT))
@@ -106,7 +106,7 @@ class Standing:
         for each in self.keyspaces:
             yield each.name, each.replication, each.info.get("view", {}).get("outgoing", ())
 
-    def logs(self) -> list[str]:
+    def raft_keyspaces(self) -> list[str]:
         """Return the Raft keyspaces that need explicit membership changes, with `default` last.
 
         The controller repairs the other keyspaces automatically.
@@ -114,61 +114,61 @@ class Standing:
         raft = [
             each
             for each in self.keyspaces
-            if each.replication == "raft" and "number" in each.info and not each.move
+            if each.replication == "raft" and "number" in each.info and not each.migration
         ]
         return [
             *(each.name for each in raft if "view" not in each.info and each.name != "default"),
             "default",
         ]
 
-    def next_order(self, log: str, place: int, node: int) -> tuple[Seen, dict[str, Any]] | str:
+    def next_change(self, log: str, place: int, node: int) -> tuple[NodeStatus, dict[str, Any]] | str:
         """Return the next step that makes `node` replace its predecessors in the Raft keyspace `log`.
 
         The result is the leader and the membership change to send to it, or a description of what to wait
         for, or "" if the replacement is complete.
         """
-        leader = leader_among(self.answering.values(), log)
+        leader = leader_among(self.responding.values(), log)
         if leader is None:
             return f"keyspace {log!r} has no leader"
         group = leader.keyspaces[log]
         voters, learners = group["members"]["voters"], group["members"]["learners"]
-        leaving = [each for each in self.in_place(place) if each != node and each in (*voters, *learners)]
+        leaving = [each for each in self.lineage(place) if each != node and each in (*voters, *learners)]
         if not leaving:
             return f"the members of {log!r} are changing" if group["members"]["outgoing"] else ""
         if node not in (*voters, *learners):
             return leader, {"action": "add", "node": node, **self.leader.addresses[node]}
-        applied = self.answering[node].keyspaces.get(log, {}).get("applied", 0)
-        if not applied or applied < group["applied"] - CLOSE_ENTRIES:
+        applied = self.responding[node].keyspaces.get(log, {}).get("applied", 0)
+        if not applied or applied < group["applied"] - MAX_LAG_ENTRIES:
             return f"node {node} is catching up with {log!r}"
-        if objection := next(self.objections(leaving), ""):
+        if objection := next(self.removal_blockers(leaving), ""):
             return objection
         if leaving[0] in learners:
             return leader, {"action": "remove", "node": leaving[0]}
         return leader, {"action": "replace", "voters": sorted({*voters, node}.difference(leaving))}
 
-    def homes(self, place: int, node: int) -> Iterator[tuple[str, list[int]]]:
+    def placement_updates(self, place: int, node: int) -> Iterator[tuple[str, list[int]]]:
         """Yield each keyspace whose NODES constraint names a replaced node, with its new list of nodes."""
         members = self.leader.addresses
         for each in self.keyspaces:
             # Altering a keyspace that is being dropped would create it again.
-            homes = () if each.move.get("to") == "nothing" else each.info.get("homes", ())
-            if any(home not in members and (home - place) % STEP == 0 for home in homes):
+            homes = () if each.migration.get("to") == "nothing" else each.info.get("homes", ())
+            if any(home not in members and (home - place) % REBUILD_ID_STEP == 0 for home in homes):
                 yield each.name, sorted({node, *(home for home in homes if home in members)})
 
     def unfinished(self) -> list[str]:
         """Return the keyspaces that still have a replica on a former member, or are still moving replicas."""
         members = self.leader.addresses.keys()
-        names = {name.partition(":")[0] for name, _, nodes in self._holders() if set(nodes) - members}
+        names = {name.partition(":")[0] for name, _, nodes in self._replica_sets() if set(nodes) - members}
         for each in self.keyspaces:
             view = each.info.get("view", {})
             coming = set(each.info.get("nodes", ())).difference(view.get("nodes", ()))
             coming.update(node for shard in each.info.get("shards", ()) for node in shard["to"])
-            if view.get("outgoing") or any(node not in members or self.works(node) for node in coming):
+            if view.get("outgoing") or any(node not in members or self.is_healthy(node) for node in coming):
                 names.add(each.name)
         return sorted(names)
 
 
-def leader_among(seen: Collection[Seen], log: str) -> Seen | None:
+def leader_among(seen: Collection[NodeStatus], log: str) -> NodeStatus | None:
     """Return the node that claims to lead a Raft keyspace in the highest term, or None."""
     leaders = [each for each in seen if each.keyspaces.get(log, {}).get("leader") == each.node]
     return max(leaders, key=lambda each: each.keyspaces[log]["term"], default=None)

@@ -17,12 +17,12 @@ import redis
 
 from comity.ops import admin_http
 from comity.ops.errors import CommandError
-from comity.ops.keyspace_status import known_at
-from comity.ops.local.data_dir import addresses_at, places_in, url_of
+from comity.ops.keyspace_status import query_keyspaces
+from comity.ops.local.data_dir import addresses_at, node_directories, url_of
 from comity.ops.login import current
-from comity.ops.node_status import NobodyAnswers, Seen, survey
-from comity.ops.rebuild.cluster_state import STEP, Standing, leader_among
-from comity.ops.redis_connection import execute, nodes_at
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
+from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP, ClusterState, leader_among
+from comity.ops.redis_connection import execute, resolve_url
 from comity.server import pki_dir
 from comity.server.datadir import first_addresses, identity_of, lock_holder
 from comity.server.errors import StartError
@@ -41,7 +41,7 @@ def rebuild_node(node: int, data: Path, url: str, *, force: bool, timeout_s: int
 
     `report` receives progress messages. Raise `CommandError` if the rebuild is unsafe, fails or times out.
     """
-    local = bool(places_in(data))
+    local = bool(node_directories(data))
     directory = data / f"node-{node}" if local else data
     try:
         successor = read_replacement(directory)
@@ -49,16 +49,16 @@ def rebuild_node(node: int, data: Path, url: str, *, force: bool, timeout_s: int
         addresses = first_addresses(str(directory))
         if own := url_of(data):
             # COMITY_URL may point to another cluster, so use the URL only if it names a node of this one.
-            url, addresses = url if url and set(nodes_at(url)) & set(nodes_at(own)) else own, []
+            url, addresses = url if url and set(resolve_url(url)) & set(resolve_url(own)) else own, []
         ports = addresses_at(own, node) if own else {}
         state = _wait_for_cluster_state(url or ",".join(addresses))
-        url = current().url(",".join(each.redis for each in state.answering.values()))
-        lineage = state.in_place(node)
+        url = current().url(",".join(each.redis for each in state.responding.values()))
+        lineage = state.lineage(node)
         if not lineage:
             _reject(
                 f"node {node} is not a member; see `comity member list`, or add it with `comity member add`"
             )
-        in_progress = len(lineage) > 1 or (state.works(lineage[0]) and not force)
+        in_progress = len(lineage) > 1 or (state.is_healthy(lineage[0]) and not force)
         if successor is None or successor.node != lineage[-1] or not in_progress:
             _check_cluster(state, lineage, addresses, force)
             where = {port: (ports or state.leader.addresses[lineage[-1]])[port] for port in ("peer", "redis")}
@@ -81,9 +81,11 @@ def _reject(reason: str, code: int = 1) -> NoReturn:
 
 def _check_directory(directory: Path, place: int, successor: Replacement | None, local: bool) -> None:
     if local and not directory.exists():
-        if place > STEP:
+        if place > REBUILD_ID_STEP:
             _reject(
-                f"{directory} does not exist; for a rebuilt node, pass its original ID, {place % STEP}", 2
+                f"{directory} does not exist; for a rebuilt node, pass its original ID, "
+                f"{place % REBUILD_ID_STEP}",
+                2,
             )
         return
     if not directory.is_dir():
@@ -100,12 +102,12 @@ def _check_directory(directory: Path, place: int, successor: Replacement | None,
     if successor is not None and successor.place != place:
         _reject(f"the node in {directory} is configured as node {successor.place}, not {place}", 2)
     owner = identity_of(str(directory)).get("node")
-    if isinstance(owner, int) and (owner - place) % STEP:
+    if isinstance(owner, int) and (owner - place) % REBUILD_ID_STEP:
         _reject(f"{directory} belongs to node {owner}, not to node {place}", 2)
 
 
-def _check_cluster(state: Standing, lineage: list[int], addresses: list[str], force: bool) -> None:
-    if objections := list(dict.fromkeys(state.objections(lineage))):
+def _check_cluster(state: ClusterState, lineage: list[int], addresses: list[str], force: bool) -> None:
+    if objections := list(dict.fromkeys(state.removal_blockers(lineage))):
         _reject(
             f"the cluster still needs node {lineage[0]}: {'; '.join(objections[:5])}. Start the nodes that "
             "are down. If a keyspace has permanently lost its replicas, drop it and restore it from a "
@@ -118,25 +120,27 @@ def _check_cluster(state: Standing, lineage: list[int], addresses: list[str], fo
             f"this directory belongs to a cluster created at {', '.join(addresses)}, but the contacted "
             "cluster has no node there; correct --url, or pass --force if all addresses have changed"
         )
-    if state.works(lineage[0]):
+    if state.is_healthy(lineage[0]):
         _reject(f"node {lineage[0]} is healthy; pass --force to rebuild it anyway")
 
 
-def _cluster_state(url: str) -> Standing | str:
+def _cluster_state(url: str) -> ClusterState | str:
     """Return the cluster's state, or an error message if it is unavailable."""
     try:
-        seen = survey(url)
+        seen = query_members(url)
         leader = leader_among(seen, "default")
         if leader is None:
             return "the reachable nodes have no leader"
         if {each.node for each in seen} != leader.addresses.keys():
-            seen = survey(current().url(leader.redis))
-        return Standing(leader, {each.node: each for each in seen if each.status}, known_at(leader.redis))
-    except (NobodyAnswers, redis.RedisError, OSError) as error:
+            seen = query_members(current().url(leader.redis))
+        return ClusterState(
+            leader, {each.node: each for each in seen if each.status}, query_keyspaces(leader.redis)
+        )
+    except (NoNodeReachableError, redis.RedisError, OSError) as error:
         return str(error)
 
 
-def _wait_for_cluster_state(url: str) -> Standing:
+def _wait_for_cluster_state(url: str) -> ClusterState:
     deadline_s = time.monotonic() + ELECTION_TIMEOUT_S
     while isinstance(state := _cluster_state(url), str):
         if time.monotonic() > deadline_s:
@@ -149,13 +153,13 @@ def _wait_for_cluster_state(url: str) -> Standing:
 
 
 def _add_replacement(
-    state: Standing, place: int, where: dict[str, str], directory: Path, secrets: Path, report: Report
+    state: ClusterState, place: int, where: dict[str, str], directory: Path, secrets: Path, report: Report
 ) -> Replacement:
     """Add a learner with a new node ID at the old node's addresses, and record it in the data directory."""
-    leader, lineage = state.leader, state.in_place(place)
-    node = lineage[-1] + STEP
+    leader, lineage = state.leader, state.lineage(place)
+    node = lineage[-1] + REBUILD_ID_STEP
     while node in leader.addresses:
-        node += STEP
+        node += REBUILD_ID_STEP
     invitation = ""
     if current().secure or current().password:
         invitation = execute(current().url(leader.redis), "COMITY.TOKEN", "INVITE", str(node))
@@ -200,12 +204,12 @@ def _stop_predecessor(directory: Path, process: int, report: Report) -> None:
         report(f"stopped process {process}, which ran with the old node ID")
 
 
-def _change_members(leader: Seen, body: dict[str, Any]) -> str:
+def _change_members(leader: NodeStatus, body: dict[str, Any]) -> str:
     """Send a membership change to the leader. Return an error message, or "" on success."""
     found = admin_http.ask(leader.admin, "/status") if leader.admin else None
     if found is None or found["node"] != leader.node:
         return f"cannot reach the admin port of the leader, node {leader.node}; check its --admin"
-    status, answer = admin_http.order(leader.admin, "/members", body)
+    status, answer = admin_http.post_json(leader.admin, "/members", body)
     return "" if status == 200 else str(answer.get("error", answer))
 
 
@@ -232,10 +236,10 @@ def _step(url: str, successor: Replacement) -> str:
     state, place, node = _cluster_state(url), successor.place, successor.node
     if isinstance(state, str):
         return state
-    if node not in state.answering or node not in state.leader.addresses:
+    if node not in state.responding or node not in state.leader.addresses:
         return f"node {node} is unreachable; start it unless a supervisor restarts it"
-    for log in state.logs():
-        step = state.next_order(log, place, node)
+    for log in state.raft_keyspaces():
+        step = state.next_change(log, place, node)
         if not isinstance(step, str):
             return (
                 _change_members(step[0], {**step[1], "keyspace": log})
@@ -243,12 +247,12 @@ def _step(url: str, successor: Replacement) -> str:
             )
         if step:
             return step
-    for name, homes in state.homes(place, node):
+    for name, homes in state.placement_updates(place, node):
         words = ["ALTER", name, "NODES", ",".join(map(str, homes))]
-        _, answer = admin_http.order(state.leader.admin, "/keyspaces", {"words": words})
+        _, answer = admin_http.post_json(state.leader.admin, "/keyspaces", {"words": words})
         return str(answer.get("error", f"keyspace {name!r} is moving to new nodes"))
     if names := state.unfinished():
         return f"keyspaces are being copied: {', '.join(names[:5])}"
-    status = state.answering[node].status
+    status = state.responding[node].status
     assert status is not None
     return "" if status["ready"] else f"node {node}: {status['health']}"
