@@ -1,11 +1,11 @@
-"""Who carries out commands on keys. `directory.py` says which keyspace a key belongs to, and who serves that.
+"""The replication groups that execute commands on keys.
 
-`served.py` is what a node asks of every keyspace alike; nobody asks one for its type. `log.py` is a log with
-its state machine, and has its `writes.py` and `reads.py`; `registers.py` replicates each key on its own;
-`remote.py` has other nodes do it. `holdings.py` builds them and lets them go.
+`router.py` maps a key to a `GroupHandle`. The interfaces are in `base.py` and `local.py`, and `factory.py`
+creates and removes the implementations: `log/` for protocols with a log, `keyed/` for leaderless protocols,
+`external/` for external backends, and `proxy.py` for groups that are replicated on other nodes.
 
-What must hold: a command is answered once, with what is certain: refused only if it was not done and never
-will be. Whatever waits has a bound in `Bounds`, and is refused beyond it.
+Invariants:
 
-What belongs here next: a shard is one more class with `take`.
+- Each command is answered exactly once. It is rejected only if it was not executed and never will be.
+- Every queue has a limit in `Bounds`. Commands beyond the limit are rejected.
 """

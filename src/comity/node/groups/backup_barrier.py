@@ -1,7 +1,7 @@
-"""The barrier at one node: for a moment, nothing is proposed in the logs that it leads.
+"""The backup barrier: briefly stops proposals in the logs that this node leads.
 
-Once all leaders stand at it, the ends of all logs are of one instant. Reads go on, and so does whatever was
-proposed before. Nothing is written for it.
+While all leaders hold the barrier, the ends of their logs form a consistent cut. Reads and earlier proposals
+continue. The barrier writes nothing to the log.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from comity.replica import NEVER
 
 LONGEST_NS = 50 * MILLISECOND_NS
 EACH_NS = 100 * MILLISECOND_NS
-"""No two begin within that, so that nobody can keep writes from being proposed."""
+"""The minimum interval between barriers, so that repeated requests cannot starve writes."""
 
 
 @dataclass(eq=False)
 class WriteBarrier:
-    """Of one node."""
+    """The local part of the backup barrier."""
 
     context: NodeContext
     directory: KeyRouter
     _next_ns: int = 0
     _holder: object = None
     _before: dict[int, tuple[Position | None, bool]] = field(default_factory=dict)
-    """Where each log ended as it began, and whether this node led it."""
+    """For each log, its end when the barrier began and whether this node led it."""
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.BACKUP_BARRIER, self.wake)
@@ -39,7 +39,7 @@ class WriteBarrier:
         return self.directory.logs()
 
     def hold(self, holder: object) -> bool:
-        """Begin; False where the last one is too near."""
+        """Begin the barrier. Return False if the previous one began too recently."""
         now_ns = self.context.now_ns
         if now_ns < self._next_ns:
             return False
@@ -51,7 +51,7 @@ class WriteBarrier:
         return True
 
     def release(self, holder: object) -> dict[int, LogPosition]:
-        """End it; where each log stands."""
+        """End the barrier if `holder` began it, and return the position of each log."""
         before, held = {}, False
         if holder == self._holder:
             before, held, self._holder = self._before, self.timer.deadline_ns < NEVER, None
@@ -67,7 +67,7 @@ class WriteBarrier:
         return found
 
     def wake(self) -> None:
-        """Go on, whether somebody has said so or not."""
+        """Lift the barrier, on release or on timeout."""
         self.context.stirred.update(self.context.barred or {})
         self.context.barred = None
         self.timer.set(NEVER)

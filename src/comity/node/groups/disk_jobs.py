@@ -1,11 +1,11 @@
-"""Disk work of the state machines, off the loop: flushes, syncs, snapshot chunks, compaction.
+"""Schedules the storage engine's background jobs: flushes, syncs, snapshot chunks and erasures.
 
-The write-ahead log is the truth; the state engine follows it. A flush writes the dirty part of the
-working set with the applied index, atomically; a sync makes what was flushed survive a crash, after
-which the log up to there may be compacted. One job runs at a time, so the engine sees one writer.
+The WAL is the source of truth, and the engine follows it. A flush atomically writes the dirty keys with the
+applied index. A sync makes the flushed data durable, after which the WAL may be compacted up to that index.
+One job runs at a time, so the engine has a single writer.
 
-A job that the surroundings do not allow now (no room on the disk, no file descriptors) is tried again until
-they do; the log may run ahead of the state for a while, see `DiskHealth.behind`. Only damage stops the node.
+A job that fails for lack of disk space or file descriptors is retried until it succeeds. Meanwhile the WAL
+may run ahead of the engine, see `DiskHealth.behind`. Only corruption stops the node.
 """
 
 from __future__ import annotations
@@ -27,20 +27,24 @@ RETRY_NS = 1_000_000_000
 RETRY_MAX_NS = 16_000_000_000
 
 SPREAD = 8
-"""As many bytes that wait to be flushed, for each that was logged, come of changes here and there."""
+"""The ratio of dirty bytes to applied bytes from which the writes count as small, scattered updates."""
 PATIENCE = 4
-"""So much more of them may wait."""
+"""The factor by which the flush threshold grows for scattered updates."""
 NOTICED_BYTES, TURNS = 1 << 20, 5
-"""A flush of so much slows a node down. Replicas would all do it at once; so they take turns within the
-interval, by the clock, and the others make a quorum meanwhile."""
+"""A flush of at least this size slows a node down. Such flushes are staggered over this many wall-clock slots
+of the flush interval, so that the other replicas can form a quorum meanwhile.
+"""
 REST, REST_MAX_NS = 20, 200_000_000
-"""So many times as long as it took to read a piece of a snapshot that nobody waits for, no other is read: to
-send, keep and merge it is several times as much work again."""
+"""After a low-priority snapshot chunk, pause for this multiple of the time that it took to read, up to the
+maximum. Sending, staging and merging the chunk cost several times as much as reading it.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class _Work:
-    """A job before it is given out. run: in another thread, again where it raised. then: on the loop."""
+    """A queued job. `run` executes in a worker thread and may be retried; `then` follows on the
+    event loop.
+    """
 
     kind: str
     run: Callable[[], None]
@@ -49,7 +53,7 @@ class _Work:
 
 @dataclass(eq=False)
 class StorageJobs:
-    """The queue of jobs of one node, and when a flush or a sync is due."""
+    """The node's queue of storage jobs, and the policy for when to flush and sync."""
 
     context: NodeContext
     disk: DiskHealth
@@ -63,14 +67,16 @@ class StorageJobs:
     _number: int = 0
     _waiting: deque[_Work] = field(default_factory=deque)
     _unhurried: deque[_Work] = field(default_factory=deque)
-    """Pieces of snapshots for replicas that do not vote yet, at most one for each."""
+    """The low-priority snapshot reads, for replicas that do not vote yet. There is at most one per
+    replica.
+    """
     _rested_ns: int = 0
-    """When the next of them may begin."""
+    """The earliest time for the next low-priority snapshot read."""
     _running: tuple[int, _Work] | None = None
     _refused: EngineError | None = None
-    """Why the job that ran last must run again."""
+    """The retryable error of the job that ran last."""
     _trouble: str = ""
-    """Why the engine cannot write now."""
+    """The reason why the engine cannot write now, or "" if it can."""
     _again_ns: int = 0
     _retry_ns: int = RETRY_NS
     _flushing: bool = False
@@ -79,7 +85,7 @@ class StorageJobs:
     _ahead: int = 0
     """Bytes applied since the last flush began."""
     _looked: int = 0
-    """How many it were when it was last looked how much memory they take."""
+    """The bytes applied since the last flush, as of the last measurement of the dirty bytes."""
     _flushing_bytes: int = 0
     _journal_at_sync: int = 0
     _erasures: list[_Work] = field(default_factory=list)
@@ -92,11 +98,11 @@ class StorageJobs:
 
     @property
     def waiting(self) -> bool:
-        """Whether `take` has one to give."""
+        """Whether a job is ready to start."""
         return self._running is None and bool(self._waiting) and self.context.now_ns >= self._again_ns
 
     def take(self) -> list[Job]:
-        """The job to start now, if none runs."""
+        """Start the next job and return it in a list, or return an empty list if none can start."""
         if not self.waiting or (self._trouble and not self._mend()):
             return []
         work = self._waiting.popleft()
@@ -105,7 +111,7 @@ class StorageJobs:
         return [Job(self._number, work.kind, lambda: self._attempt(work))]
 
     def _attempt(self, work: _Work) -> None:
-        """In another thread."""
+        """Run a job in the worker thread, and record a retryable error."""
         try:
             work.run()
         except EngineError as error:
@@ -114,7 +120,7 @@ class StorageJobs:
             self._refused = error
 
     def done(self, number: int, error: str | None) -> None:
-        """A job finished; one that failed for good stops the node, for its engine cannot be trusted."""
+        """Handle a finished job. A permanent failure stops the node, because the engine cannot be trusted."""
         if self._running is None or self._running[0] != number:
             return
         work = self._running[1]
@@ -135,7 +141,7 @@ class StorageJobs:
         self.consider()
 
     def try_now(self) -> None:
-        """The disk has room again: try the job that was put off at once."""
+        """Retry the failed job without further delay, because disk space has become available."""
         self._again_ns, self._retry_ns = 0, RETRY_NS
 
     def _fail(self, error: str) -> None:
@@ -143,7 +149,7 @@ class StorageJobs:
         self.context.note("state engine failed", error=error)
 
     def _put_off(self, error: EngineError) -> None:
-        """The engine cannot write now: the first job waits, and with it all others."""
+        """Delay the failed job, and with it the whole queue, with exponential backoff."""
         self.context.metrics.state_failures += 1
         if not self._trouble:
             self.context.note("state engine cannot write, and is tried until it can", error=str(error))
@@ -153,9 +159,11 @@ class StorageJobs:
         self._retry_ns = min(2 * self._retry_ns, RETRY_MAX_NS)
 
     def _mend(self) -> bool:
-        """Have the engine write again. On the loop: nobody else reads from it meanwhile."""
+        """Try to make the engine writable again. This runs on the event loop, so there are no concurrent
+        reads.
+        """
         for served in self.replicas.values():
-            served.machine.close()  # Snapshots under way begin again.
+            served.machine.close()  # Snapshots in progress have to restart.
         try:
             self.engine.recover()
         except EngineError as error:
@@ -167,10 +175,10 @@ class StorageJobs:
         return True
 
     def erase(self, run: Callable[[], None], then: Callable[[], None]) -> None:
-        """Remove what the disk has of a keyspace that is no more.
+        """Queue the erasure of a dropped group's data, to run after the next sync.
 
-        Not before the catalogue that says so survives a crash: with an older one this node would hold the
-        keyspace again, and have only a part of what it had promised there.
+        The catalogue that drops the group must be durable first. After a crash with an older catalogue, this
+        node would start the replica again without some of its votes and acknowledged writes.
         """
         self._erasures.append(_Work("erase", run, then))
         self.applied()
@@ -178,39 +186,42 @@ class StorageJobs:
     # -- flush, sync, compact
 
     def applied(self, size: int = 0) -> None:
-        """Something of that size was applied: there may be something to flush, at the latest an interval
-        from now."""
+        """Account for `size` applied bytes, and schedule a flush within one flush interval."""
         self._ahead += size
         self._applied = True
         if self._due_ns == NEVER:
             self._due_ns = self.context.now_ns + self.context.bounds.flush_interval_ns
 
     def flush_soon(self) -> None:
-        """Somebody waits until the engine has what is applied."""
+        """Make a flush due now, because a caller waits for the engine to have the applied state."""
         self._due_ns = self.context.now_ns
 
     def logged(self) -> None:
-        """The log was written, perhaps long after what it tells was applied: a sync may be due though nothing
-        more comes."""
+        """Check after a WAL write whether a sync is due. The write may finish long after the last apply."""
         if not self._flushing and self.unsynced_bytes >= self.context.bounds.log_bytes // 4:
             self._applied = True
             self.consider()
 
     @property
     def full(self) -> bool:
-        """Whether so much was applied that the engine has not taken over that no more should be."""
+        """Whether so much applied data is unflushed that applying must pause."""
         return self._ahead + self._flushing_bytes >= self.context.bounds.unflushed_bytes
 
     @property
     def behind(self) -> bool:
-        """Whether the disk has so much to catch up with that what can wait should: memory holds what is not
-        written, and a start reads all of the log that the state does not cover."""
+        """Whether the disk is so far behind that deferrable work should wait.
+
+        Unwritten data takes memory, and a restart replays the part of the WAL that has not been synced to the
+        engine.
+        """
         waits = self.journal.waiting_bytes > self.context.bounds.unwritten_bytes
         return waits or self.full or self.unsynced_bytes > self.context.bounds.log_bytes
 
     @property
     def unsynced_bytes(self) -> int:
-        """Bytes logged since the last finished sync began: after a crash they are applied again."""
+        """The bytes written to the WAL since the last completed sync began. They are replayed after
+        a crash.
+        """
         return self.journal.bytes_written - self._journal_at_sync
 
     @property
@@ -239,9 +250,9 @@ class StorageJobs:
         if late or self._ahead - self._looked >= bounds.flush_bytes // 64:
             self._looked = self._ahead
             dirty = self._dirty_bytes()
-        # What was logged since is applied again after a crash, some 100,000 commands a second.
+        # Syncing bounds the recovery time: the WAL is replayed at about 100,000 commands per second.
         sync = self.unsynced_bytes >= bounds.log_bytes // 4 or (late and bool(self._erasures))
-        # Where little that was logged has changed much, the same rows will most likely change again.
+        # If small writes have dirtied many rows, those rows will probably change again, so flush later.
         much = dirty >= (
             bounds.flush_bytes if dirty < SPREAD * self._ahead else PATIENCE * bounds.flush_bytes
         )
@@ -256,7 +267,7 @@ class StorageJobs:
             self._due_ns = min(self._due_ns, context.now_ns + wait_ns)
 
     def sync(self) -> None:
-        """Make everything applied so far durable, unless a flush is under way."""
+        """Start a sync of everything applied so far, unless a flush is in progress."""
         if not self._flushing:
             self._flush(sync=True)
 
@@ -264,7 +275,7 @@ class StorageJobs:
         return sum(served.machine.dirty_bytes() for served in self.replicas.values())
 
     def deadline_ns(self) -> int:
-        """When `consider`, or a job put off, wants attention at the latest."""
+        """Return the time at which a flush, a retry or a low-priority snapshot read is due."""
         if self._waiting and self._running is None:
             return self._again_ns
         due_ns = NEVER if self._flushing else self._due_ns
@@ -296,7 +307,7 @@ class StorageJobs:
         def then() -> None:
             self._flushing = False
             self._flushing_bytes = 0
-            self.applied()  # meanwhile more may have been
+            self.applied()  # More may have been applied during the flush.
             for served, job in flushes:
                 served.machine.end_flush(job)
                 self.context.stirred[served.key] = None  # It may have waited for this to apply more.
@@ -309,13 +320,15 @@ class StorageJobs:
         self.on_flush_begin()
 
     def _synced(self) -> None:
-        """Flushed state survives a crash now: logs may be compacted up to there."""
+        """Let each replica compact its log, now that the flushed state is durable."""
         for served in self.replicas.values():
             served.compact(self.context.now_ns)
 
     def finish(self) -> bool:
-        """On a graceful stop: everything applied so far made durable; True when it is, or cannot be: the log
-        has it."""
+        """Sync the applied state for a graceful shutdown.
+
+        Return True once that is done, or if the engine cannot write. The WAL has the data in either case.
+        """
         if self._finished or self._trouble:
             return True
         if not self._finishing and not self._flushing:
@@ -330,14 +343,14 @@ class StorageJobs:
     # -- snapshots
 
     def snapshot(self, served: LogReplicaBase, request: SnapshotRead | SnapshotWrite) -> None:
-        """Carry out what a core asks for: read a piece of a snapshot, or keep one."""
+        """Queue a job that reads or stages a snapshot chunk for a core."""
         if isinstance(request, SnapshotRead):
             self._read_chunk(served, request)
         else:
             self._stage_chunk(served, request)
 
     def _read_chunk(self, served: LogReplicaBase, request: SnapshotRead) -> None:
-        """Read a piece of this node's state for a replica that is too far behind the log."""
+        """Read a snapshot chunk for a replica that is too far behind to catch up from the log."""
         found: list[SnapshotChunk | None] = [None]
         machine = served.machine
 
@@ -363,7 +376,9 @@ class StorageJobs:
         (self._waiting if hurried else self._unhurried).append(_Work("snapshot-read", run, then))
 
     def _begin_unhurried(self) -> None:
-        """The busier the machine, the longer it takes, and the longer the next one waits."""
+        """Queue the next low-priority snapshot read. The pause after it grows with the load on the
+        machine.
+        """
         work, began_ns = self._unhurried.popleft(), self.context.now_ns
         self._rested_ns = NEVER
 
@@ -375,7 +390,7 @@ class StorageJobs:
         self.add(work.kind, work.run, then)
 
     def _stage_chunk(self, served: LogReplicaBase, request: SnapshotWrite) -> None:
-        """Keep a received piece; the last one replaces this node's state."""
+        """Stage a received snapshot chunk. The last chunk installs the snapshot."""
         chunk = request.chunk
         machine = served.machine
         last = not chunk.next_cursor
@@ -395,7 +410,8 @@ class StorageJobs:
                 if last:
                     machine.install_staged(request.replaces)
             except SnapshotError as error:
-                refusals.append(str(error))  # The peer's fault, or its version's: nothing is wrong here.
+                # The peer sent bad or incompatible data. The local state is intact.
+                refusals.append(str(error))
 
         def then() -> None:
             if refusals:
@@ -412,4 +428,4 @@ class StorageJobs:
 
 
 def _nothing() -> None:
-    """A job that only marks a place in the queue."""
+    """Do nothing. This job only marks a position in the queue."""

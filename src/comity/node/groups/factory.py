@@ -1,4 +1,4 @@
-"""The keyspaces that this node holds: built from settings or the catalogue, and from what the disk has."""
+"""Creates and removes this node's replicas and proxies, as the settings and the catalogue require."""
 
 from __future__ import annotations
 
@@ -41,13 +41,15 @@ from comity.store.state_machine import StateMachine
 
 
 def group_number(name: str) -> int:
-    """The number of a keyspace on the wire and on disk: 0 for default, else from its name alone."""
+    """Return the group number of a statically configured keyspace: 0 for `default`, else a hash of
+    its name.
+    """
     return 0 if name == "default" else 1 + crc32(name.encode()) % 0xFFFF_FFFD
 
 
 @dataclass(eq=False)
 class ReplicaFactory:
-    """Begins to hold keyspaces, and ends it. What they are given to work with is all here."""
+    """Builds replicas from their stored state, registers them with the router, and removes them."""
 
     context: NodeContext
     config: HostConfig
@@ -63,10 +65,10 @@ class ReplicaFactory:
     on_replica_created: Callable[[Replica], None]
     """Called with each new replica of a group in the catalogue, before its core starts."""
 
-    # -- from the start
+    # -- static keyspaces
 
     def hold_from_settings(self, keyspace: KeyspaceConfig) -> LogReplica:
-        """Hold a log that is there from the start, with the members of the settings."""
+        """Create the replica of a log that the settings define, with the configured members."""
         name = keyspace.name
         number = group_number(name)
         taken = self.directory.replicas.get(number)
@@ -85,7 +87,9 @@ class ReplicaFactory:
         return log
 
     def hold_from_charter(self, data: bytes) -> ByzantineReplica:
-        """Hold a Byzantine keyspace. Its number is below all that the catalogue gives out."""
+        """Create the replica of a Byzantine keyspace. Its group number is below those that the catalogue
+        assigns.
+        """
         context, first = self.context, read_charters(data)[0]
         number = 1 + crc32(b"charter " + first.name.encode()) % (FIRST_GROUP_ID - 1)
         if number in self.directory.replicas or first.name.encode() in self.directory.by_name:
@@ -112,9 +116,9 @@ class ReplicaFactory:
     # -- from the catalogue
 
     def hold(self, keyspace: GroupSpec) -> Replica:
-        """Begin to hold a keyspace of the catalogue."""
+        """Create and start the replica of a group in the catalogue."""
         number, view = keyspace.number, keyspace.view
-        # The log tells a node that joins later who votes, and one whose disk has lost it.
+        # A node that joins later, or has lost its data, learns the voters from the log.
         founds = view.epoch == 1 or self.has_stored(number)
         voters = tuple(sorted(keyspace.initial_nodes)) if founds else ()
         members = Members(voters=voters, known=self.directory.default.core.members.known)
@@ -132,7 +136,9 @@ class ReplicaFactory:
         return served
 
     def serve_here(self, served: Replica) -> None:
-        """Let the replica here serve this node's clients."""
+        """Route this node's clients to the local replica. A previous proxy finishes its requests in
+        flight.
+        """
         remote = self.directory.remotes.pop(served.number, None)
         self.directory.by_name[served.name.encode()] = served
         served.arriving = False
@@ -141,7 +147,7 @@ class ReplicaFactory:
             self.directory.departing[served.number] = remote
 
     def serve_elsewhere(self, keyspace: GroupSpec) -> None:
-        """Let the nodes that hold it serve this node's clients."""
+        """Route this node's clients to a proxy for the group."""
         number, directory = keyspace.number, self.directory
         remote, replica = directory.remotes.get(number), directory.replicas.get(number)
         if replica is not None:
@@ -159,7 +165,9 @@ class ReplicaFactory:
         remote.first = (keyspace.view if remote.viewed else keyspace).nodes[0]
 
     def lack(self, keyspace: GroupSpec) -> None:
-        """Refuse the keys of a group whose protocol this node does not have."""
+        """Install a handle that rejects all commands, for a group whose protocol is not installed on this
+        node.
+        """
         number, directory = keyspace.number, self.directory
         if number not in directory.lacking:
             lacking = directory.remotes[number] = UnsupportedProtocolGroup(
@@ -172,11 +180,13 @@ class ReplicaFactory:
         self.serve_elsewhere(keyspace)
 
     def _pin(self) -> None:
-        """No core is there to repeat its votes in new segments, so the old ones stay."""
+        """Keep old WAL segments while they hold records of an unsupported group, which cannot checkpoint its
+        votes.
+        """
         self.journal.pinned = not self.directory.lacking.keys().isdisjoint(self.journal.unclaimed())
 
     def drop(self, number: int) -> None:
-        """Hold or know a keyspace no more; what it stored goes."""
+        """Remove a group's replica and proxies, fail their pending commands, and erase its stored data."""
         directory = self.directory
         replica = directory.replicas.pop(number, None)
         for served in (directory.remotes.pop(number, None), directory.departing.pop(number, None), replica):
@@ -194,20 +204,23 @@ class ReplicaFactory:
     def changed(
         self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
     ) -> None:
-        """Others have keys now, see `KeyRouter.changed`."""
+        """Update the router's key ownership, and invalidate what depended on the previous owners."""
         if self.directory.changed(places, rest, ready, missing):
             self.clients.uncover()
             self.context.changes.invalidate_all()
 
-    # -- what the disk has
+    # -- stored data
 
     def has_stored(self, number: int) -> bool:
-        """Whether the disk has something of that keyspace."""
+        """Return whether the WAL or the storage engine has data of a group."""
         return number in self.journal.unclaimed() or self.engine.get(layout.meta_key(number)) is not None
 
     def clear_leftovers(self, numbers: range) -> None:
-        """Remove what the disk holds of keyspaces of these numbers that are no more: of one that was dropped
-        while this node was away, or shortly before it crashed. Only once the catalogue is known."""
+        """Erase the stored data of the groups in `numbers` that no longer exist.
+
+        Such a group was dropped while this node was down, or just before it crashed. Call this only once the
+        catalogue is up to date.
+        """
         left = {number for number in self.journal.unclaimed() if number in numbers}
         place, end = numbers.start, layout.group_start(numbers.stop)
         while place < numbers.stop:
@@ -222,7 +235,7 @@ class ReplicaFactory:
             self.context.note("leftover of a keyspace removed", number=number)
             self.jobs.erase(KeyedStore(number, self.engine).erase, partial(self.journal.forget, number))
 
-    # -- building
+    # -- construction
 
     def _log(
         self,
@@ -234,7 +247,7 @@ class ReplicaFactory:
     ) -> LogReplica:
         context = self.context
         answers_for = (context.node, context.incarnation)
-        dormant = self.config.charters_only  # What the disk has of it may be what a node fails on.
+        dormant = self.config.charters_only  # Ignore the stored data, which may be what makes the node fail.
         engine = MemoryEngine() if dormant else self.engine
         machine = StateMachine(number, engine, self.limits, answers_for, context.changes, ordered)
         machine.format_1_until = self.journal.format_1_until(number)

@@ -1,5 +1,4 @@
-"""Numbers for commands that other nodes carry out: so they can be sent again where nobody knows what became
-of them, as a client can send a `CLIENT ONCE`."""
+"""Makes proxied writes safe to retry by wrapping them in `CLIENT ONCE`, so that the log deduplicates them."""
 
 from __future__ import annotations
 
@@ -16,26 +15,31 @@ from comity.store.commands import two_phase
 
 FORGOTTEN = b"-" + UNKNOWN_CLIENT + b"\r\n"
 IDEMPOTENT = frozenset(command.name for command in two_phase.COMMANDS)
-"""Commands of nodes that may be sent as often as one likes."""
+"""The internal commands that are safe to send repeatedly."""
 OURS = frozenset({"script", "internal"})
-"""Commands that no client can number."""
+"""The flags of the commands that cannot be wrapped in CLIENT ONCE."""
 NOT_DONE = (b"-TRYAGAIN", b"-CLUSTERDOWN", b"-LOADING", b"-MISCONF", b"-OOM", b"-NOPERM", b"-NOAUTH")
-"""Refusals of a node: its log has not heard of the command."""
+"""The prefixes of the errors with which a node rejects a command before it reaches the log."""
 BY_A_NODE = b"node:"
-"""So begin the names that nodes give."""
+"""The prefix of the client IDs that nodes generate."""
 MOST = 16
-"""Of longer runs it is told what is not known: to number each command would cost too much."""
+"""The maximum number of writes in a batch that is wrapped. Larger batches would cost too much, and are not
+retried.
+"""
 
 
 def was_sent(args: list[bytes]) -> bool:
-    """Whether a node has given this command a name, and has sent it to others."""
+    """Return whether a node has wrapped this command in CLIENT ONCE in order to proxy it."""
     return args[0] == b"CLIENT" and len(args) > 4 and args[2].startswith(BY_A_NODE)
 
 
 class InflightRequest(msgspec.Struct, eq=False):
-    """A run that another node was given. commands: as they were sent. names: given to them. repeatable:
-    whether it does no harm to send them again; repeated: whether that was done. choosy: whether another node
-    could carry them out."""
+    """A batch that was proxied to the node `target`.
+
+    `commands` are as sent, and `names` are the (client ID, sequence) pairs that wrap them. `repeatable` says
+    that a retry is safe, and `repeated` that there has been one. `choosy` says that another replica is
+    available, so the target may decline if it lags.
+    """
 
     run: CommandGroup
     target: int
@@ -47,8 +51,10 @@ class InflightRequest(msgspec.Struct, eq=False):
     trace: ActiveSpan | None = None
 
     def certain(self, replies: list[bytes]) -> list[bytes]:
-        """What is known by these answers. A node that refuses a write tells of itself: where another one was
-        given it before, that may have done it."""
+        """Return the replies, with rejected writes changed to indeterminate if the request was retried.
+
+        A rejection covers only the last attempt. An earlier attempt may have been executed.
+        """
         if not self.repeated or len(replies) != len(self.run.looked):
             return replies
         return [
@@ -58,17 +64,17 @@ class InflightRequest(msgspec.Struct, eq=False):
 
 
 class ProxyRequestIds:
-    """Names under which the commands of one node's clients are known to the logs of others."""
+    """The pool of client IDs under which this node proxies writes."""
 
     def __init__(self, context: NodeContext) -> None:
         self.context = context
         self._secret = context.draw(8).hex().encode()
         self._free: list[tuple[int, int]] = []
-        """Names, and how often each was used."""
+        """The unused client IDs, each with its last sequence number."""
         self._made = 0
 
     def ask(self, run: CommandGroup, target: int, logged: bool) -> InflightRequest:
-        """A run as it is sent. logged: whether there is a log that knows such names."""
+        """Build the request for a batch. Its writes are wrapped in CLIENT ONCE if the group has a log."""
         kinds = [route.kind for route, _, _ in run.looked if OURS.isdisjoint(route.command.flags)]
         if len(kinds) != len(run.commands) or run.connection.importing:
             return InflightRequest(run, target, run.commands, repeatable=run.commands[0][0] in IDEMPOTENT)
@@ -91,8 +97,11 @@ class ProxyRequestIds:
         return [b"CLIENT", b"ONCE", client, b"%d" % (used + 1), *args]
 
     def answered(self, asked: InflightRequest, replies: list[bytes]) -> bool:
-        """Let its names be used again, where nothing of it can still be under way. Whether it was done: a log
-        forgets names that it has not heard for long, and then does nothing."""
+        """Return the request's client IDs to the pool, unless one of its attempts may still be in flight.
+
+        Return False if the log had expired an ID and so executed nothing. The batch must then be sent with
+        new IDs.
+        """
         if asked.repeated or not asked.names:
             return True
         if replies == [FORGOTTEN]:
@@ -103,7 +112,8 @@ class ProxyRequestIds:
         looked = zip(asked.run.looked, replies, strict=False)
         answers = [reply for (route, _, _), reply in looked if route.kind == LOG]
         for (name, used), reply in zip(asked.names, answers, strict=False):
-            # Each name that is given up stays in the log's memory of clients, which is not for these alone.
+            # Reuse IDs where possible: each abandoned one takes up space in the log's shared table of
+            # clients.
             known = used > 1 or not reply.startswith(NOT_DONE)
             if known and not reply.startswith(b"-INDETERMINATE"):
                 self._free.append((name, used))

@@ -1,4 +1,6 @@
-"""The peers of a node: with whom it links, who is listened to, and what arrives from them."""
+"""The other nodes: which to connect to, whose handshakes to accept, and delivery of their protocol
+messages.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +23,10 @@ from comity.replica import Contradiction, Member, NodeId
 INTRODUCED_PEERS = 128
 REFUSAL_FRESH_NS = 5_000_000_000
 LOST_STATE = "is back with an empty data directory"
-"""Follows the node's number in a refusal. The refused node recognizes these words."""
+"""The text after the node ID in a handshake rejection. The rejected node recognizes these words."""
 
 MOST_EARLY, EARLY_BYTES = 1000, 4096
-"""So many messages, and none that is larger, are kept for groups that this node does not know yet."""
+"""The maximum number and size of the messages buffered for groups that this node does not know yet."""
 
 
 class PeerListener(Protocol):
@@ -45,7 +47,7 @@ class PeerListener(Protocol):
 
 @dataclass(eq=False)
 class Peers:
-    """All other nodes, as far as this one knows them."""
+    """The node's knowledge of the other nodes and of its connections to them."""
 
     context: NodeContext
     config: HostConfig
@@ -58,63 +60,69 @@ class Peers:
 
     def __post_init__(self) -> None:
         self.read: dict[int, Formats] = {self.context.node: self.config.formats}
-        """Which formats each node reads that has dialled, and this one."""
+        """The cluster versions that each node supports, for this node and each peer that has sent a
+        handshake.
+        """
         self.links: dict[int, str] = {}
-        """With whom to keep a link, and where."""
+        """The address of each peer to which the I/O driver should keep a connection."""
         self.links_changed = False
         self.newest = 0
-        """The newest group that this node knows of."""
+        """The highest group number that this node knows."""
         self.early: list[tuple[NodeId, int, bytes]] = []
-        """What peers have said in newer ones."""
+        """The buffered protocol messages for groups above `newest`."""
         self.since_ns: dict[int, int] = {}
-        """Since when each link works."""
+        """The time at which the connection to each peer came up."""
         self.up: set[int] = set()
-        """To whom frames can leave."""
+        """The peers to which this node has a working connection."""
         self.quorum = False
-        """Whether a majority of those who vote in the control group can be reached, this node counted."""
+        """Whether a majority of the metadata group's voters is reachable, counting this node."""
         self.heard_ns: dict[int, int] = {}
-        """When each peer's last frame came."""
+        """The time at which the last frame from each peer arrived."""
         self.silent: set[int] = set()
-        """Peers that give no sign of life, see `Liveness`."""
+        """The peers whose heartbeats have stopped, see `NodeHeartbeats`."""
         self.contradicted = ""
-        """How a peer last contradicted what is committed here: one of the two is broken."""
+        """The last report of a peer contradicting this node's committed entries. One of the two nodes is
+        faulty.
+        """
         self._introduced: dict[int, str] = {}
         self._lives: dict[int, tuple[int, str]] = {}
-        """With what incarnation and data directory each peer has dialled last."""
+        """The incarnation and the data directory name in each peer's last handshake."""
         self._invitations: dict[int, str] = {}
-        """The invitation in each peer's last accepted hello."""
+        """The join token in each peer's last accepted handshake."""
         self.rejected: dict[int, str] = {}
-        """Peers whose hello was accepted but fails against a newer catalogue, each with the reason. Their
-        frames are dropped until they send an acceptable hello."""
+        """The peers whose accepted handshake is invalid under a newer catalogue, each with the reason. Their
+        frames are dropped until they send a valid handshake.
+        """
         self.lost_state = ""
         """A peer's report that this node has lost its state. The node then ignores all peers until it is
         restarted, so that it cannot form a quorum with members that have no record of it."""
         self._counted: set[int] = set()
-        """Nodes that are members, or have been: their votes and acknowledgements were counted."""
+        """The current and former members. Their votes and acknowledgements have been counted."""
         self.forgetful: dict[int, str] = {}
-        """Why nodes that have dialled are not listened to, for they have lost what they had."""
+        """The rejection message for each peer that has come back without its data."""
         self._refusals: dict[int, tuple[int, str]] = {}
-        """When a peer last refused this node's link, and why."""
+        """The time and the reason of each peer's last rejection of this node's handshake."""
         self.members: frozenset[int] = frozenset()
-        """Of the control group, as far as this node has applied its log."""
+        """The current members of the metadata group, according to this node's replica."""
         self._shared: dict[int, int] = {}
-        """How many labels each node has in common with this one."""
+        """The number of location labels that each node has in common with this one."""
         self._removed_by = 0
-        """How far a member has applied the control group's log that does not find this node in it."""
+        """The applied index of a member that has reported this node as removed from the cluster."""
 
     def place(self, machines: Mapping[int, Machine]) -> None:
-        """Other nodes run here, as far as they tell."""
+        """Record the location of each node, for `nearest`."""
         here = self.config.machine
         self._shared = {node: shared_labels(here, machine) for node, machine in machines.items()}
 
     def nearest(self, nodes: Sequence[int]) -> list[int]:
-        """Those of some nodes that share most labels with this one: all, where none shares any."""
+        """Return the nodes among `nodes` that share the most location labels with this one."""
         near = [self._shared.get(node, 0) for node in nodes]
         return [node for node, count in zip(nodes, near, strict=True) if count == max(near)]
 
     def link_up(self, peer: NodeId, formats: Formats | None = None) -> None:
-        """Frames to this peer can leave again. formats: which it reads; it may have changed its version since
-        it last dialled."""
+        """Handle a new outgoing connection. `formats` updates the peer's supported cluster versions, which an
+        upgrade may have changed since its last handshake.
+        """
         if formats is not None and peer in self.read:
             self.read[peer] = formats
         if peer not in self.up:
@@ -135,12 +143,11 @@ class Peers:
         formats: Formats = UNANNOUNCED,
         invitation: str = "",
     ) -> str:
-        """A peer of this cluster dialled and said where it can be reached, how often it was started, what
-        its data directory is called, and which formats it reads. Why it is not listened to, "" where it is.
+        """Check and record a peer's handshake. Return the reason for rejecting it, or "" to accept it.
 
-        A node that was away while the membership changed may not know who leads now; it could
-        hear the leader and never answer. A node that comes back with another directory has lost what it
-        had acknowledged and voted for: to count what it says from now on would undo what was decided.
+        The peer's address is recorded because a node that missed a membership change could otherwise receive
+        from the new leader but never reply. A node that returns with a different data directory is rejected:
+        it has lost its votes and acknowledged writes, so counting it again could undo committed decisions.
         """
         if (objection := self.check_join_token(peer, directory, invitation)) and not self._chartered(peer):
             return objection
@@ -163,8 +170,10 @@ class Peers:
         return self.unreadable(peer, formats)
 
     def _chartered(self, peer: NodeId) -> bool:
-        """Whether the peer shares a Byzantine keyspace with this node. The control group may lie, so the
-        catalogue must not be able to cut the link to such a peer."""
+        """Return whether the peer shares a Byzantine keyspace with this node.
+
+        The metadata group is not trusted there, so the catalogue must not be able to disconnect such a peer.
+        """
         return any(served.core.members.member(peer) for served in self.directory.chartered.values())
 
     def _record_directory(self, peer: NodeId, directory: str) -> None:
@@ -196,8 +205,11 @@ class Peers:
                 self.rejected[peer] = objection
 
     def _uninvited(self, peer: NodeId, directory: str) -> str:
-        """Why a connected peer may not join; "" if it may. Voters and the leader have joined already: a node
-        that replays an old catalogue must not reject them."""
+        """Return why a connected peer may not join, or "" if it may.
+
+        Voters and the leader have joined already, so a node that replays an old catalogue must not reject
+        them.
+        """
         core = self.directory.default.core
         if peer == core.leader or peer in core.members.voters or self._chartered(peer):
             return ""
@@ -205,28 +217,32 @@ class Peers:
 
     @property
     def own_formats(self) -> Formats:
-        """The formats that this node names in its hello."""
+        """The cluster versions that this node announces in its handshake."""
         own = self.config.formats
         return Formats(UNNUMBERED, own.newest) if self.jobs.journal.unnumbered else own
 
     def unreadable(self, peer: NodeId, formats: Formats) -> str:
-        """Why a peer that reads these cannot read what this node sends; "" where it can."""
+        """Return why a peer that supports `formats` cannot understand this node, or "" if it can."""
         return formats.unsupported_reason(self.context.format, "the cluster", f"node {peer}")
 
     def format_changed(self) -> None:
-        """End the links to nodes that cannot read the new one; they hear why when they dial. They are no
-        members, for the cluster has waited for those."""
+        """Disconnect the non-members that do not support the new cluster version.
+
+        They learn the reason at their next handshake. All members support it, because the upgrade waited for
+        them.
+        """
         for node, formats in self.read.items():
             if node not in self.members and self.unreadable(node, formats) and self.links.pop(node, ""):
                 self.links_changed = True
 
     def objection(self, peer: NodeId, incarnation: int, directory: str) -> str:
-        """Why a peer that was started so often, with that data directory, is not listened to; "" where it
-        is."""
+        """Return a rejection if a peer has come back with a different or an outdated data
+        directory, else "".
+        """
         recorded = self.jobs.journal.directories.get(peer, "")
         lives, last = self._lives.get(peer, (0, ""))
         replaced = directory and recorded and directory != recorded
-        # The starts of a wrong directory that was once accepted say nothing about the recorded one.
+        # The incarnations of a wrong directory that was once accepted say nothing about the recorded one.
         stale = incarnation < lives and peer in self._counted and (not recorded or last in ("", recorded))
         if not (replaced or stale):
             return ""
@@ -237,14 +253,16 @@ class Peers:
         )
 
     def refused(self, peer: NodeId, reason: str) -> None:
-        """A peer does not listen to this node, and says why. It is dialled again, and will say it again."""
+        """Record that a peer has rejected this node's handshake. The I/O driver keeps retrying."""
         self._refusals[peer] = (self.context.now_ns, reason)
         empty = self.config.directory and not self.directory.default.machine.applied
         if empty and reason.startswith(f"node {self.context.node} {LOST_STATE}"):
             self.lost_state = f"node {peer} rejected this node: {reason}"
 
     def link_down(self, peer: NodeId, refused: bool) -> None:
-        """The link to this peer is gone; refused: its port is closed, so its process is gone."""
+        """Handle a lost connection. `refused` means that the peer's port is closed, so its process has
+        exited.
+        """
         if peer in self.up:
             self.up.discard(peer)
             self.context.metrics.peers_lost += 1
@@ -258,7 +276,7 @@ class Peers:
                 self.scheduler.on_input(served)
 
     def _count_voters(self) -> None:
-        """Say so when too few of the control group's voters can be reached, and when enough are back."""
+        """Update `quorum`, and log an event when it changes."""
         voters = self.directory.default.core.members.voters
         missing = [node for node in voters if node not in self.up and node != self.context.node]
         quorum = 2 * len(missing) < len(voters)
@@ -272,10 +290,10 @@ class Peers:
             self.context.note("quorum lost", voters=list(voters), missing=missing)
 
     def members_changed(self) -> None:
-        """Some group's membership may have changed, and with it whom to link with."""
+        """Recompute the peers to connect to, after the membership of a group may have changed."""
         links: dict[int, str] = dict(self._introduced)
         for served in (*self.directory.logs(), *self.directory.chartered.values()):
-            for member in served.known():  # A charter has the last word.
+            for member in served.known():  # An address in a charter takes precedence.
                 if member.node != self.context.node and member.peer:
                     links[member.node] = member.peer
         for member in self.config.members:
@@ -293,7 +311,7 @@ class Peers:
         self.listener.on_members_changed()
 
     def member(self, node: NodeId) -> Member | None:
-        """The addresses of a node, None where they are not known."""
+        """Return the addresses of a node, or None if they are not known."""
         for served in self.directory.logs():
             for found in served.known():
                 if found.node == node:
@@ -301,7 +319,7 @@ class Peers:
         return next((member for member in self.config.members if member.node == node), None)
 
     def addresses(self) -> dict[int, dict[str, str]]:
-        """Where the members of this cluster are reached, and this node's admin port, for people and tools."""
+        """Return the addresses of all members, and this node's admin address, for status reports."""
         found = {
             member.node: {"redis": member.redis, "peer": member.peer}
             for member in self.directory.default.known()
@@ -310,7 +328,7 @@ class Peers:
         return dict(sorted(found.items()))
 
     def hear_early(self, newest: int) -> None:
-        """Newer groups are known now: take what peers have said there already."""
+        """Deliver the buffered messages, now that this node knows the groups up to `newest`."""
         self.newest = newest
         early, self.early = self.early, []
         for peer, number, body in early:
@@ -333,7 +351,7 @@ class Peers:
             self.early.append((peer, number, bytes(body)))
             return True
         if served is None or (served.keyed and self.jobs.behind):
-            # Nobody waits for what cannot be written: a message lost is asked for again.
+            # Dropping is backpressure while the disk is behind. The sender retries.
             return False
         message = served.protocol.codec.decode(body)
         if not number and self.members and peer not in self.members:
@@ -355,7 +373,7 @@ class Peers:
         return True
 
     def _tell_stranger(self, peer: NodeId) -> None:
-        """A node that was away when it was removed does not know, and would campaign for ever."""
+        """Tell a node that it was removed. If it missed its removal, it would otherwise campaign forever."""
         stranger = messages.NotAMember(self.directory.default.machine.applied)
         self.context.send(peer, 0, messages.KIND_STRANGER, messages.encode(stranger))
 
@@ -368,24 +386,28 @@ class Peers:
                 self.context.note("this node was removed from the cluster", said_by=peer)
             self._removed_by = index
 
-    # -- what the turn and people ask
+    # -- queries
 
     def take_links(self) -> dict[int, str]:
-        """The links to keep from now on."""
+        """Return the peers to stay connected to, and clear `links_changed`."""
         self.links_changed = False
         return dict(self.links)
 
     @property
     def removed(self) -> bool:
-        """Whether this node is no member any more, by its own log or by what a member says of a later one.
-        That counts only while no leader is heard of: it would make this node a member again."""
+        """Whether this node has been removed from the cluster, by its own log or by a member with a newer
+        one.
+
+        A member's report counts only while no leader is known, because a leader may have added this node
+        again.
+        """
         default = self.directory.default
         if self.members and self.context.node not in self.members:
             return True
         return not default.core.leader and self._removed_by > default.machine.applied
 
     def refusal(self) -> str:
-        """Which peer does not listen to this node now, and why; "" for none."""
+        """Return a recent rejection of this node by a peer, or "" if there is none."""
         for peer, (at_ns, reason) in sorted(self._refusals.items()):
             if self.context.now_ns - at_ns < REFUSAL_FRESH_NS:
                 return f"node {peer} rejected this node: {reason}"

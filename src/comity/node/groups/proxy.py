@@ -1,8 +1,8 @@
-"""A keyspace that other nodes hold: its commands are carried out there, and the answers brought back.
+"""Proxies commands to a group that is replicated on other nodes.
 
-A run of one connection's commands is one request to one node; a connection waits for its answer before it
-goes on, so order is kept. Where that node is gone another is asked, if it does no harm to carry them out
-twice: reads, and what a log knows by its number. Of all else it is unknown then whether it was carried out.
+Each batch from one connection is one request to one replica. The connection waits for the replies before it
+continues, which preserves its order. If the replica is lost, the request is retried on another only if that
+is safe: for reads, and for writes that a log can deduplicate. Any other request is reported as indeterminate.
 """
 
 from __future__ import annotations
@@ -23,15 +23,17 @@ from comity.node.runtime.errors import BEHIND, INDETERMINATE, MOVED, NO_QUORUM, 
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, SESSION, KeyedProtocol, View
 
 NEW_NS = 1_000_000_000
-"""Who was started so lately is asked last: it may have to learn what it has missed."""
+"""A replica whose connection is younger than this is avoided, because it may still be catching up."""
 BEHIND_NS = 100_000_000
-"""Who has much to catch up with is not asked for so long, where others are there."""
+"""How long a replica is avoided after it has reported that it lags."""
 GRACE_NS = 200_000_000
-"""The holder gives up first, and knows more of what became of it."""
+"""The extra time before a request times out here. The replica times out first, and knows more about the
+outcome.
+"""
 
 
 class GroupProxy(RemoteGroup):
-    """The requests of this node's clients to a keyspace held elsewhere."""
+    """Sends this node's client commands to the replicas of one remote group."""
 
     choosy = True
 
@@ -50,27 +52,30 @@ class GroupProxy(RemoteGroup):
         self.peers = peers
         self.holders: tuple[int, ...] = ()
         self.requests: dict[int, InflightRequest] = {}
-        """The runs that are under way, in the order they came."""
+        """The requests in flight, by request ID, oldest first."""
         self.numbering = ProxyRequestIds(context)
         self.waiting_bytes = 0
         self._epoch = 0
         self._behind_ns: dict[int, int] = {}
-        """When a holder said last that it had much to catch up with."""
+        """The time at which each replica last reported that it lags."""
 
     def adopt(self, view: View) -> None:
-        """Other nodes hold it now."""
         self._epoch = view.epoch
         self.holders = view.nodes
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
-        """Positions in a log are compared; the protocol joins all others, where it can without a core."""
+        """Merge two session tokens. Log positions are compared; other tokens need the protocol's
+        `join_tokens`.
+        """
         join = self.protocol.join_tokens if isinstance(self.protocol, KeyedProtocol) else max
         return join(first, second) if join and first and second else second or first
 
     # -- commands
 
     def suits(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
-        """Note a command that is to join a run, as far as one frame has room: the holder judges the rest."""
+        """Add a command to a batch while the batch fits in one frame. The replica does all other
+        validation.
+        """
         size = sum(map(len, args))
         if run.makes and (
             run.makes + size > self.context.bounds.frame_bytes or len(run.commands) >= RUN_COMMANDS
@@ -83,7 +88,7 @@ class GroupProxy(RemoteGroup):
         return None
 
     def take(self, run: CommandGroup) -> None:
-        """Have a holder carry out a run of commands."""
+        """Send a batch of commands to a replica."""
         connection = run.connection
         connection.arrived()
         connection.begin(LOG, self.number, run.count)
@@ -92,14 +97,14 @@ class GroupProxy(RemoteGroup):
         asked = self.numbering.ask(run, 0, self.logged)
         asked.repeated = bool(connection.given) and any(map(connection.was_given, run.commands))
         self._ask(asked)
-        self.moment = PAST  # It may be the last one that there is room for.
+        self.moment = PAST  # This request may fill the queue, so make admission check again.
 
     def _ask(self, asked: InflightRequest) -> None:
-        """Send a run to whoever is the best to carry it out."""
+        """Send a request to the most suitable replica."""
         context, run, connection = self.context, asked.run, asked.run.connection
         level = run.level
         if level == EVENTUAL and any(number == self.number for number, _ in connection.watches):
-            level = SESSION  # What is read after WATCH is not older than what is watched, whoever answers.
+            level = SESSION  # A read after WATCH must not be older than the watched version, on any replica.
         able = self._able()
         asked.target, asked.choosy = self._target(able, run, level), len(able) > 1
         request = context.request()
@@ -125,7 +130,9 @@ class GroupProxy(RemoteGroup):
         context.stirred[self.key] = None
 
     def peer_lost(self, peer: int, gone: bool) -> None:
-        """What a node was given may never be answered: another is asked, where that does no harm."""
+        """Retry the requests to a lost peer if that is safe. Otherwise fail them if its process has
+        exited.
+        """
         for request in [request for request, asked in self.requests.items() if asked.target == peer]:
             asked = self.requests[request]
             if not asked.repeatable or not self.peers.up.intersection(self.holders):
@@ -138,7 +145,7 @@ class GroupProxy(RemoteGroup):
         self._in_order()
 
     def _over(self, request: int, failed: str = "") -> InflightRequest:
-        """Nothing is heard of a request any more."""
+        """Stop tracking a request, end its span, and return it."""
         asked = self.requests.pop(request)
         if asked.trace is not None:
             self.context.spans.end(asked.trace, failed)
@@ -146,11 +153,11 @@ class GroupProxy(RemoteGroup):
         return asked
 
     def _in_order(self) -> None:
-        """What was asked again came earlier than what is under way behind which it stands now."""
+        """Restore the arrival order of `requests` after a retry has added an old request at the end."""
         self.requests = dict(sorted(self.requests.items(), key=lambda each: each[1].run.arrived_ns))
 
     def _able(self) -> Sequence[int]:
-        """The holders that can be expected to answer soon; any where none can."""
+        """Return the replicas that are likely to answer soon, falling back to less likely ones."""
         peers, now = self.peers, self.context.now_ns
         linked: Sequence[int] = self.holders
         if not (peers.up.issuperset(linked) and peers.members.issuperset(linked)):
@@ -163,15 +170,20 @@ class GroupProxy(RemoteGroup):
         return [node for node in linked if node not in late] or linked[:1]
 
     def _target(self, able: Sequence[int], run: CommandGroup, level: str) -> int:
-        """Who is asked: the leader where it has to decide, else one of those that are nearest. Each of these
-        is as good for a session: that shows what it has seen, and the holder waits until it has as much."""
+        """Choose the leader for writes and linearizable reads of a log, and otherwise one of the nearest
+        replicas.
+
+        Any replica can serve a session, because it waits until it has caught up with the session's token.
+        """
         if self.logged and self.first in able and (run.mode != READ or level == LINEARIZABLE):
             return self.first
         near = self.peers.nearest(able)
         return near[run.connection.number % len(near)]
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
-        """The holder's answers. What was asked before this node started anew has the same numbers."""
+        """Handle a replica's replies. Replies to an earlier incarnation, which used the same IDs, are
+        ignored.
+        """
         if kind != messages.KIND_RELAYED:
             return False
         relayed = messages.decode(messages.Relayed, body)
@@ -196,7 +208,7 @@ class GroupProxy(RemoteGroup):
         if relayed.token:
             run.connection.tokens[self.number] = relayed.token
         if replies[-1] == MOVED and run.finish is None:
-            # The holder knows more than this node, or less: soon both will know the same.
+            # The two nodes have different catalogue versions. Hold the commands until they agree.
             done = replies.index(MOVED)
             commands = asked.commands if asked.repeated else run.commands
             if asked.repeated:
@@ -208,37 +220,32 @@ class GroupProxy(RemoteGroup):
         return True
 
     def refusal(self) -> bytes | None:
-        """Too much waits already."""
+        """Reject commands while too many requests or bytes are in flight."""
         bounds = self.context.bounds
         many = len(self.requests) >= bounds.commands_waiting or self.waiting_bytes >= bounds.waiting_bytes
         return OVERLOADED if many else None
 
-    # -- time
+    # -- timers
 
     def oldest_ns(self) -> int:
-        """When the first request under way arrived."""
         return next(iter(self.requests.values())).run.arrived_ns if self.requests else NEVER
 
     def deadline_ns(self) -> int:
-        """When the first request is given up."""
         if not self.requests:
             return NEVER
         return self.oldest_ns() + self.context.bounds.request_deadline_ns + GRACE_NS
 
     def wake(self, now_ns: int) -> None:
-        """Give up on what was not answered."""
+        """Time out the requests that are past their deadline."""
         limit_ns = now_ns - self.context.bounds.request_deadline_ns - GRACE_NS
         while self.oldest_ns() <= limit_ns:
             self._give_up(next(iter(self.requests)))
 
     def depart(self) -> None:
-        """A replica here serves the keyspace again: what is under way is answered still, and nothing joins
-        it."""
         for asked in self.requests.values():
             asked.run.connection.served = NOBODY
 
     def give_up(self) -> None:
-        """The keyspace is no more."""
         for request in list(self.requests):
             self._give_up(request)
 
@@ -247,15 +254,13 @@ class GroupProxy(RemoteGroup):
         self.waiting_bytes -= run.size
         self.clients.deliver_error([run], INDETERMINATE if run.mode == LOG else NO_QUORUM)
 
-    # -- looking inside
+    # -- introspection
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is under way."""
         return not self.requests
 
     def status(self) -> dict[str, Any]:
-        """For /status."""
         return {
             "protocol": self.protocol.name,
             "held": False,

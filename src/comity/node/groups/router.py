@@ -1,4 +1,4 @@
-"""Which keyspace a key belongs to, and who serves it: a replica on this node, or other nodes."""
+"""Maps keys and commands to the groups that serve them: local replicas, or proxies to other nodes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ STARTING = "LOADING this node has not loaded the list of keyspaces yet"
 
 
 class KeyRouter:
-    """All groups that one node knows, and who has which keys."""
+    """The registry of this node's groups, and the current owner of each key."""
 
     def __init__(self, context: NodeContext, protocol: AnyProtocol) -> None:
         """Create a router without groups. `protocol` is that of the metadata group."""
@@ -44,25 +44,29 @@ class KeyRouter:
         self.held: GroupHandle = MigratingGroup(context, held, "?", protocol)
         """The placeholder for keys that are frozen for a migration."""
         self.replicas: dict[int, Replica] = {}
-        """Groups that this node holds a replica of, by number."""
+        """The local replicas, by group number."""
         self.lacking: dict[int, str] = {}
-        """Groups whose protocol this node does not have, each with a sentence that says so."""
+        """An error message for each group whose protocol is not installed on this node."""
         self.remotes: dict[int, RemoteGroup] = {}
-        """Groups that other nodes serve, by number. This node may still hold a replica from before."""
+        """The proxies, by group number. The node may also have a replica of such a group that does not serve
+        clients.
+        """
         self.departing: dict[int, RemoteGroup] = {}
-        """Groups that are served here again, and whose commands from before other nodes still answer."""
+        """Former proxies that still have requests in flight, although a local replica serves the
+        group now.
+        """
         self.by_name: dict[bytes, Replica | RemoteGroup] = {}
-        """The replica, or the other nodes, that serve a group for this node's clients."""
+        """The replica or proxy that serves each group for this node's clients, by group name."""
         self.places: dict[bytes, GroupHandle] = {}
-        """Who has the keys of each keyspace beside `default`."""
+        """The owner of each keyspace other than `default`, by keyspace name."""
         self.chartered: dict[bytes, ByzantineReplicaBase] = {}
-        """Keyspaces in which the control group has no say, by name."""
+        """The Byzantine keyspaces, by name. The metadata group has no authority over them."""
         self.rest: GroupHandle = self.unknown
-        """Who has those of `default`."""
+        """The owner of the `default` keyspace."""
         self.only: GroupHandle | None = None
-        """Who has all keys, where that is one group: then nobody has to look at keys."""
+        """The group that owns all keys, if there is just one. Routing then need not look at keys."""
         self.leaving: Collection[int] = ()
-        """Groups that may still hold keys which others have now."""
+        """The groups that may still store keys that a migration has given to other groups."""
         self.ready = False
         self._missing: Collection[bytes] = ()
 
@@ -75,7 +79,7 @@ class KeyRouter:
         return replica
 
     def hold(self, served: Replica) -> None:
-        """Begin to hold a replica, and let it serve this node's clients."""
+        """Register a local replica, and make it the handle for its name."""
         self.replicas[served.number] = served
         self.by_name[served.name.encode()] = served
         if not served.number:
@@ -84,8 +88,11 @@ class KeyRouter:
     def changed(
         self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
     ) -> bool:
-        """Others may have keys now; whether they do. places, rest: who. ready: whether this node knows all
-        there are; missing: names of keyspaces that are yet to be created."""
+        """Update the owners of keys, and return whether they have changed.
+
+        `ready` is true once the catalogue is up to date. `missing` names the configured keyspaces that have
+        not been created yet.
+        """
         same = (places, rest, ready) == (self.places, self.rest, self.ready)
         self.places, self.rest = places, rest
         self.ready, self._missing = ready, missing
@@ -94,43 +101,46 @@ class KeyRouter:
         return not same
 
     def retreat(self) -> None:
-        """Run chartered keyspaces, and no others."""
+        """Forget all replicas except those of Byzantine keyspaces."""
         self.replicas.clear()
         self.replicas.update({served.number: served for served in self.chartered.values()})
 
     def hand_over(self) -> None:
-        """Give leadership of every group to whoever can take it."""
+        """Transfer the leadership of every group that this node leads, where that is possible."""
         for log in self.logs():
             log.hand_over()
 
-    # -- who serves what
+    # -- lookups
 
     def logs(self) -> list[LogReplicaBase]:
         """Return the local replicas of all log-replicated groups."""
         return [replica for replica in self.replicas.values() if replica.logged]
 
     def everyone(self) -> tuple[ActiveGroup, ...]:
-        """Everything that this node's clients may wait for."""
+        """Return all replicas and proxies, including former proxies that still have requests in flight."""
         return (*self.replicas.values(), *self.remotes.values(), *self.departing.values())
 
     def planned(self, key: int) -> ActiveGroup | None:
-        """The group that turns and deadlines are planned for under this key; None where it is gone."""
+        """Return the replica or proxy with this scheduling key, or None if it has been removed."""
         if key < REMOTE:
             return self.replicas.get(key)
         return self.remotes.get(key - REMOTE) or self.departing.get(key - REMOTE)
 
     def known_as(self, number: int) -> list[Replica | RemoteGroup]:
-        """All that may be waited for in a group."""
+        """Return the replica and the proxies that this node has for one group."""
         found = (self.replicas.get(number), self.remotes.get(number), self.departing.get(number))
         return [served for served in found if served is not None]
 
     def serving(self, number: int) -> GroupHandle:
-        """The group with this number, as it serves this node's clients."""
+        """Return the handle that serves a group for this node's clients, or the `unknown` placeholder."""
         return self.remotes.get(number) or self.replicas.get(number) or self.unknown
 
     def of_key(self, key: bytes) -> GroupHandle:
-        """Who has a key: it is of the keyspace named before its first colon where there is one, else of the
-        default."""
+        """Return the group that owns a key.
+
+        The text before the first colon selects the keyspace. If there is no such keyspace, the key is in
+        `default`.
+        """
         name, colon, _ = key.partition(b":")
         if colon:
             found = self.places.get(name)
@@ -141,11 +151,11 @@ class KeyRouter:
         return self.rest.of(key)
 
     def of_command(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
-        """Who has all keys of a command."""
+        """Return the group that owns all keys of a command, or a placeholder if there is no such group."""
         if self.only is not None:
             return self.only
         if route.only_first:
-            # Of OBJECT, only its HELP has none.
+            # OBJECT HELP has no key, unlike the other subcommands of OBJECT.
             return self.of_key(args[route.first_key]) if len(args) > route.first_key else self.rest.of(b"")
         if not route.first_key:
             return self.of_all(self.about(route, args)) if route.everywhere else self.rest.of(b"")
@@ -158,21 +168,28 @@ class KeyRouter:
         return self.of_key(key).weight(key)
 
     def between(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
-        """(who, from where, up to where) of the keys from one up to another, in the keyspace of the first."""
+        """Split a key range in the keyspace of `start` by owner, and return (group, start, end) for each
+        part.
+        """
         name, colon, _ = start.partition(b":")
         if colon and name not in self.places and (not self.ready or name in self._missing):
             return self.unknown.between(start, end)
         return (self.places.get(name, self.rest) if colon else self.rest).between(start, end)
 
     def within(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
-        """Who has all keys of a command of a transaction: there one about all keys is about `default`."""
+        """Route a command inside a transaction, where a command on all keys covers only the `default`
+        keyspace.
+        """
         if route.everywhere and (route.name not in LISTING or keyspace_of(args) is None):
             return self.of_all(self.rest.groups)
         return self.of_command(route, args)
 
     def about(self, route: CommandInfo, args: list[bytes]) -> Sequence[GroupHandle]:
-        """The groups that a command without a key concerns: those of the keyspace that its pattern names, or
-        all. What deletes all keys deletes those of `default`: applications do that to empty a cache."""
+        """Return the groups that a command without a key covers.
+
+        A listing whose pattern names a keyspace covers that keyspace. Other reads cover all keyspaces. Writes
+        such as FLUSHALL cover only `default`, because applications use them to empty a cache.
+        """
         name = keyspace_of(args) if route.name in LISTING else None
         if name is None:
             return self.groups() if route.kind == READ else self.rest.groups
@@ -181,18 +198,21 @@ class KeyRouter:
         return self.places.get(name, self.rest).groups
 
     def groups(self) -> Sequence[GroupHandle]:
-        """Everybody who has keys."""
+        """Return all groups that own keys."""
         if not self.ready:
             return (self.unknown,)
         return [group for place in (self.rest, *self.places.values()) for group in place.groups]
 
     def part_of_all(self, key: int) -> GroupHandle:
-        """The group that is planned for under this key, where it has keys still."""
+        """Return the group with this scheduling key if it still owns keys, else the `unknown` placeholder."""
         found = self.planned(key)
         return found if found is not None and found in self.groups() else self.unknown
 
     def of_all(self, found: Iterable[GroupHandle]) -> GroupHandle:
-        """The one of these that are all the same, the default for none."""
+        """Return the common group of `found`, or the `held` or `several` placeholder.
+
+        If `found` is empty, return the first shard of `default`.
+        """
         different = {served.number: served for served in found}
         if self.held.number in different:
             return self.held

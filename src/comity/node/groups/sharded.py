@@ -1,4 +1,4 @@
-"""A keyspace whose keys several groups have."""
+"""The router's entry for a keyspace that is split over several groups."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from comity.placement import HASH, RANGE, Shards, slot_of
 
 
 class ShardedKeyspace(GroupHandle):
-    """Stands for a keyspace in the directory, and knows which group has which of its keys."""
+    """Maps the keys of one keyspace to its shards. It executes no commands itself."""
 
     def __init__(
         self, context: NodeContext, name: str, shards: Shards, groups: Sequence[GroupHandle]
     ) -> None:
         super().__init__(context, groups[0].number, name, groups[0].protocol)
         self.parts = (shards, groups)
-        """The map, and the groups in its order."""
+        """The shard map, and the groups in the order of the map."""
         self.shards = shards
         self._by_number = dict(zip(shards.groups, groups, strict=True))
         self._by_slot: list[GroupHandle] = []
@@ -27,13 +27,14 @@ class ShardedKeyspace(GroupHandle):
                 self._by_slot += [self._by_number[number]] * (last + 1 - first)
 
     def of(self, key: bytes) -> GroupHandle:
-        """The group that has a key."""
         if self._by_slot:
             return self._by_slot[slot_of(key)]
         return self._by_number[self.shards.group_of(key)]
 
     def between(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
-        """Who has the keys from one up to another; of those in no order whoever has the first."""
+        """Split a key range by shard. Without range partitioning, the owner of `start` gets the
+        whole range.
+        """
         if self.shards.partition != RANGE:
             return ((self.of(start), start, end),)
         return [
@@ -42,9 +43,8 @@ class ShardedKeyspace(GroupHandle):
 
     @property
     def groups(self) -> Sequence[GroupHandle]:
-        """All of them."""
         return list(self._by_number.values())
 
     def take(self, run: CommandGroup) -> None:
-        """Commands go to the groups."""
+        """Fail an assertion: the router resolves every command to a shard."""
         raise AssertionError(f"a command was admitted to keyspace {self.name}, not to one of its shards")

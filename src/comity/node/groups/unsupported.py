@@ -1,4 +1,4 @@
-"""A keyspace whose protocol this node was not started with. It refuses the keys, and keeps what it has."""
+"""The handle of a group whose protocol is not installed on this node. Its stored data is kept."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from comity.protocols.raft import PROTOCOL
 
 
 class UnsupportedProtocolGroup(GroupProxy):
-    """It relays nothing either: what may be asked twice, and at which level, only the protocol knows."""
+    """Rejects all commands. It cannot proxy them, because only the protocol knows which levels and retries
+    are safe.
+    """
 
     def __init__(
         self, context: NodeContext, clients: ClientManager, peers: Peers, keyspace: GroupSpec
@@ -30,9 +32,9 @@ class UnsupportedProtocolGroup(GroupProxy):
         self.close("")
 
     def close(self, reason: str) -> None:
-        """It never opens."""
+        """Stay closed with the same error, whatever the reason."""
         super().close(f"CLUSTERDOWN {self.reason}; nothing was done")
 
     def suits(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes:
-        """Nor does this node bring it keys."""
+        """Reject the command. This also stops internal requests, such as those of a migration."""
         return resp.error(self.closed)

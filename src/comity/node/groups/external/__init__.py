@@ -1,1 +1,1 @@
-"""Keyspaces that other engines hold: what the shell is asked to do for them, and what nodes do beside."""
+"""Keyspaces that are stored in an external backend such as etcd or PostgreSQL."""

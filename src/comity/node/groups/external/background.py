@@ -1,4 +1,4 @@
-"""What nodes do in an engine without a command: delete what has expired, and learn what has changed."""
+"""Background work on an external backend: deleting expired keys, and following its change feed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ WATCH_NS = 10 * MILLISECOND_NS
 
 
 class ExpirySweeper:
-    """Goes round the rows; quickly while a tenth of them has expired. Each node begins elsewhere."""
+    """Scans the backend in a loop and deletes expired keys.
+
+    It speeds up while at least a tenth of a page has expired. Each node starts at a random position.
+    """
 
     def __init__(self, served: KeyedReplica, core: EngineCore) -> None:
         self.served, self.core, self.context = served, core, served.context
@@ -24,7 +27,7 @@ class ExpirySweeper:
         self._start = VALUES + bytes([core.context.stream("sweep").below(256)])
 
     def consider(self) -> None:
-        """Look at the next rows, if it is time."""
+        """Scan the next page of rows if it is due."""
         core, start, space = self.core, self._start, self.core.space
         if self.context.now_ns < self.due_ns:
             return
@@ -52,26 +55,27 @@ class ExpirySweeper:
                 self.due_ns = self.context.now_ns + (HURRY_NS if hurries else rest_ns)
 
         for row in expired:
-            self.served.give(row.place[PLACE_BYTES:], go_on)  # Whoever looks at such a key deletes it.
+            self.served.give(row.place[PLACE_BYTES:], go_on)  # Reading an expired key deletes it.
         go_on()
 
 
 class ExternalWatch:
-    """Tells clients that keep what they have read which keys the engine says have changed.
+    """Turns the backend's change feed into invalidations for client-side caches.
 
-    News may overtake the answer to an earlier read. So they wait for all that was under way when they came.
+    A change may arrive before the reply to an earlier read, so it is held until the requests that were in
+    flight at that time have been answered.
     """
 
     def __init__(self, served: KeyedReplica, core: EngineCore) -> None:
         self.served, self.core, self.context = served, core, served.context
         self.sure = False
-        """Whether every change of what is answered now will be told."""
+        """Whether every later change to a key that is read now will cause an invalidation."""
         self.due_ns = NEVER
         self._asking = False
         self._news: deque[tuple[int, list[bytes]]] = deque()
 
     def consider(self) -> None:
-        """Tell what can be, and ask for more while somebody listens."""
+        """Send the invalidations that are ready, and poll the feed while any client needs it."""
         core, space = self.core, self.core.space
         while self._news and self._news[0][0] < self.served.oldest_ns():
             self.sure = True
@@ -86,7 +90,7 @@ class ExternalWatch:
             core.ask(lambda engine: engine.changes(space), self._changed, self._failed)
 
     def wrote(self, key: bytes) -> None:
-        """Of what clients of this node write, others here are told before the answer."""
+        """Invalidate a key that a local client has written, before that client gets its reply."""
         if self.sure:
             self._tell([key])
 

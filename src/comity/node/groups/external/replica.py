@@ -1,4 +1,4 @@
-"""A keyspace in another engine, as this node serves it."""
+"""The group of a keyspace that is stored in an external backend."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LEFT = resp.error("TRYAGAIN this key has just moved: nothing was done; try again
 
 
 class ExternalGroup(KeyedReplica):
-    """Registers of which this node has no cell."""
+    """A keyed replica that stores nothing locally: its core reads and writes the external backend."""
 
     core: EngineCore
 
@@ -61,7 +61,7 @@ class ExternalGroup(KeyedReplica):
         done: Callable[[Result], None],
         failed: Callable[[EngineError], None],
     ) -> None:
-        """Have the shell call the engine; a turn follows."""
+        """Ask the I/O driver to call the backend, and schedule this group when the result arrives."""
         self.context.errand(
             self.core.options.url, call, self._then_schedule(done), self._then_schedule(failed)
         )
@@ -74,13 +74,13 @@ class ExternalGroup(KeyedReplica):
         return on_result
 
     def go_by(self, version: int, *, leaving: bool) -> None:
-        """The epoch of a call is the last version of the catalogue by which the keys were served here."""
+        """Use the catalogue version as the fencing epoch of later backend calls."""
         self.core.space, self.core.marking = Space(self.core.space.name, version), leaving
 
     # -- commands
 
     def take(self, run: CommandGroup) -> None:
-        """Listings ask the engine too."""
+        """Execute commands. Key listings scan the backend instead of the local store."""
         if run.route.name not in LISTING_OR_COUNTING:
             super().take(run)
         elif len(self.listings) >= LISTINGS:
@@ -94,7 +94,8 @@ class ExternalGroup(KeyedReplica):
     def _listed(self, listing: ExternalScan, answer: bytes) -> None:
         del self.listings[listing]
         if answer is MOVED and listing.run.connection.queue:
-            answer = LEFT  # Who has relayed it would send all behind it again, though that is carried out.
+            # On MOVED, the proxying node would resend the later commands, which do get executed here.
+            answer = LEFT
         self.clients.deliver([listing.run], [answer])
 
     def _told(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
@@ -106,7 +107,9 @@ class ExternalGroup(KeyedReplica):
         return LEFT if outcome is FENCED else refusal_of(outcome)
 
     def _hand_over(self, owner: KeyedRequest, answers: list[bytes]) -> None:
-        """The last commands, as far as they were fenced, go where their keys are now."""
+        """Deliver the replies. Trailing commands that were fenced are rerouted to the new owner of their
+        keys.
+        """
         run, done = owner.run, len(answers)
         while done and answers[done - 1] is LEFT and run.finish is None:
             done -= 1
@@ -119,26 +122,25 @@ class ExternalGroup(KeyedReplica):
             self.clients.deliver([run], answers)
 
     def weight(self, key: bytes) -> int:
-        """As it was when it was last seen, if it was large."""
+        """Return the last observed size of a large value, or 0 for any other key."""
         return self.core.sizes.get(key, 0)
 
     def count_keys(self, most: int = 0) -> tuple[int | None, bool]:
-        """Only the engine knows."""
+        """Return an unknown count, because only the backend has the keys."""
         return None, False
 
     @property
     def tells(self) -> bool:
-        """While the engine does."""
+        """Whether the backend's change feed is working."""
         return self.watcher.sure
 
-    # -- time
+    # -- timers
 
     def push(self, now_ns: int) -> None:
-        """The chores go on too."""
+        """Also run the expiry sweep and poll the backend's change feed."""
         super().push(now_ns)
         self.sweeper.consider()
         self.watcher.consider()
 
     def deadline_ns(self) -> int:
-        """Or when a chore is due."""
         return min(super().deadline_ns(), self.sweeper.due_ns, self.watcher.due_ns)

@@ -1,4 +1,4 @@
-"""KEYS, SCAN, DBSIZE and RANDOMKEY of a keyspace in another engine, a page of rows at a time."""
+"""KEYS, SCAN, DBSIZE and RANDOMKEY on an external backend, one page of rows at a time."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TOO_MANY = resp.error("ERR the external backend has too many keys to list at onc
 
 
 class ExternalScan:
-    """One such command."""
+    """One key listing command in progress."""
 
     def __init__(
         self,
@@ -36,13 +36,13 @@ class ExternalScan:
         self.context, self.core, self.run, self.done = context, core, run, done
         self.name = run.route.name
         self.most = {"dbsize": MAX_EXACT_COUNT, "randomkey": 10}.get(self.name, HASHES)
-        """Rows to look at."""
+        """The number of rows that may still be examined."""
         self.type_name = b""
         self.found: list[bytes] = []
         self.count = self.size = self.start = self.last = 0
 
     def begin(self) -> None:
-        """Ask for the first page."""
+        """Parse the command and request the first page."""
         args = self.run.commands[0]
         pattern = args[1] if self.name == "keys" else b"*"
         try:
@@ -54,7 +54,7 @@ class ExternalScan:
                 self.start = self.context.request() * SPREAD % HASHES
             self.matches = matcher(pattern)
         except CommandError as error:
-            # Answers leave in a later turn than that in which their command is taken.
+            # The reply must not be delivered while the command is still being dispatched.
             reply = replies.error(error.text)
             self.context.work(lambda: None, lambda: self.done(self, reply))
             return
@@ -79,7 +79,7 @@ class ExternalScan:
             self.done(self, answer)
 
     def _look(self, rows: list[Row]) -> bytes | None:
-        """The answer; None where more rows were asked for."""
+        """Process a page. Return the reply, or None if another page was requested."""
         for row in rows:
             place, key = int.from_bytes(row.place[1:PLACE_BYTES], "big"), row.place[PLACE_BYTES:]
             if self.most <= 0 and place != self.last and (self.count or self.name != "randomkey"):
@@ -104,7 +104,9 @@ class ExternalScan:
         return None
 
     def _answer(self, following: int) -> bytes:
-        """following: the first hash that was not looked at, 0 for none."""
+        """Build the reply. `following` is the first hash that was not examined, or 0 at the end of
+        the keys.
+        """
         if self.name == "dbsize":
             return resp.integer(self.count * HASHES // (following or HASHES))
         if self.name == "randomkey":

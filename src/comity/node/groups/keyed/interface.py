@@ -1,4 +1,4 @@
-"""What listing and reclaiming need from the replica of a leaderless keyspace."""
+"""The interface through which key listings and expiry use the replica of a leaderless group."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from comity.store.semantics import Semantics
 
 
 class KeyedReplica(Protocol):
-    """Implemented by `Registers`, which documents the members."""
+    """The part of `replica.KeyedReplica` that its helpers use. That class documents the members."""
 
     context: NodeContext
     clients: ClientManager

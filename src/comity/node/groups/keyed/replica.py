@@ -1,8 +1,8 @@
-"""A keyspace of registers on this node: its core, its cells, and the commands of this node's clients.
+"""The local replica of a leaderless group: its core, its stored cells and its clients' requests.
 
-Each command on a key is one operation, asked of the core at once; its answer comes when the protocol has
-it. Answers of a connection leave in the order of its commands. Commands on several keys are taken where the
-protocol promises nothing about several keys anyway; they are then one operation a key.
+Each single-key command is one operation of the core. A connection's replies are delivered in the order of its
+commands. A multi-key command is split into one operation per key, and is accepted only at consistency levels
+that promise no atomicity across keys.
 """
 
 from __future__ import annotations
@@ -54,19 +54,25 @@ from comity.store.registers import padded_length
 from comity.store.semantics import KEY_TOO_LONG, Semantics
 
 RUNS = 32
-"""Commands that make more than this part of `bounds.register_bytes` are taken alone."""
+"""One batch may produce at most `bounds.register_bytes` divided by this number, unless it is a single
+command.
+"""
 
 SMALL_RUNS = 8192
-"""Those that make less than this part of it do not wait for those that make much."""
+"""A batch smaller than `bounds.register_bytes` divided by this number starts even if the memory budget is
+used up.
+"""
 
 LOOK_AGAIN_NS = 5_000_000
-"""How soon commands that wait for room look for it again, where no answer of this keyspace makes some."""
+"""The polling interval for batches that wait for memory or WAL capacity, which other groups may free."""
 
 MOST_MARKS, MARKED_NS = 100, 1_000_000_000
-"""Of traced steps that wait for a record; and for how long."""
+"""The maximum number and age of the trace marks that wait for the next WAL record."""
 
 IN_ORDER = frozenset({SEQUENTIAL, CAUSAL, SESSION})
-"""Levels at which what a session does later is not seen before what it did earlier, whatever the keys."""
+"""The consistency levels at which a session's operations must take effect in order, even on
+different keys.
+"""
 
 ONE_BY_ONE = {"mget": b"GET", "mset": b"SET"}
 """The single-key form of each `per_key` command that has a different name."""
@@ -83,7 +89,7 @@ NOT_TOLD = (
 
 
 class KeyedReplica(KeyedReplicaBase):
-    """The operations of one keyspace of registers, from this node's connections to its core and back."""
+    """Connects this node's clients to the core and the store of one leaderless group."""
 
     choosy = True
     uses: AccessTracker | None = None
@@ -109,33 +115,35 @@ class KeyedReplica(KeyedReplicaBase):
         self.semantics = semantics
         self.bounds = self.context.bounds
         self.run_bytes = self.bounds.register_bytes // RUNS
-        """Of values and answers that commands of one connection taken at once make."""
+        """The limit on the estimated size of the values and replies of one batch."""
         self.large_bytes = self.run_bytes
-        """Of an answer that may be longer than was foreseen."""
+        """The size above which a reply is counted in `kept_bytes`."""
         self.small_bytes = self.bounds.register_bytes // SMALL_RUNS
         self.runs: dict[int, KeyedRequest] = {}
-        """Not answered, in the order they came."""
+        """The unanswered requests, oldest first."""
         self.others = 0
-        """Operations under way that are no client's."""
+        """The number of operations in flight that the node started for its own purposes."""
         self.behind = 0
-        """Parts that wait for one on the same key."""
+        """The number of operations that wait for an earlier operation of the same request."""
         self.held: dict[int, KeyedRequest] = {}
-        """Of these, those that have not begun, for too much is under way."""
+        """The requests that have not started because of the memory budget, WAL backlog or an
+        unchecked clock.
+        """
         self.look_ns = NEVER
-        """When to see whether they can begin."""
+        """The next time to check whether the held requests can start."""
         self.waiting_bytes = 0
-        """Of all commands that are not answered."""
+        """The total size of the unanswered commands."""
         self.marks: deque[tuple[int, SpanContext]] = deque(maxlen=MOST_MARKS)
-        """Steps of which the next record is a part, and since when they are known."""
+        """The spans that the next WAL record belongs to, each with the time at which it was noted."""
         self.kept_bytes = 0
-        """Of large answers that wait for those before them."""
+        """The total size of the large replies that wait for the rest of their request."""
         self.key_listings = Listings(self)
         self.reclaimer = Reclaimer(self)
 
     # -- commands
 
     def suits(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
-        """Note a command that is to join a run; why it cannot."""
+        """Validate a command and account for its size. Return `OVERLOADED` if it needs a new batch."""
         keys = keys_of(route.command, args)
         if run.looked and (
             len(run.looked) >= RUN_COMMANDS or scan.LISTING_OR_COUNTING & {route.name, run.route.name}
@@ -155,7 +163,7 @@ class KeyedReplica(KeyedReplicaBase):
     def _unsuited(
         self, route: CommandInfo, args: list[bytes], keys: Sequence[bytes], run: CommandGroup
     ) -> bytes | None:
-        """The error of a command that this keyspace cannot carry out; None for one it can."""
+        """Return the error reply if this keyspace does not support the command, else None."""
         if route.name == "mset" and len(args) % 2 == 0:
             return wrong_arity(route.command)
         error = self.semantics.too_large(args, keys, self._holds)
@@ -175,7 +183,7 @@ class KeyedReplica(KeyedReplicaBase):
         if reason is None:
             return None
         if route.name == "client" and args[2].startswith(BY_A_NODE):
-            return INDETERMINATE  # A log may have done it before its keys came here.
+            return INDETERMINATE  # A log may have executed it before the keys were migrated here.
         if route.name == "client":
             reason = "CLIENT ONCE needs a log; use a raft, chain or primary-backup keyspace"
         name = "copying this value" if "internal" in route.command.flags else route.name.upper()
@@ -183,33 +191,38 @@ class KeyedReplica(KeyedReplicaBase):
         return resp.error(f"ERR {name} is not supported in {place}: {reason}")
 
     def _holds(self, key: bytes) -> bool:
-        """Whether the key exists on this replica."""
+        """Return whether the key exists on this replica."""
         cell = self.machine.get(CLIENT + key)
         return cell is not None and self._exists(cell)
 
     def _takes_over(self, error: bytes, args: list[bytes]) -> bool:
-        """Whether a migration or a restore may bring what a client could not write: format 1 stored keys of
-        any length, and gossip strings up to the size of a request."""
+        """Return whether a migration or restore may import data that exceeds today's limits.
+
+        Cluster version 1 stored keys of any length, and gossip strings up to the size of a request.
+        """
         if error == KEY_TOO_LONG:
             return True
         string = self.semantics.kind == "lattice" and args[0] == b"SET"
         return string and len(args[2]) <= FORMAT_1_REQUEST_BYTES
 
     def _makes(self, route: CommandInfo, args: list[bytes], keys: Sequence[bytes]) -> int:
-        """About how many bytes of values and answers a command makes at a time, as far as this replica knows:
-        a short one may make the value longer, or be answered with all of it."""
+        """Estimate the peak size of the values and replies that a command produces.
+
+        The estimate includes the local size of each key, because a short command may rewrite or return the
+        whole value.
+        """
         size = padded_length(args)
         for key in keys:
             size += self.weight(key)
-        # Of several keys, one comes after the other where they are large, and only answers are kept.
+        # Large keys are processed one after another. Only MGET keeps a large reply for each.
         return size if len(keys) == 1 or route.name == "mget" else min(size, self.bounds.register_bytes)
 
     def weight(self, key: bytes) -> int:
-        """Of its value, as this replica has it."""
+        """Return the size of the key's cell on this replica."""
         return len(self.machine.get(CLIENT + key) or b"")
 
     def take(self, run: CommandGroup) -> None:
-        """Carry out commands of a connection, in their turn where they make much."""
+        """Start a batch of commands, or hold it until the node has capacity."""
         self.commands += run.count
         connection = run.connection
         if run.route.name in scan.LISTING_OR_COUNTING:
@@ -227,11 +240,11 @@ class KeyedReplica(KeyedReplicaBase):
             self._start(owner)
         else:
             self.held[owner.number] = owner
-        self.moment = PAST  # Every one of them may be the last for which there is room.
+        self.moment = PAST  # Any request may fill the queue, so make admission check again.
         self.context.stirred[self.key] = None
 
     def _may_begin(self, run: CommandGroup) -> bool:
-        """Whether this node has room for what they make, in memory and in its log."""
+        """Return whether the memory budget, the WAL backlog and the clock check allow a batch to start."""
         full = self.context.making_bytes >= self.bounds.register_bytes
         if (full and run.makes + run.size > self.small_bytes) or self.context.clock_unchecked:
             return False
@@ -241,7 +254,8 @@ class KeyedReplica(KeyedReplicaBase):
         run = owner.run
         owner.begun = True
         self.context.making_bytes += run.makes + run.size
-        # A replica alone carries them out in order anyway; others would each go their own way.
+        # CRDT operations run locally and so are in order anyway. Register operations could overtake each
+        # other.
         owner.in_order = run.level in IN_ORDER and self.semantics.kind == "register"
         for slot, (route, args, keys) in enumerate(run.looked):
             writes = "write" in route.command.flags
@@ -256,7 +270,6 @@ class KeyedReplica(KeyedReplicaBase):
                 self._begin(KeyedSubRequest(owner, slot, key, words, writes, gather, position))
 
     def count_keys(self, most: int = scan.MAX_EXACT_COUNT) -> tuple[int | None, bool]:
-        """(how many keys this replica has, whether that is exact)."""
         return scan.count_cells(self.machine.peek_walk, self._exists, most)
 
     def _exists(self, cell: bytes) -> bool:
@@ -264,7 +277,9 @@ class KeyedReplica(KeyedReplicaBase):
         return value is not None and self.semantics.exists(value, self.context.wall_ms)
 
     def _begin(self, part: KeyedSubRequest) -> None:
-        """Ask for it now, or behind what of the same run has to come before."""
+        """Start an operation, or queue it behind an earlier one of the same request that must
+        finish first.
+        """
         owner = part.owner
         if owner.in_order or not self.protocol.atomic:
             place = b"" if owner.in_order else part.key
@@ -295,7 +310,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.core.execute(self.context.now_ns, request, operation)
 
     def _trace(self, part: KeyedSubRequest, parent: SpanContext) -> None:
-        """Note how long an operation takes, and have each replica note how long its disk does."""
+        """Start a span for an operation. For a write, also ask each replica to trace its WAL write."""
         part.trace = self.context.spans.begin("operation", parent, keyspace=self.name)
         if not part.writes:
             return
@@ -307,7 +322,7 @@ class KeyedReplica(KeyedReplicaBase):
                 self.context.send(node, self.number, messages.KIND_TRACED, told)
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
-        """Take a trace mark for the next record, or a message about a listing or a clock."""
+        """Handle a trace mark for the next WAL record, or a message about a key listing or a clock."""
         if kind == messages.KIND_TRACED:
             found = read_mark(messages.decode(messages.Traced, body).mark)
             if found is not None:
@@ -325,24 +340,24 @@ class KeyedReplica(KeyedReplicaBase):
         return True
 
     def link_up(self, peer: int) -> None:
-        """The peer may have missed that the keyspace uses TTLs."""
+        """Tell a reconnected peer, which may have missed it, that the keyspace uses TTLs."""
         self.reclaimer.link_up(peer)
 
     def adopt(self, view: View) -> None:
-        """Adopt a view. Other replicas may have been responsible for keys that expire here."""
+        """Apply a view, and rescan for expired keys, because responsibility for them may have changed."""
         if view.epoch > self.core.current.epoch:
             self.reclaimer.rescan()
         super().adopt(view)
 
     def _floor(self) -> bytes:
-        """What everybody has to see."""
+        """Return one session token that covers all the data migrated into the group."""
         token = b""
         for each in self.floor:
             token = self.join_tokens(token, each)
         return token
 
     def ask(self, operation: KeyOperation, then: Callable[[Outcome], None]) -> int:
-        """Have the core carry out an operation that is no client's. Returns the number of the request."""
+        """Run an operation on the node's own behalf, and return its request ID."""
         request = self.context.request()
         self.others += 1
 
@@ -356,7 +371,9 @@ class KeyedReplica(KeyedReplicaBase):
         return request
 
     def catch_up(self, run: CommandGroup, then: Callable[[Outcome], None]) -> int:
-        """Wait for what a read of this session would wait for. Returns the number of the request."""
+        """Call `then` once this replica could serve a read of the command's session. Return the
+        request ID.
+        """
         tokens = run.connection.tokens
         operation = KeyOperation(
             key=b"",
@@ -368,17 +385,19 @@ class KeyedReplica(KeyedReplicaBase):
         return self.ask(operation, then)
 
     def abandon(self, request: int) -> None:
-        """Stop waiting for an operation that `ask` started, if it is still in flight."""
+        """Stop waiting for an operation that `execute_internal` started, if it is still in flight."""
         if self.asked.pop(request, None) is not None:
             self.others -= 1
             self.core.abandon(self.context.now_ns, request)
 
     def error_of(self, outcome: Outcome) -> bytes:
-        """The reply for an operation that did not succeed."""
+        """Return the error reply for an operation that did not succeed."""
         return self._refusal(outcome) if isinstance(outcome, Refused) else INDETERMINATE
 
     def give(self, key: bytes, then: Callable[[Outcome], None], token: bytes = b"", quorum: int = 0) -> None:
-        """Read a register as surely as can be, as the commands that make it elsewhere."""
+        """Read a key at the strongest level, in the form of the commands that recreate it in
+        another group.
+        """
         operation = KeyOperation(
             key=key,
             payload=self.semantics.payload(2, [[GIVE, key]], key),
@@ -390,7 +409,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.ask(operation, then)
 
     def _told(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
-        """The core's answer to an operation."""
+        """Handle the core's answer to a client's operation."""
         owner = part.owner
         del owner.asked[request]
         if part.trace is not None:
@@ -441,8 +460,10 @@ class KeyedReplica(KeyedReplicaBase):
             self._deliver(owner, owner.answers)
 
     def _keep(self, part: KeyedSubRequest, answer: bytes) -> bytes:
-        """A large answer that others have to go before; an error where too many are kept already. It shows
-        only here how large a value is that this replica lacks."""
+        """Account for a large reply and return it, or return an error if too many are buffered already.
+
+        The size of a value that this replica lacks is not known before its reply arrives.
+        """
         owner = part.owner
         if self.kept_bytes + len(answer) > self.bounds.waiting_bytes:
             return NOT_TOLD if part.writes else NOT_READ
@@ -451,7 +472,7 @@ class KeyedReplica(KeyedReplicaBase):
         return answer
 
     def _deliver(self, owner: KeyedRequest, answers: list[bytes]) -> None:
-        """All answers are there."""
+        """Release a finished request's resources and deliver its replies."""
         run = owner.run
         del self.runs[owner.number]
         self.waiting_bytes -= run.size
@@ -466,22 +487,20 @@ class KeyedReplica(KeyedReplicaBase):
         self.clients.deliver([owner.run], answers)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
-        """A token that says a session has seen what either says."""
         return self.core.join_tokens(first, second) if first else second
 
     def oldest_ns(self) -> int:
-        """When the first run arrived that is not answered."""
         return next(iter(self.runs.values())).run.arrived_ns if self.runs else NEVER
 
     def refusal(self) -> bytes | None:
-        """Too much waits already."""
+        """Reject commands while too many operations or bytes are pending."""
         many = len(self.asked) + self.behind >= self.bounds.commands_waiting
         return OVERLOADED if many or self.waiting_bytes >= self.bounds.waiting_bytes else None
 
-    # -- the turn
+    # -- the event loop
 
     def push(self, now_ns: int) -> None:
-        """Begin what had to wait, as far as there is room now."""
+        """Advance key listings and expiry, and start the held requests for which there is capacity now."""
         if self.key_listings.walks:
             self.key_listings.wake()
         if self.reclaimer.due_ns <= now_ns:
@@ -496,7 +515,7 @@ class KeyedReplica(KeyedReplicaBase):
             self._start(owner)
 
     def records(self) -> Sequence[Record]:
-        """Everything that this turn put into the cells, as one record."""
+        """Return this turn's changes to the store as one WAL record."""
         if self.reclaimer.watching or self.semantics.meaning.made_deadline:
             self.reclaimer.written(self.machine.puts)
         record = self.machine.record()
@@ -510,7 +529,6 @@ class KeyedReplica(KeyedReplicaBase):
         return (Record(*record),)
 
     def deadline_ns(self) -> int:
-        """When the core or the first request wants attention."""
         deadline = min(self.core.deadline_ns, self.look_ns, self.reclaimer.due_ns)
         if self.key_listings.walks:
             deadline = min(deadline, self.key_listings.due_ns)
@@ -519,7 +537,7 @@ class KeyedReplica(KeyedReplicaBase):
         return deadline
 
     def wake(self, now_ns: int) -> None:
-        """Time for the core, and for giving up on what waited too long."""
+        """Run the core's timer, and time out requests."""
         if self.core.deadline_ns <= now_ns:
             self.core.wake(now_ns)
         limit = now_ns - self.bounds.request_deadline_ns
@@ -527,7 +545,9 @@ class KeyedReplica(KeyedReplicaBase):
             self._give_up(next(iter(self.runs.values())), now_ns)
 
     def _give_up(self, owner: KeyedRequest, now_ns: int) -> None:
-        """Answer everything of a run with what is known: what waited behind another was never asked for."""
+        """Time out a request. Operations that never started are rejected; the core decides about
+        the others.
+        """
         if self.held.pop(owner.number, None) is not None:
             self._deliver(owner, [OVERLOADED] * owner.missing)
             return
@@ -544,7 +564,7 @@ class KeyedReplica(KeyedReplicaBase):
             self._answer(part, NO_QUORUM)
 
     def recall(self) -> None:
-        """Others may have the keys now: put back what has not begun."""
+        """Requeue the held requests, because their keys may have a new owner."""
         held, self.held = self.held, {}
         for owner in held.values():
             del self.runs[owner.number]
@@ -552,47 +572,43 @@ class KeyedReplica(KeyedReplicaBase):
         self.clients.put_back([owner.run for owner in held.values()])
 
     def give_up(self) -> None:
-        """The keyspace is no more: nobody will ask its core again."""
         for owner in list(self.runs.values()):
             self._give_up(owner, self.context.now_ns)
         self.key_listings.give_up()
 
-    # -- the state
+    # -- compaction
 
     def compact(self, now_ns: int) -> None:
-        """The cells' own position says it all."""
+        """Advance the store's durable position. The core has no log to compact."""
         self.machine.synced()
 
     def compaction_index(self) -> int:
-        """Records up to the durable state are needed no more."""
         return self.machine.durable
 
-    # -- who
+    # -- introspection
 
     @property
     def drives(self) -> bool:
-        """Any replica can see to it that its keys get into another group."""
+        """Whether this node is in the current view. Any such replica may run a migration."""
         return self.context.node in self.core.current.nodes
 
     @property
     def idle(self) -> bool:
-        """Whether no operation is under way."""
+        """Whether no client request or key listing is in progress."""
         return not self.runs and not self.key_listings.walks
 
     @property
     def view(self) -> View | None:
-        """The view in force on this node."""
         return self.core.current
 
     def digest(self) -> tuple[int, bytes]:
-        """(number of the last record, digest of what clients' keys hold here)."""
+        """Return the number of the last WAL record and a digest of the clients' values on this replica."""
         return self.machine.applied, self.machine.digest(self._data)
 
     def _data(self, cell: bytes) -> bytes | None:
         return self.core.client_value(cell)
 
     def status(self) -> dict[str, Any]:
-        """For /status."""
         view = self.core.current
         return {
             "protocol": self.protocol.name,
@@ -606,7 +622,6 @@ class KeyedReplica(KeyedReplicaBase):
         }
 
     def check(self) -> None:
-        """Audit the core and the bookkeeping of operations."""
         self.core.check()
         assert self.behind >= 0, "more operations went on than waited"
         assert self.waiting_bytes == sum(owner.run.size for owner in self.runs.values()), (
@@ -620,7 +635,7 @@ class KeyedReplica(KeyedReplicaBase):
 
 
 def refusal_of(outcome: Refused) -> bytes:
-    """The reply where a core has done nothing."""
+    """Return the error reply for an operation that the core rejected."""
     if outcome.reason == REASON_INVALID:
         return resp.error(f"ERR {outcome.detail}")
     if outcome.reason == REASON_OVERLOADED:

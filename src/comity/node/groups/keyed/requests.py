@@ -1,4 +1,4 @@
-"""Commands of clients on registers, on their way: a run, its parts, and how several answers become one."""
+"""The state of client requests in a leaderless group: a batch, its per-key operations, and merged replies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.node.runtime.spans import ActiveSpan
 
 
 class KeyedRequest(msgspec.Struct, eq=False):
-    """A run of commands on registers that is not answered yet."""
+    """An unanswered batch of commands from one connection."""
 
     number: int
     run: CommandGroup
@@ -22,17 +22,19 @@ class KeyedRequest(msgspec.Struct, eq=False):
     missing: int
     begun: bool = False
     kept: int = 0
-    """Bytes of large answers that wait for the others."""
+    """The size of the large replies that wait for the rest of the batch."""
     in_order: bool = False
-    """Whether each operation waits for the one before it."""
+    """Whether each operation waits for the previous one, even on a different key."""
     busy: dict[bytes, deque[KeyedSubRequest]] = {}
-    """Keys (or all of them as one) with an operation under way, and what waits behind it."""
+    """For each key with an operation in flight, the operations queued behind it. With `in_order` there is one
+    queue, under b"".
+    """
     asked: dict[int, KeyedSubRequest] = {}
-    """The operations under way, by request."""
+    """The operations in flight, by request ID."""
 
 
 class KeyedSubRequest(msgspec.Struct, eq=False):
-    """One operation: of a command, or of a command on several keys one of them."""
+    """One operation on one key: a single-key command, or one key of a multi-key command."""
 
     owner: KeyedRequest
     slot: int
@@ -45,7 +47,7 @@ class KeyedSubRequest(msgspec.Struct, eq=False):
 
 
 class ReplyMerger(msgspec.Struct, eq=False):
-    """The answers of one command on several keys, and how they become one."""
+    """Collects the per-key replies of a multi-key command."""
 
     name: str
     writes: bool
@@ -53,7 +55,7 @@ class ReplyMerger(msgspec.Struct, eq=False):
     missing: int
 
     def reply(self) -> bytes:
-        """One answer out of all."""
+        """Merge the per-key replies into the reply to the command."""
         if error := error_of(self.answers, self.writes):
             return error
         if self.name == "mget":
@@ -64,11 +66,11 @@ class ReplyMerger(msgspec.Struct, eq=False):
 
 
 def error_of(answers: list[bytes], writes: bool) -> bytes | None:
-    """What to say of a command where some of its parts had an error; None where none had."""
+    """Return the error reply for a command if any of its parts failed, else None."""
     errors = [answer for answer in answers if answer[:1] == b"-"]
     if not errors:
         return None
-    # What says that nothing was done must be true of every part.
+    # An error that says "nothing was done" must be true of every part.
     kept = not writes or len(errors) == len(answers)
     whole = kept and not any(answer.startswith(b"-INDETERMINATE") for answer in errors)
     return errors[0] if whole or len(set(answers)) == 1 else PARTLY

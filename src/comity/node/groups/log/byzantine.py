@@ -1,5 +1,6 @@
-"""A Byzantine keyspace on this node: a log that nobody leads, and whose entries are blocks of signed
-requests."""
+"""The local replica of a Byzantine keyspace: a log without a leader, whose entries are blocks of signed
+requests.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +30,11 @@ from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.snapshots import SnapshotChunkData
 
 WORD_BYTES, BATCH_BYTES = 5, 1024
-"""What a word of a command, and a batch, take at most beside what they hold."""
+"""Upper bounds on the encoding overhead of one command argument and of one batch."""
 
 
 class ByzantineReplica(LogReplica, ByzantineReplicaBase):
-    """The requests of one such keyspace: of stock clients as in any log, and signed orders."""
+    """A log replica that serves both ordinary Redis clients and clients that sign their requests."""
 
     core: ByzantineCore
     machine: ByzantineStateMachine
@@ -57,10 +58,12 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         self._opening: SnapshotRead | None = None
         self._told_time_ns = 0
 
-    # -- stock clients
+    # -- ordinary clients
 
     def refusal(self) -> bytes | None:
-        """Only replicas serve it: a node that passed commands on would be one more to be trusted."""
+        """Reject commands unless this node is a replica. A proxy would be one more node that clients must
+        trust.
+        """
         if self.core.votes:
             return super().refusal()
         there = ", ".join(replica.redis for replica in self.core.newest.replicas.values())
@@ -69,7 +72,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         )
 
     def unwritable(self) -> bytes | None:
-        """Unless the charter calls this replica open."""
+        """Reject unsigned writes, unless the charter marks this replica as open."""
         if self.core.votes and self.core.charter.replicas[self.context.node].open:
             return None
         return resp.error(
@@ -78,11 +81,13 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         )
 
     def overfull(self) -> bytes | None:
-        """Never: maxmemory is for the control group to set."""
+        """Return None: the metadata group sets `maxmemory`, and it has no authority over this keyspace."""
         return None
 
     def take(self, run: CommandGroup) -> None:
-        """Carry out commands of this node's own clients; it signs nothing for other nodes."""
+        """Execute the commands of local clients. Reject proxied commands, and writes that do not fit in a
+        block.
+        """
         most = self.core.options.block_bytes - BATCH_BYTES
         if (run.connection.relayed >= 0 and not run.connection.part) or run.connection.importing:
             error = f"ERR keyspace '{self.name}' is Byzantine and does not accept proxied commands"
@@ -99,13 +104,15 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
 
     @property
     def groups(self) -> Sequence[GroupHandle]:
-        """Listings leave it out where it is not held."""
+        """The replica itself, or nothing if this node does not vote, so that key listings skip the keyspace."""
         return (self,) if self.core.votes else ()
 
-    # -- the turn
+    # -- the event loop
 
     def push(self, now_ns: int) -> None:
-        """Hand what has gathered to the core. Where keys are due, a block has to tell the time."""
+        """Pass pending requests to the core. If keys have expired, request a block to advance the log's
+        clock.
+        """
         self.writes.push(now_ns, self.context.node)
         self.reads.ask(now_ns)
         self.orders.check()
@@ -115,7 +122,9 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
                 self.core.submit_signed(BARRIER, b"")
 
     def apply(self, now_ns: int, most: int) -> bool:
-        """Apply what is decided; take a checkpoint once the engine is as of its height."""
+        """Apply decided blocks, and take a requested checkpoint once the engine is flushed up to
+        its height.
+        """
         more = super().apply(now_ns, most)
         if self.core.members is not self._members:
             self._members = self.core.members
@@ -140,22 +149,24 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
             if (batch.origin, batch.incarnation) == own and (
                 pending := self.writes.pending.get(batch.sequence)
             ):
-                pending.sent = False  # It has overtaken the one before it, and was passed over.
+                pending.sent = False  # It was ordered before its predecessor and skipped, so resend it.
                 self.context.stirred[self.key] = None
 
     def wake(self, now_ns: int) -> None:
-        """The core asks for that often enough while orders wait."""
+        """Also time out signed requests. The core's timer fires often enough while any are pending."""
         super().wake(now_ns)
         self.orders.expire(now_ns - self.bounds.request_deadline_ns)
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
-        """Only the core hears other nodes."""
+        """Reject the message: only the core communicates with the other replicas."""
         return False
 
     # -- checkpoints
 
     def snapshot(self, request: SnapshotRead | SnapshotWrite) -> None:
-        """A checkpoint is of exactly one height: the core has nothing more applied until it is taken."""
+        """Read or stage a chunk. A new checkpoint waits for a flush, and the core holds back blocks until
+        then.
+        """
         if isinstance(request, SnapshotWrite):
             super().snapshot(request)
         elif request.peer == SELF and not request.cursor:
@@ -181,7 +192,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         self.jobs.add("snapshot-read", run, then)
 
     def health(self) -> str:
-        """Why this replica cannot serve now, "" when it can."""
+        """Report a missing quorum or a state transfer in progress, or return "" if there is neither."""
         charter = self.core.charter
         reached = len(charter.replicas.keys() & {*self.peers.up, self.context.node})
         if self.core.votes and reached < charter.quorum:
@@ -190,7 +201,9 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
 
 
 def contents_of(payload: bytes) -> tuple[int, list[Batch], list[Request]]:
-    """(the time, the batches, the orders that some of them are) of a block."""
+    """Decode a block, and return its timestamp, all its batches, and the signed client requests
+    among them.
+    """
     block = read_block(payload) or Block(0, [])
     batches: list[Batch] = []
     orders: list[Request] = []
@@ -204,7 +217,7 @@ def contents_of(payload: bytes) -> tuple[int, list[Batch], list[Request]]:
 
 
 def batches_of(request: Request) -> list[Batch]:
-    """What a replica has asked in its own name; what it says in another's is nothing."""
+    """Return the batches in a replica's request, ignoring any that name another node as their origin."""
     try:
         batches = [decode_batch(data) for data in decode_proposal(request.payload).batches]
     except msgspec.MsgspecError:

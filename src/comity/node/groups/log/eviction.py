@@ -1,6 +1,7 @@
-"""Keyspaces that are caches: how much they hold, and what goes when that is too much (`maxmemory`).
+"""Eviction in log-replicated keyspaces that have a `maxmemory` limit.
 
-Who leads chooses, from some keys drawn at random, and the log says it: so all replicas let go of the same.
+The leader chooses the victims from random samples and writes them to the log, so all replicas evict the same
+keys.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ from comity.store.write_back_cache import weight_of
 
 SAMPLE = 64
 AT_ONCE = 16
-"""Samples from which keys are chosen at a time."""
+"""The maximum number of samples for one eviction command."""
 CHOSEN = 4
-"""One of so many keys of a sample goes."""
+"""One in this many keys of a sample is evicted."""
 OVERFULL = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 
 
 class Eviction:
-    """Keeps one log about as small as it is to be."""
+    """Keeps one log-replicated shard near its memory budget."""
 
     def __init__(self, log: LogReplicaBase) -> None:
         self.log = log
@@ -55,7 +56,7 @@ class Eviction:
 
     @property
     def size(self) -> int:
-        """About how many bytes the keys take."""
+        """The approximate size of the shard in bytes, including the overhead of an empty one."""
         return EMPTY_BYTES + self.weight
 
     def excess(self) -> int:
@@ -63,7 +64,7 @@ class Eviction:
         return 0 if self.budget is None or self.policy == "noeviction" else self.budget.excess(self)
 
     def refusal(self) -> bytes | None:
-        """Why nothing more is taken; None where there is room, or will be."""
+        """Return the OOM error if the shard is full and eviction cannot free memory, else None."""
         if self.budget is None:
             return None
         if self.policy == "noeviction":
@@ -72,10 +73,10 @@ class Eviction:
         mortal = context.expiry.count if self.policy.startswith("volatile") else context.keys
         return OVERFULL if not mortal and self.excess() > 0 else None
 
-    # -- what goes
+    # -- choosing victims
 
     def consider(self) -> None:
-        """Let go of keys, where there are too many and this node leads."""
+        """Propose an eviction if the shard is over its budget. Only the leader calls this."""
         if self._under_way or self.log.sealed or (excess := self.excess()) <= 0:
             return
         if self.machine.access_tracker is not None:
@@ -96,7 +97,9 @@ class Eviction:
             submit(self.log, [words], self._done)
 
     def _chosen(self) -> list[tuple[bytes, Cell]]:
-        """Those of some keys that go first; drawn at random, for they lie by their hash."""
+        """Sample keys from a pseudo-random position in hash order, and return those that the policy ranks
+        lowest.
+        """
         self._draws += 1
         context = self.machine.context
         start = xxh3_64_intdigest(b"%d" % self._draws) if context.keys > SAMPLE else 0
@@ -115,4 +118,4 @@ class Eviction:
 
     def _done(self, replies: list[bytes]) -> None:
         self._under_way = False
-        self.context.stirred[self.log.key] = None  # There may be more.
+        self.context.stirred[self.log.key] = None  # More may have to be evicted.

@@ -1,7 +1,7 @@
-"""When commands that wait leave together: with those of the clients that were just answered.
+"""Delays a batch briefly, so that clients that were just answered can join it.
 
-A client mostly asks again as soon as it is answered. Left to themselves, clients fall into two groups: while
-the commands of one are under way those of the other gather, and each costs as much as one batch of all would.
+Most clients send their next command as soon as they get a reply. Without a delay they split into two
+alternating cohorts, and the batch of each costs as much as one combined batch would.
 """
 
 from __future__ import annotations
@@ -10,29 +10,33 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
 
 PATIENCE = 4
-"""Commands wait for others for that part of the time that the answer took."""
+"""A batch lingers for the latency of the previous batch divided by this number."""
 LEAST_NS, MOST_NS = MILLISECOND_NS // 10, 5 * MILLISECOND_NS
 LONGEST_PAUSE = 64
 
 
 class BatchLinger:
-    """Commands of one kind, between an answer to those before them and their own departure."""
+    """Decides how long the next batch of reads or writes waits for more commands."""
 
     __slots__ = ("_answered", "_answered_ns", "_pause", "_pauses", "enough", "until_ns")
 
     def __init__(self) -> None:
         self.until_ns = NEVER
-        """When they leave at the latest; NEVER where nobody is waited for."""
+        """The time at which lingering ends, or `NEVER` if the batch is not lingering."""
         self.enough = 0
-        """With so many they leave at once."""
+        """The number of waiting commands that ends lingering early."""
         self._answered = 0
         self._answered_ns = 0
         self._pause = 0
         self._pauses = 0
-        """How many answers are still followed by no waiting, because the last waiting was for nothing."""
+        """The number of replies after which not to linger. It backs off exponentially while lingering times
+        out.
+        """
 
     def answered(self, now_ns: int, arrived_ns: int, count: int, waiting: int) -> None:
-        """So many commands, the first of which came then, were answered while others waited."""
+        """Start lingering after `count` commands were answered, the first of which arrived at
+        `arrived_ns`.
+        """
         if now_ns != self._answered_ns:
             self._answered_ns, self._answered = now_ns, 0
         self._answered += count
@@ -45,11 +49,11 @@ class BatchLinger:
         self.until_ns = now_ns + min(max((now_ns - arrived_ns) // PATIENCE, LEAST_NS), MOST_NS)
 
     def holds(self, waiting: int) -> bool:
-        """Whether so many that wait should do so still."""
+        """Return whether a batch with `waiting` commands should keep lingering."""
         return self.until_ns != NEVER and waiting < self.enough
 
     def consider(self, now_ns: int, waiting: int) -> None:
-        """Each turn: have they waited enough?"""
+        """Stop lingering if enough commands have arrived or the time is up."""
         if self.until_ns == NEVER:
             return
         if waiting >= self.enough:

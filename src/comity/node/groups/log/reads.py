@@ -1,7 +1,7 @@
-"""Reads of one log on this node: at once where what is applied is new enough, else once it is.
+"""The read path of a log replica. A read runs as soon as the applied state is recent enough for its level.
 
-Linearizable reads that wait share one round of the core, which answers with an index; they are carried out
-once that index is applied here.
+Linearizable reads share one ReadIndex round. The core returns an index, and the reads run once this replica
+has applied it.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ REFUSED_WAIT_NS = 10 * MILLISECOND_NS
 
 
 class ReadIndexRound(msgspec.Struct):
-    """A question to the core for an index at which reads are linearizable."""
+    """A pending ReadIndex request, and the reads that share it."""
 
     request: int
     asked_ns: int
     asked_ms: int
-    """As Unix milliseconds: keys that had expired by then must not be seen."""
+    """The Unix time of the request. The reads must not see keys that had expired by then."""
     runs: list[CommandGroup]
 
 
 class ReadPipeline:
-    """The reads of one log that are not answered yet."""
+    """Tracks the unanswered reads of one log."""
 
     def __init__(self, log: LogReplicaBase, clients: ClientManager, disk: DiskHealth) -> None:
         self.log = log
@@ -43,25 +43,25 @@ class ReadPipeline:
         self.clients = clients
         self.disk = disk
         self.waiting: list[CommandGroup] = []
-        """Runs for which no round was begun."""
+        """The linearizable reads that wait for the next round."""
         self.round: ReadIndexRound | None = None
-        """The one under way."""
+        """The round in flight. There is at most one."""
         self.at: list[tuple[int, int, list[CommandGroup]]] = []
-        """(the index that has to be applied, the time as of which expired keys must be gone, whose reads)."""
+        """The reads that wait for the log to be applied, as (index, expiry cutoff in Unix ms, reads)."""
         self.gathering = BatchLinger()
         self.blocked_ns = 0
-        """Until then no round begins: the core has just refused one."""
+        """The earliest time for the next round, after the core has rejected one."""
 
     @property
     def any(self) -> bool:
-        """Whether any read is not answered."""
+        """Whether any read is unanswered."""
         return bool(self.waiting or self.round or self.at)
 
     def take(self, run: CommandGroup) -> None:
-        """Carry out reads of one connection."""
+        """Execute one connection's reads now, or queue them until the state is recent enough."""
         connection, log = run.connection, self.log
         if connection.outstanding and connection.reading is not None:
-            # Whatever their level, they stand behind linearizable ones.
+            # These follow linearizable reads of the same connection, so they join them whatever their level.
             joined = connection.reading
             joined.commands += run.commands
             joined.count += run.count
@@ -71,7 +71,7 @@ class ReadPipeline:
             connection.reading = run if run.route.kind == READ else None
             self.waiting.append(run)
             if len(self.waiting) >= self.context.bounds.commands_waiting:
-                log.moment = PAST  # The next command must see that it is full.
+                log.moment = PAST  # Make admission notice that the queue is full.
         elif log.floor and (floor := self._floor()):
             connection.begin(READ, log.number, run.count)
             self.at.append((floor, 0, [run]))
@@ -89,7 +89,7 @@ class ReadPipeline:
             self.clients.answer_reads(connection, run.commands, replies)
 
     def _floor(self) -> int:
-        """What has to be applied before anybody reads here, 0 once it is."""
+        """Return the index that a migration requires to be applied before any read, or 0 once it is."""
         floor = int.from_bytes(max(self.log.floor), "big")
         if floor > self.log.machine.applied:
             return floor
@@ -98,17 +98,17 @@ class ReadPipeline:
 
     @property
     def held(self) -> bool:
-        """Whether reads gather still: for the round after the one under way, or with others about to come."""
+        """Whether new reads must wait, because a round is in flight or the linger time is running."""
         return self.round is not None or self.gathering.holds(len(self.waiting))
 
     def ask(self, now_ns: int) -> None:
-        """Begin a round for all that wait, if one may begin."""
+        """Start a ReadIndex round for the waiting reads, if one may start now."""
         self.gathering.consider(now_ns, len(self.waiting))
         if not self.waiting or self.held or now_ns < self.blocked_ns:
             return
         runs, self.waiting = self.waiting, []
         for run in runs:
-            run.connection.reading = None  # An answer to a later request may come first: further reads wait.
+            run.connection.reading = None  # Reads that arrive after the round has started need a later round.
         context = self.context
         request = context.request()
         self.round = ReadIndexRound(request, now_ns, context.wall_ms, runs)
@@ -117,11 +117,11 @@ class ReadPipeline:
         self.log.core.read(now_ns, request)
 
     def _answered(self, outcome: Outcome) -> None:
-        """The core's answer to the round."""
+        """Handle the core's answer to the round in flight."""
         found, self.round = self.round, None
         assert found is not None
         if not isinstance(outcome, ReadAt):
-            # Nothing was promised and nothing was done: ask again until the deadline.
+            # Reads have no effect, so retry them until their deadline.
             self.waiting = found.runs + self.waiting
             self.blocked_ns = self.context.now_ns + REFUSED_WAIT_NS
             return
@@ -134,8 +134,11 @@ class ReadPipeline:
             self.at.append((outcome.index, found.asked_ms, found.runs))
 
     def _may_be_carried_out(self, index: int, asked_ms: int) -> bool:
-        """Whether that index is applied and, where this node leads, no key is seen any more that had expired
-        when the reads came: the log tells the time, and its next entry is on its way."""
+        """Return whether reads with this read index and expiry cutoff can run now.
+
+        The index must be applied. The leader also waits until the log's clock has expired the keys that were
+        due at `asked_ms`; the entry that advances the clock is already on its way.
+        """
         log = self.log
         machine = log.machine
         if index > machine.applied or log.installing or log.sealed:
@@ -146,7 +149,9 @@ class ReadPipeline:
         return due is None or due > asked_ms
 
     def _has_room(self) -> bool:
-        """Whether no group has answered with much in this turn; where one has, the next turn is soon."""
+        """Return whether this turn's budget for read replies is not used up. If it is, schedule
+        another turn.
+        """
         if self.clients.read_bytes < READ_BYTES_PER_TURN:
             return True
         self.context.stirred[self.log.key] = None
@@ -178,16 +183,17 @@ class ReadPipeline:
                 self.clients.deliver([run], [resp.bulk(msgspec.msgpack.encode(versions))])
 
     def _deliver_partly(self, runs: list[CommandGroup], replies: list[bytes]) -> None:
-        """Deliver what was read; what was not is asked again, once its client has taken its answers."""
+        """Deliver the replies that fit in the budget, and requeue the remaining reads."""
         position = 0
         for run in runs:
             read = replies[position : position + run.count]
             position += run.count
             if run.finish is not None and len(read) < run.count:
                 if run is runs[0]:
-                    self.clients.deliver_error([run], OVERLOADED)  # It is too much even by itself.
+                    # The replies exceed the budget even on their own.
+                    self.clients.deliver_error([run], OVERLOADED)
                     continue
-                self.waiting.append(run)  # Somebody here waits for all of its answers.
+                self.waiting.append(run)  # An internal caller needs all its replies at once.
                 self.context.stirred[self.log.key] = None
                 continue
             self.clients.hand_back(run.connection, run.commands[len(read) :])
@@ -196,7 +202,7 @@ class ReadPipeline:
                 self.clients.deliver([run], read)
 
     def release(self) -> None:
-        """Carry out what only waited for what is applied now."""
+        """Execute the reads whose index has been applied."""
         at, self.at = self.at, []
         for index, asked_ms, runs in at:
             if self._has_room() and self._may_be_carried_out(index, asked_ms):
@@ -205,7 +211,7 @@ class ReadPipeline:
                 self.at.append((index, asked_ms, runs))
 
     def recall(self) -> None:
-        """Put back what is not answered: others may have the keys now."""
+        """Requeue all unanswered reads, because their keys may have a new owner."""
         runs = [run for _, _, runs in self.at for run in runs]
         if self.round is not None:
             runs += self._give_up_round()
@@ -214,20 +220,22 @@ class ReadPipeline:
         self.clients.put_back(runs)
 
     def history_replaced(self) -> None:
-        """Reads that wait for an index of the old history ask for a new index."""
+        """Start over with the reads that wait for an index, because a snapshot has replaced the log's
+        history.
+        """
         at, self.at = self.at, []
         self.waiting = [run for _, _, runs in at for run in runs] + self.waiting
 
-    # -- time
+    # -- timers
 
     def deadline_ns(self) -> int:
-        """When a round has to be begun, or begun anew."""
+        """Return the time at which a round must be started or retried."""
         if self.round is not None:
             return self.round.asked_ns + ASK_AGAIN_NS
         return max(self.blocked_ns, self.context.now_ns) if self.waiting and not self.held else NEVER
 
     def oldest_ns(self) -> int:
-        """When the first of them arrived."""
+        """Return the arrival time of the oldest unanswered read, or `NEVER` if there is none."""
         oldest = [runs[0].arrived_ns for _, _, runs in self.at]
         if self.round is not None:
             oldest.append(self.round.runs[0].arrived_ns)
@@ -236,7 +244,7 @@ class ReadPipeline:
         return min(oldest, default=NEVER)
 
     def ask_again(self, now_ns: int) -> None:
-        """Reads the core has not answered for long are asked for anew: its request may be lost."""
+        """Abandon a round that has been unanswered for too long, and queue its reads for a new one."""
         if self.round is not None and self.round.asked_ns <= now_ns - ASK_AGAIN_NS:
             self.waiting = self._give_up_round() + self.waiting
 
@@ -247,7 +255,7 @@ class ReadPipeline:
         return found.runs
 
     def expire(self, limit_ns: int, refusal: bytes) -> None:
-        """Refuse what arrived by then: a read that was not answered did nothing."""
+        """Reject the reads that arrived at or before `limit_ns`."""
 
         def fresh(runs: list[CommandGroup]) -> list[CommandGroup]:
             self.clients.deliver_error([run for run in runs if run.arrived_ns <= limit_ns], refusal)

@@ -1,10 +1,10 @@
-"""A log on this node: its core, its state machine, and the requests of this node's clients.
+"""The local replica of a log-replicated group: its core, its state machine and its clients' requests.
 
-Writes travel as batches. A batch is encoded once by the node whose clients sent the commands, named
-by (node, incarnation, sequence), and proposed by whoever leads. Every node answers its own clients
-from its own apply of the entry that holds the batch, so a batch may be sent as often as needed: the
-state machine applies it once, in order. What is not known at a command's deadline is reported as
-what it is: refused if it certainly never reached a log, indeterminate otherwise.
+Writes travel in batches. The node that received the commands encodes the batch once and identifies it by
+(node, incarnation, sequence); the leader proposes it. Each node answers its own clients when it applies the
+entry that contains the batch. The state machine applies each batch once and in order, so a batch may be
+resent any number of times. A command that times out is rejected if it certainly never reached a log, and is
+reported as indeterminate otherwise.
 """
 
 from __future__ import annotations
@@ -48,16 +48,16 @@ from comity.store.scan import MAX_EXACT_COUNT
 from comity.store.state_machine import StateMachine
 
 COMMAND_BYTES = 128
-"""Could have been applied in the time that a command takes."""
+"""The cost of executing one command, in bytes of the per-turn apply budget."""
 LAGS_BYTES = 16 << 10
 SETTLE_NS = 100 * MILLISECOND_NS
-"""So often is looked whether transactions were left undecided."""
+"""The interval between the leader's checks for undecided cross-shard transactions."""
 PUT_OFF_TURNS = 2
-"""How often in a row applying is put off, at most."""
+"""The maximum number of consecutive turns in which applying is deferred."""
 
 
 class LogReplica(LogReplicaBase):
-    """The requests of one keyspace on this node, from its connections to its core and back."""
+    """Connects this node's clients to the core and the state machine of one log-replicated group."""
 
     combines_batches = True
     """Whether one log entry may hold several batches of commands."""
@@ -97,32 +97,30 @@ class LogReplica(LogReplicaBase):
 
     @property
     def locking(self) -> bool:  # type: ignore[override]
-        """Whether keys are locked."""
         return bool(self.machine.context.txns)
 
     def blocks(self, args: list[bytes]) -> bool:
-        """Whether a command has to wait for a key that is locked."""
         return is_blocked(self.machine.context.txns, args)
 
     def take(self, run: CommandGroup) -> None:
-        """Carry out commands: writes in the next batch, reads in the next round, or at once."""
+        """Pass the commands to the read path or the write path."""
         self.commands += run.count
         carrier = self.reads if run.mode == READ else self.writes
         carrier.take(run)
-        if not carrier.held:  # Else whatever they wait for ends in a turn.
+        if not carrier.held:  # Otherwise the event that they wait for schedules a turn.
             self.context.stirred[self.key] = None
 
     def joins(self, connection: Connection, kind: int) -> bool:
-        """Writes join writes, and reads those for which no round has begun."""
+        """Allow writes to follow writes, and reads to follow reads whose ReadIndex round has not started."""
         if kind == READ:
             return connection.reading is not None
         return connection.mode == LOG and not self.writes.recalled
 
     def refusal(self) -> bytes | None:
-        """No member, or too much waits already."""
+        """Reject commands if this node is not a member of the group, or if its queues are full."""
         node, members = self.context.node, self.core.members
         if not members.votes(node) and node not in members.learners:
-            # Also where a leader is known: it would do the command, and this node never hear of it.
+            # Even if a leader is known: it would execute the command, but this node would never apply it.
             return HELD if self.number else NO_MEMBER
         if not self.leader and self.peers.removed:
             return NO_MEMBER
@@ -137,41 +135,38 @@ class LogReplica(LogReplicaBase):
 
     @property
     def sealed(self) -> bool:
-        """It was sealed, and this node does not know yet who has its keys now."""
+        """Whether the log was frozen for a migration by a catalogue version that this node has not seen."""
         return self.machine.frozen_version > self.context.version
 
     def watch(self, serves: bool) -> None:
-        """Have what happens to its keys be told to clients, or not while it is only being given them."""
         self.machine.watch(self.context.changes if serves else UNWATCHED)
 
     def recall(self) -> None:
-        """Others may have the keys now: put back what is not on its way yet."""
         self.writes.recall()
         self.reads.recall()
         self.context.stirred[self.key] = None
 
     def overfull(self) -> bytes | None:
-        """It has as much as it may, and lets go of nothing."""
         return self.eviction.refusal()
 
     def size(self) -> int:
-        """About how many bytes its keys take."""
         return self.eviction.size
 
     def weight(self, key: bytes) -> int:
-        """As MEMORY USAGE has it."""
+        """Return the size of a key as MEMORY USAGE reports it, or 0 if the key does not exist."""
         (told,) = self.machine.read([[b"MEMORY", b"USAGE", key]], 2)
         return int(told[1:-2]) if told[:1] == b":" else 0
 
     def seen_by(self, connection: Connection) -> None:
-        """The session has seen everything that is applied here."""
         seen = connection.tokens.get(self.number, b"")
         connection.tokens[self.number] = max(seen, self.machine.applied.to_bytes(8, "big"))
 
-    # -- the turn
+    # -- the event loop
 
     def push(self, now_ns: int) -> None:
-        """Hand what has gathered to the core or to the leader; called each turn before `take`."""
+        """Handle a change of leader, evict if necessary, and send the pending batches and ReadIndex
+        request.
+        """
         leader = self.core.leader
         if leader != self.leader:
             self._leader_changed(leader)
@@ -187,7 +182,7 @@ class LogReplica(LogReplicaBase):
             self.context.metrics.leaders_lost += 1
             planned = {"planned": True} if getattr(self.core, "transferring", False) else {}
             self.context.note("keyspace has no leader", keyspace=self.name, lost=self.leader, **planned)
-            self.context.changes.invalidate_all()  # Nobody knows how long it hears of none.
+            self.context.changes.invalidate_all()  # Cached keys may go stale while there is no leader.
         self.leader = leader
         self.writes.leader_changed()
         self.reads.blocked_ns = 0
@@ -196,7 +191,6 @@ class LogReplica(LogReplicaBase):
     # -- apply
 
     def commit(self, entries: Sequence[Committed]) -> None:
-        """Entries to be applied, in order."""
         self.committed.extend(entries)
         for entry in entries:
             self.committed_bytes += len(entry.payload)
@@ -205,19 +199,21 @@ class LogReplica(LogReplicaBase):
 
     @property
     def lags(self) -> bool:  # type: ignore[override]
-        """Whether so much is left to apply that its clients would wait long."""
         return self.installing or self.committed_bytes > LAGS_BYTES
 
     def put_off(self) -> bool:
-        """Whether applying takes so long that what this turn has for others should leave first."""
+        """Defer applying a large backlog, but for at most `MAX_DEFERRED_TURNS` turns in a row."""
         if self.committed_bytes < self.bounds.apply_later_bytes or self._turns_put_off >= PUT_OFF_TURNS:
             return False
         self._turns_put_off += 1
         return True
 
     def apply(self, now_ns: int, most: int) -> bool:
-        """Apply what is committed, so many bytes a turn; True when some is left that need not wait for the
-        engine to take over what was applied before."""
+        """Apply about `most` bytes of committed entries, and release the reads that waited for them.
+
+        Return whether more can be applied without waiting for a flush. A replica that no client uses yet
+        applies in the background, at a throttled rate.
+        """
         self._rests = False
         if self.installing or not (self.committed or self.reads.at):
             return False
@@ -265,20 +261,19 @@ class LogReplica(LogReplicaBase):
         return bool(self.committed) and not jobs.full
 
     def carry_out(self, entry: Committed) -> None:
-        """Apply an entry with commands, and answer those of this node's clients."""
+        """Apply an entry that contains batches, and answer this node's commands in it."""
         for answer in self.machine.apply(entry.index, entry.term, entry.payload):
             self.writes.answer(answer.sequence, answer.replies)
 
     def snapshot(self, request: SnapshotRead | SnapshotWrite) -> None:
-        """Off the loop."""
+        """Queue a storage job that reads or stages a snapshot chunk."""
         self.jobs.snapshot(self, request)
 
     def journaled(self, records: Sequence[Record]) -> None:
-        """Note when what is followed leaves for the disk."""
         self.entries.written(records)
 
     def installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
-        """A snapshot replaced the state machine: what the batches inside it were answered is not known."""
+        """Resume after a snapshot has replaced the state. The replies to the batches in it are lost."""
         self.installing = False
         kept = () if replaces else (entry for entry in self.committed if entry.index > index)
         self.committed = deque(kept)
@@ -296,10 +291,9 @@ class LogReplica(LogReplicaBase):
         if self.reads.at:
             self.reads.release()
 
-    # -- time
+    # -- timers
 
     def deadline_ns(self) -> int:
-        """When something of this log wants attention at the latest."""
         writes, reads = self.writes, self.reads
         deadline = min(self.core.deadline_ns, writes.gathering.until_ns, reads.gathering.until_ns)
         if self._rests:
@@ -317,11 +311,10 @@ class LogReplica(LogReplicaBase):
         return deadline
 
     def oldest_ns(self) -> int:
-        """When the first command arrived that is not answered; NEVER for none."""
         return min(self.writes.oldest_ns(), self.reads.oldest_ns())
 
     def wake(self, now_ns: int) -> None:
-        """A deadline of this log has come."""
+        """Run the core's timer, look for undecided transactions, retry reads and time out requests."""
         if self.core.deadline_ns <= now_ns:
             self.core.wake(now_ns)
         if now_ns >= self._settled_ns + SETTLE_NS:
@@ -335,18 +328,17 @@ class LogReplica(LogReplicaBase):
             self._expire(limit_ns)
 
     def give_up(self) -> None:
-        """The keyspace is no more on this node: whoever waits is told what is known."""
         self._expire(self.context.now_ns)
 
     def _expire(self, limit_ns: int) -> None:
-        """Give up on what arrived until then, each with what is known of it."""
+        """Time out the reads and writes that arrived at or before `limit_ns`."""
         self.writes.expire(limit_ns)
         self.reads.expire(limit_ns, NO_QUORUM)
 
-    # -- other nodes
+    # -- peers
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
-        """Batches of another node's clients, or that it does not take those of this one's."""
+        """Handle forwarded batches, a declined forward, or the trace mark of an entry."""
         if kind == messages.KIND_FORWARD:
             self.writes.on_forward(peer, body)
         elif kind == messages.KIND_DECLINE:
@@ -360,13 +352,12 @@ class LogReplica(LogReplicaBase):
         return True
 
     def link_up(self, peer: int) -> None:
-        """A link to a peer works again: what was sent over it before may be lost."""
+        """Resend the batches in flight if the connection to the leader was re-established."""
         if peer == self.leader:
             self.writes.send_again()
             self.context.stirred[self.key] = None
 
     def administer(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
-        """Ask the core for a change of members or of the leader."""
 
         def told(outcome: Outcome) -> None:
             self.administering -= 1
@@ -379,51 +370,47 @@ class LogReplica(LogReplicaBase):
         self.context.stirred[self.key] = None
 
     def hand_over(self) -> None:
-        """Give leadership to whoever can take it."""
         if self.leads and self.can_hand_over:
             self.administer(TransferLeadership(), _ignore)
 
     @property
     def follows(self) -> bool:
-        """Whether it is sent the log."""
+        """Whether this node is still a voter or a learner of the group."""
         return self.context.node in self.core.members.everyone()
 
-    # -- the state and the log below it
+    # -- compaction
 
     def compact(self, now_ns: int) -> None:
-        """Flushed state survives a crash now: the log may be compacted up to there."""
+        """Let the core compact its log up to the index that is durable in the storage engine."""
         self.machine.synced()
         if self.machine.durable > self.core.compaction_index():
             self.core.compact(now_ns, self.machine.durable)
             self.context.stirred[self.key] = None
 
     def compaction_index(self) -> int:
-        """The highest index dropped from the log."""
         return self.core.compaction_index()
 
     def checkpoint(self) -> Sequence[Record]:
-        """The core's hard state and compaction point."""
+        """Return the core's hard state and compaction point as WAL records."""
         return self.core.checkpoint()
 
     def copied(self, most_bytes: int) -> Sequence[Record]:
-        """Its entries, unless a snapshot is about to take their place."""
+        """Return the core's log entries, unless they are too large or a snapshot is about to replace them."""
         entries = self.core.entries  # A core that predates this method may keep its log under the name.
         return entries(most_bytes) if callable(entries) and not self.installing else ()
 
-    # -- who
+    # -- introspection
 
     @property
     def leads(self) -> bool:
-        """Whether this node leads."""
         return self.core.leader == self.context.node
 
     @property
     def idle(self) -> bool:
-        """Whether no batch of this node's clients is unanswered."""
+        """Whether no write batch of this node is in flight."""
         return not self.writes.pending
 
     def health(self) -> str:
-        """Why this keyspace cannot be served now, "" when it can."""
         if not self.core.members.voters:
             own = self.peers.addresses()[self.context.node]
             where = f"{own['peer'] or 'PEER_HOST:PORT'} {own['redis']}".strip()
@@ -437,21 +424,15 @@ class LogReplica(LogReplicaBase):
 
     @property
     def view(self) -> View | None:
-        """The view in force, of a protocol that has one."""
         return getattr(self.core, "current", None) if self.viewed else None
 
     def count_keys(self, most: int = MAX_EXACT_COUNT) -> tuple[int | None, bool]:
-        """(how many keys the replica here has, whether that is exact)."""
         return self.machine.stats()["keys"], True
 
     def digest(self) -> tuple[int, bytes]:
-        """(applied index, digest of the whole state)."""
         return self.machine.applied, self.machine.digest()
 
-    # -- looking inside
-
     def status(self) -> dict[str, Any]:
-        """For /status."""
         machine = self.machine
         return {
             "protocol": self.protocol.name,
@@ -466,7 +447,6 @@ class LogReplica(LogReplicaBase):
         }
 
     def check(self) -> None:
-        """Audit the core and this group's own bookkeeping."""
         self.core.check()
         assert not self.machine.faults, f"a command failed: {self.machine.fault}"
         self.writes.check()
@@ -476,4 +456,4 @@ class LogReplica(LogReplicaBase):
 
 
 def _ignore(outcome: Outcome) -> None:
-    """Nobody waits for this outcome."""
+    """Discard an outcome that no caller waits for."""

@@ -1,6 +1,8 @@
-"""Signed orders at one replica: checked together off the loop, given to the core, answered with a signature.
+"""Signed client requests at a Byzantine replica: verified in a worker thread, ordered, and answered with a
+signature.
 
-Every replica carries out every order, so it may know the answer before its client has asked here.
+Every replica executes every request, so a replica may have the reply before the client's copy of the request
+arrives.
 """
 
 from __future__ import annotations
@@ -19,13 +21,13 @@ from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Batch
 
 KEPT_BYTES, ANSWER_BYTES = 64 << 20, 1024
-"""Answers that are kept for who asks late; what one takes beside its replies."""
+"""The size limit of the reply cache, and the overhead that is counted for each entry."""
 MOST_UNCHECKED = 4 * BLOCK_REQUESTS
 FORGED = b"-NOPERM this order is not signed by a client of the charter in force: see comity charter show\r\n"
 
 
 def batch_of(request: Request) -> Batch | None:
-    """An order as the state machine takes it; None where it is none."""
+    """Convert a signed request into a batch for the state machine. Return None if it is malformed."""
     order: SignedRequest | None = read(SIGNED_REQUEST, request.payload)
     if order is None:
         return None
@@ -36,21 +38,23 @@ def batch_of(request: Request) -> Batch | None:
 
 
 class SignedRequests:
-    """Those for one keyspace. key: under which its turns are planned."""
+    """Tracks the signed requests to one Byzantine keyspace. `key` is the replica's scheduling key."""
 
     def __init__(self, context: NodeContext, clients: ClientManager, core: ByzantineCore, key: int) -> None:
         self.context, self.clients, self.core, self.key = context, clients, core, key
         self.unchecked: list[tuple[CommandGroup, Request]] = []
         self.checking = False
         self.waiting: dict[bytes, list[CommandGroup]] = {}
-        """By the digest of the request, the oldest first."""
+        """The commands that wait for each request, by request digest, oldest first."""
         self.kept: OrderedDict[bytes, SignedReply] = OrderedDict()
         self.kept_bytes = 0
         self._replies: dict[bytes, bytes] = {}
-        """Those of them that were asked for, signed: once, for a liar may ask again and again."""
+        """The signed form of each cached reply that was requested. A malicious client cannot force repeated
+        signing.
+        """
 
     def take(self, run: CommandGroup, request: Request) -> None:
-        """A client has sent one."""
+        """Queue a client's signed request for verification, or reject it if the queue is full."""
         size = sum([len(each.payload) for _, each in self.unchecked])
         if len(self.unchecked) >= MOST_UNCHECKED or size > KEPT_BYTES:
             self.clients.deliver_error([run], OVERLOADED)
@@ -59,7 +63,7 @@ class SignedRequests:
         self.context.stirred[self.key] = None
 
     def check(self) -> None:
-        """Have the signatures of all that came checked in another thread; what comes meanwhile is next."""
+        """Verify the signatures of the queued requests in a worker thread, one batch at a time."""
         if self.checking or not self.unchecked:
             return
         taken, self.unchecked, self.checking = self.unchecked, [], True
@@ -83,11 +87,12 @@ class SignedRequests:
         self.context.work(work, then)
 
     def _begin(self, run: CommandGroup, request: Request, digest: bytes) -> bytes | None:
-        """The reply, where it is known already."""
+        """Submit a verified request to the core. Return the reply instead if it is already known."""
         batch = batch_of(request)
         if batch is None:
             return b"-ERR malformed order\r\n"
-        if not batch.sequence:  # Who has greeted is no stranger, whoever the users are.
+        # Sequence 0 is a handshake. It lifts the limits on unauthenticated connections.
+        if not batch.sequence:
             bounds, connection = self.context.bounds, run.connection
             connection.parser.limit(bounds.request_bytes, bounds.request_arguments, unauthenticated=False)
             self.clients.silence.end(connection.number)
@@ -96,12 +101,13 @@ class SignedRequests:
             return self._reply(self.kept[digest])
         if not self.core.submit(digest, request):
             return OVERLOADED
-        run.commands = [run.commands[0][:2]]  # The core has the order once, however many wait for it.
+        # Free the payload: the core keeps one copy for all waiting commands.
+        run.commands = [run.commands[0][:2]]
         self.waiting.setdefault(digest, []).append(run)
         return None
 
     def done(self, request: Request, height: int, replies: list[bytes] | None) -> None:
-        """One was applied. Where it is in the log twice, the first time counts."""
+        """Cache and deliver the reply to an applied request. A duplicate in the log is ignored."""
         digest = request.digest(self.core.identity)
         if digest in self.kept:
             return
@@ -120,7 +126,7 @@ class SignedRequests:
         return self._replies[testimony.request]
 
     def expire(self, limit_ns: int) -> None:
-        """Give up on what came by then."""
+        """Report the requests that arrived at or before `limit_ns` as indeterminate."""
         for digest in [digest for digest, runs in self.waiting.items() if runs[0].arrived_ns <= limit_ns]:
             self.clients.deliver_error(self.waiting.pop(digest), INDETERMINATE)
 

@@ -1,4 +1,4 @@
-"""Entries of a log that have something traced in them: when they are on each disk, and applied."""
+"""Trace spans for log entries that contain traced requests: WAL write, commit and apply, on each replica."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from comity.node.runtime.spans import ActiveSpan, SpanContext, read_mark
 from comity.replica import Record
 
 MOST = 100
-"""Entries of a log that are followed at a time."""
+"""The maximum number of entries that one log traces at a time."""
 
 
 class Entry(msgspec.Struct, eq=False):
-    """An entry that is followed. own: where this node has proposed it. committed_ns: when that was known."""
+    """A traced log entry. `own` is its span on the node that proposed it, and None on other nodes."""
 
     mark: SpanContext
     own: ActiveSpan | None = None
@@ -25,16 +25,16 @@ class Entry(msgspec.Struct, eq=False):
 
 
 class EntryTracer:
-    """Those of one log, as this node has them."""
+    """Records the spans of one log's traced entries on this node."""
 
     def __init__(self, log: LogReplicaBase) -> None:
         self.log = log
         self.spans = log.context.spans
         self.followed: dict[int, Entry] = {}
-        """By index."""
+        """The traced entries, by log index."""
 
     def begin(self, index: int, requests: Sequence[SpanContext]) -> None:
-        """An entry was proposed here: the others are told that it is followed."""
+        """Start the span of an entry that this node proposed, and tell the other replicas to trace it too."""
         context, log = self.log.context, self.log
         step = self.spans.join("entry", requests, keyspace=log.name, index=index)
         self._follow(index, Entry(step.mark, step))
@@ -46,7 +46,7 @@ class EntryTracer:
                 context.send(node, log.number, messages.KIND_TRACED, told)
 
     def on_traced(self, body: bytes | memoryview) -> None:
-        """An entry that came with the same frame is followed."""
+        """Start tracing an entry that the leader has marked as traced."""
         traced = messages.decode(Traced, body)
         found = read_mark(traced.mark)
         if found is not None and traced.index > self.log.machine.applied:
@@ -60,14 +60,14 @@ class EntryTracer:
                 self.spans.end(oldest.own)
 
     def written(self, records: Sequence[Record]) -> None:
-        """These leave for the disk: perhaps an entry is among them that another node has proposed."""
+        """Start a WAL write span for each traced entry among the records that another node proposed."""
         for record in records:
             entry = self.followed.get(record.index)
             if entry is not None and entry.own is None:
                 self.spans.write(entry.mark, self.log.name)
 
     def committed(self, index: int) -> None:
-        """Entries up to there are decided."""
+        """Record the commit time of the entries up to `index`."""
         for number, entry in self.followed.items():
             if number <= index and not entry.committed_ns:
                 entry.committed_ns = self.log.context.now_ns
@@ -75,7 +75,7 @@ class EntryTracer:
                     self.spans.end(entry.own)
 
     def applied(self, index: int) -> None:
-        """Entries up to there are applied."""
+        """Record the apply span of the entries up to `index`, and stop tracing them."""
         for number in [number for number in self.followed if number <= index]:
             entry = self.followed.pop(number)
             began_ns = entry.committed_ns or self.log.context.now_ns

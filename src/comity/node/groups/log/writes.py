@@ -1,6 +1,6 @@
-"""The writes of this node's clients on their way into a log: gathered, batched, proposed, answered.
+"""The write path of a log replica: collects commands into batches, proposes or forwards them, and replies.
 
-See `log` for what a batch is and why it may be sent as often as needed.
+`replica.py` explains how batches are identified, and why it is safe to send one repeatedly.
 """
 
 from __future__ import annotations
@@ -28,17 +28,19 @@ from comity.store.commands.two_phase import DECIDE
 
 
 class BatchBuilder(msgspec.Struct, eq=False):
-    """Commands gathered for the next batch, and whose they are."""
+    """The commands collected for one batch, and the command groups that wait for their replies."""
 
     protocol: int
     version: int = 0
-    """Of the map by which they came here, once they are on their way."""
+    """The catalogue version under which the commands were routed. It is set when the batch gets its sequence
+    number.
+    """
     commands: list[list[bytes]] = []
     runs: list[CommandGroup] = []
     size: int = 0
 
     def remove_late(self, limit_ns: int) -> list[CommandGroup]:
-        """Take out the runs that arrived by then, with their commands; those runs."""
+        """Remove and return the command groups that arrived at or before `limit_ns`."""
         late: list[CommandGroup] = []
         runs: list[CommandGroup] = []
         commands: list[list[bytes]] = []
@@ -57,26 +59,26 @@ class BatchBuilder(msgspec.Struct, eq=False):
 
 
 class InflightBatch(msgspec.Struct, eq=False):
-    """A batch that has a sequence and no answer yet."""
+    """A batch that has a sequence number and has not been applied yet."""
 
     sequence: int
     builder: BatchBuilder
     payload: bytes
     sent: bool = False
-    """Whether it is on its way to the leader of now."""
+    """Whether the batch has been proposed or forwarded to the current leader."""
     exposed: bool = False
-    """Whether it may be in a log somewhere."""
+    """Whether the batch may be in some replica's log, so that a timeout leaves its outcome unknown."""
     refused: bool = False
-    """Whether this node's core did not take it when it was last proposed."""
+    """Whether the local core rejected the last proposal that contained the batch."""
     awaited: bool = True
-    """Whether anybody waits for it."""
+    """Whether a client waits for the batch. It is false if the batch holds only transaction decisions."""
     closed_ns: int = 0
-    """When nothing could join it any more."""
+    """The time at which the batch got its sequence number."""
     trace: ActiveSpan | None = None
 
 
 class Forwarded(NamedTuple):
-    """A batch of another node, to be proposed here."""
+    """A batch that another node has forwarded to this leader."""
 
     peer: int
     batch: bytes
@@ -84,7 +86,7 @@ class Forwarded(NamedTuple):
 
 
 class WritePipeline:
-    """The writes of one log on this node, until they are applied here and answered."""
+    """Tracks this node's writes to one log, from their arrival until they are applied locally."""
 
     def __init__(
         self, log: LogReplicaBase, clients: ClientManager, entries: EntryTracer, combines_batches: bool
@@ -94,35 +96,39 @@ class WritePipeline:
         self.context = log.context
         self.bounds = log.context.bounds
         self.entry_bytes = self.bounds.frame_bytes if combines_batches else 1
-        """No further batch joins an entry beyond that."""
+        """The size limit for combining several batches into one log entry."""
         self.clients = clients
         self.builders = {2: BatchBuilder(2), 3: BatchBuilder(3)}
-        """Where commands gather for the next batch, by the RESP version of their connections."""
+        """The open batch for each RESP version. All replies to one batch use the same version."""
         self.sealed: deque[BatchBuilder] = deque()
-        """Full ones, in order."""
+        """The closed batches that have no sequence number yet, oldest first."""
         self.waiting = 0
-        """Commands in both."""
+        """The number of commands in the open and the closed batches."""
         self.pending: dict[int, InflightBatch] = {}
-        """Batches without an answer, by their sequence."""
+        """The batches in flight, by sequence number, in ascending order."""
         self.forwarded: list[Forwarded] = []
         self.forwarded_size = 0
         self.sequence = 0
         self.answered = 0
-        """The last sequence that was answered."""
+        """The highest sequence number that has been applied."""
         self.refusals = 0
         """See `Batch.refusals`."""
         self.resend_ns = NEVER
         self.resend_wait_ns = self.bounds.resend_ns
         self.recalled = False
-        """Whether batches are under way from before others may have got the keys: nothing overtakes them."""
+        """Whether batches from before a possible change of key ownership are still in flight. New commands
+        must not be pipelined behind them.
+        """
         self.gathering = BatchLinger()
         self.tick_index = 0
-        """Where the last entry is that was proposed only to tell the log the time."""
+        """The index of the last entry accepted from this leader. No entry is proposed just to advance the
+        log's clock until this one is applied.
+        """
 
-    # -- commands coming in
+    # -- incoming commands
 
     def take(self, run: CommandGroup) -> None:
-        """Put a run of commands into the next batch."""
+        """Add a group of commands to the open batch."""
         connection = run.connection
         connection.begin(LOG, self.log.number, run.count)
         self.waiting += run.count
@@ -137,10 +143,10 @@ class WritePipeline:
         if len(builder.commands) >= bounds.batch_commands or builder.size >= bounds.batch_bytes:
             self.seal(builder)
         if self.waiting >= bounds.commands_waiting:
-            self.log.moment = PAST  # The next command must see that it is full.
+            self.log.moment = PAST  # Make admission notice that the queue is full.
 
     def _spread(self, run: CommandGroup, builder: BatchBuilder) -> BatchBuilder:
-        """Put the commands of a large run into as many batches as they need; the last one."""
+        """Split a large command group over as many batches as it needs, and return the last, open one."""
         connection = run.connection
         part: CommandGroup | None = None
         for command in run.commands:
@@ -158,7 +164,7 @@ class WritePipeline:
         return builder
 
     def seal(self, builder: BatchBuilder) -> None:
-        """Close a builder; the next command of its protocol opens another."""
+        """Close a batch that has commands, and open a new one for its RESP version."""
         if builder.commands:
             self.sealed.append(builder)
             self.builders[builder.protocol] = BatchBuilder(builder.protocol)
@@ -166,21 +172,25 @@ class WritePipeline:
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes of commands not yet in a batch."""
+        """The size of the commands whose batches have no sequence number yet."""
         gathered = self.builders[2].size + self.builders[3].size
         return gathered + sum([builder.size for builder in self.sealed]) if self.sealed else gathered
 
     def expiry_due(self) -> bool:
-        """Whether this node leads and a key is due that the log does not know to be expired."""
+        """Return whether this node leads, and a key has expired by the wall clock but not by the
+        log's clock.
+        """
         if self.log.leader != self.context.node:
             return False
         due = self.log.machine.next_expiry_ms()
         return due is not None and due <= self.context.wall_ms
 
-    # -- the turn
+    # -- the event loop
 
     def push(self, now_ns: int, leader: int) -> None:
-        """Hand what has gathered to the core or to the leader; called each turn."""
+        """Close the batches that are ready. Propose them if this node leads, else forward them to
+        the leader.
+        """
         self.gathering.consider(now_ns, self.waiting)
         if self.pending or self.sealed or self.waiting:
             self._close_batches(leader)
@@ -192,20 +202,23 @@ class WritePipeline:
             self._forward(leader, now_ns)
 
     def leader_changed(self) -> None:
-        """Somebody else leads now, or nobody."""
+        """Reset the retry state and resend all batches, because the leader has changed or was lost."""
         self.tick_index = 0  # That entry may have been lost with the leader.
         self.resend_wait_ns = self.bounds.resend_ns
         self.resend_ns = NEVER
         self.send_again()
 
     def send_again(self) -> None:
-        """Send all batches again: those that were sent may be lost."""
+        """Mark all batches in flight as unsent, because earlier messages may have been lost."""
         for pending in self.pending.values():
             pending.sent = False
 
     @property
     def held(self) -> bool:
-        """Whether commands gather still: few wait, and a batch is under way, or others are about to come."""
+        """Whether the open batch should wait for more commands.
+
+        It waits only while it is small, and either another batch is in flight or the linger time is running.
+        """
         if self.sealed or self.waiting >= self.bounds.batch_ahead_commands:
             return False
         for pending in self.pending.values():
@@ -243,7 +256,7 @@ class WritePipeline:
             metrics.batched_commands += len(builder.commands)
 
     def _trace(self, pending: InflightBatch) -> None:
-        """Note what becomes of a batch, where it has a command in it that is traced."""
+        """Start a span for a batch that contains traced commands."""
         runs = [run for run in pending.builder.runs if run.connection.trace and run.trace]
         if not runs:
             return
@@ -294,7 +307,7 @@ class WritePipeline:
             batches.append(pending.payload)
             room -= len(pending.payload)
             if pending.refused:
-                break  # What follows may only be in the log behind it: first see whether it is taken now.
+                break  # Later batches must follow this one in the log, so wait until it is accepted.
         if not batches and not (
             self.expiry_due() and not log.committed and self.tick_index <= log.machine.applied
         ):
@@ -304,7 +317,7 @@ class WritePipeline:
     def _propose_batches(
         self, batches: list[bytes], own: list[InflightBatch], origins: list[Forwarded], now_ns: int
     ) -> None:
-        """One entry for the log."""
+        """Propose the batches as one log entry."""
         stamp = self.context.wall_ms  # The state machine ignores a stamp that is behind the log's time.
         request = self.context.request()
         self.log.asked[request] = partial(self._proposed, own, origins)
@@ -330,36 +343,36 @@ class WritePipeline:
         if len(unsent) == len(self.pending):
             self.resend_ns = now_ns + self.resend_wait_ns
 
-    # -- what other hosts send
+    # -- peer messages
 
     def on_forward(self, peer: int, body: bytes | memoryview) -> None:
-        """Batches of another node's clients, to be proposed if this node leads."""
+        """Queue another node's batches for the next proposal, or decline them if this node does not lead."""
         forward = messages.decode(messages.Forward, body)
         if self.log.core.leader != self.context.node:
             decline = messages.encode(messages.NotLeader(self.log.core.leader))
             self.context.send(peer, self.log.number, messages.KIND_DECLINE, decline)
             return
         if not all(is_from(batch, peer) for batch in forward.batches):
-            # Of another's it could say what no batch of that node would ever come after.
+            # A forged batch with a high sequence number would block all later batches of the real origin.
             self.context.metrics.peer_messages_refused += 1
             return
         size = sum(map(len, forward.batches))
         if self.forwarded and self.forwarded_size + size > self.bounds.forwarded_bytes:
-            return  # the origin sends it again, later
+            return  # The origin will retry.
         self.forwarded_size += size
         self.forwarded.extend(Forwarded(peer, batch, forward.trace) for batch in forward.batches)
         self.log.core.awaited(self.context.now_ns, peer)
 
     def on_decline(self, peer: int, body: bytes | memoryview) -> None:
-        """The node asked does not lead: ask again soon, by then the core may know who does."""
+        """Retry soon after a peer has declined a forward. By then the core may know the new leader."""
         messages.decode(messages.NotLeader, body)
         if peer == self.log.leader and self.pending:
             self.resend_ns = min(self.resend_ns, self.context.now_ns + 20 * MILLISECOND_NS)
 
-    # -- what becomes of them
+    # -- outcomes
 
     def _proposed(self, own: list[InflightBatch], origins: list[Forwarded], outcome: Outcome) -> None:
-        """The core took an entry of own batches and those of other nodes, or refused it."""
+        """Handle the core's answer to a proposal that held local and forwarded batches."""
         if isinstance(outcome, Refused):
             if own:
                 self._refused(own)
@@ -373,7 +386,7 @@ class WritePipeline:
             pending.exposed = True
             if pending.refused:
                 pending.refused = False
-                self.context.stirred[self.log.key] = None  # what follows it may go now
+                self.context.stirred[self.log.key] = None  # The batches behind it may be proposed now.
         if isinstance(outcome, Accepted):
             self.tick_index = max(self.tick_index, outcome.index)
             marks = [pending.trace.mark for pending in own if pending.trace is not None]
@@ -386,10 +399,11 @@ class WritePipeline:
             pending.refused = True
         for pending in self.pending.values():
             if pending.sequence >= own[0].sequence:
-                pending.sent = False  # Of those behind it some may be in the log: there they are passed over.
+                # Some later batches may be in the log already. The state machine skips them as out of order.
+                pending.sent = False
 
     def answer(self, sequence: int, replies: list[bytes] | None) -> None:
-        """A batch was applied: its replies, None where they are not kept any more."""
+        """Deliver the replies of an applied batch. `replies` is None if they are no longer available."""
         pending = self.pending.pop(sequence, None)
         if pending is None:
             return
@@ -409,7 +423,7 @@ class WritePipeline:
             self.context.spans.end(pending.trace)
         if replies is LOCKED:
             self.refusals = self.log.machine.refusals(self.context.node)
-            self.recall()  # What came later stays behind it.
+            self.recall()  # Requeue the later commands too, to preserve their order.
         if replies is FROZEN or replies is LOCKED:
             self.clients.put_back(runs, first=True)
         elif replies is None or len(replies) != len(pending.builder.commands):
@@ -418,7 +432,7 @@ class WritePipeline:
             self.clients.deliver(runs, replies)
 
     def recall(self) -> None:
-        """Put back what is in no batch yet."""
+        """Requeue the commands whose batches have no sequence number yet."""
         builders = (*self.sealed, *self.builders.values())
         runs = [run for builder in builders for run in builder.runs]
         self.sealed.clear()
@@ -428,18 +442,20 @@ class WritePipeline:
         self.clients.put_back(runs)
 
     def installed(self, last: int, replaces: bool) -> None:
-        """A snapshot has all batches up to that sequence in it: what they were answered is not known."""
+        """Fail the batches up to sequence number `last`: a snapshot contains their effects but not their
+        replies.
+        """
         for sequence in [sequence for sequence in self.pending if sequence <= last]:
             self.answer(sequence, None)
         if replaces:
-            # What was answered from the history that is gone is not there to be followed.
+            # The next batch cannot follow one that was applied only in the discarded history.
             self.answered = last
             self._renumber()
 
-    # -- time
+    # -- timers
 
     def oldest_ns(self) -> int:
-        """When the first command arrived that is not answered; NEVER for none."""
+        """Return the arrival time of the oldest unanswered write, or `NEVER` if there is none."""
         oldest = NEVER
         for pending in self.pending.values():
             for run in pending.builder.runs:
@@ -452,19 +468,22 @@ class WritePipeline:
         return oldest
 
     def deadline_ns(self) -> int:
-        """When batches are to be sent again."""
+        """Return the time at which batches must be resent."""
         if not self.pending or not self.log.leader:
             return NEVER
         if self.log.leader != self.context.node:
             return self.resend_ns
-        # A leader's own are in its log, unless the core refused them.
+        # A leader's own batches are in its log, unless the core rejected them.
         for pending in self.pending.values():
             if not pending.sent:
                 return max(self.resend_ns, self.context.now_ns + MILLISECOND_NS)
         return NEVER
 
     def expire(self, limit: int) -> None:
-        """Give up on what arrived until then, each with what is known of it."""
+        """Time out the commands that arrived at or before `limit`.
+
+        A command that may be in a log is reported as indeterminate. Any other is rejected.
+        """
         abandoned = []
         reduced = False
         for pending in self.pending.values():
@@ -473,7 +492,7 @@ class WritePipeline:
                 late = [run for run in builder.runs if run.arrived_ns <= limit and not run.done]
                 self.clients.deliver_error(late, INDETERMINATE)
             else:
-                # What is reported as not done must not be done with the rest of the batch.
+                # A command that is reported as rejected must not be executed with the rest of its batch.
                 late = builder.remove_late(limit)
                 self.clients.deliver_error(late, NO_QUORUM)
                 reduced |= bool(late)
@@ -488,7 +507,7 @@ class WritePipeline:
         self._expire_waiting(limit)
 
     def _renumber(self) -> None:
-        """Number the batches anew: none must wait for one that was abandoned."""
+        """Re-encode the batches in flight, so that none names an abandoned batch as its predecessor."""
         after = self.answered
         self.resend_wait_ns = self.bounds.resend_ns
         for pending in self.pending.values():
@@ -504,7 +523,7 @@ class WritePipeline:
         self.sealed = deque(builder for builder in self.sealed if builder.commands)
 
     def check(self) -> None:
-        """Audit the bookkeeping of batches."""
+        """Check the invariants of the batch queues."""
         assert len(self.pending) <= self.bounds.batches_in_flight, "more batches in flight than allowed"
         assert list(self.pending) == sorted(self.pending), "pending batches are out of order"
         assert self.waiting == sum(len(b.commands) for b in (*self.sealed, *self.builders.values())), (
