@@ -45,7 +45,7 @@ class GrowingCluster(Cluster):
 
     def _administer(self, operation):
         outcomes = []
-        leader = next(host for host in self.hosts.values() if host.default.leads)
+        leader = next(host for host in self.hosts.values() if host.default.is_leader)
         leader.at(self.now_ns, self.wall_ms)
         leader.administer("default", operation, outcomes.append)
         self.turn(leader.config.node)
@@ -159,10 +159,10 @@ class Deployment:
         """Whether any replica still stores a key whose value contains the marker, expired or not."""
         key, marker = f"{NAME}:{key}".encode(), marker.encode()
         for host in self.cluster.hosts.values():
-            group = host.directory.of_key(key)
+            group = host.directory.route_key(key)
             if not isinstance(group, LocalReplica):
                 continue
-            if group.logged and any(place.endswith(key) for place, _ in group.machine.context.walk(0)):
+            if group.has_log and any(place.endswith(key) for place, _ in group.machine.context.walk(0)):
                 return True
             if group.keyed and any(marker in cell for _, _, cell in group.machine.peek_walk()):
                 return True

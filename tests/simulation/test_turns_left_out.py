@@ -33,7 +33,7 @@ def audit(host: Host) -> None:
     may leave at any time, and what the core refused may be proposed again.
     """
     logs = [group for group in host.directory.replicas.values() if isinstance(group, LogReplica)]
-    gathering = [each.gathering for group in logs for each in (group.writes, group.reads)]
+    gathering = [each.linger for group in logs for each in (group.writes, group.reads)]
     refused = any(batch.refused for group in logs for batch in group.writes.pending.values())
     due = any(group.writes.expiry_due() for group in logs)
     if refused or due or any(each.until_ns < NEVER for each in gathering):

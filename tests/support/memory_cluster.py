@@ -195,7 +195,7 @@ class Cluster:
             hosts = self.hosts.values()
             for host in hosts:
                 if host.health()[0] and all(
-                    g.viewed or g.core.leader in self.hosts for g in host.directory.replicas.values()
+                    g.uses_views or g.core.leader in self.hosts for g in host.directory.replicas.values()
                 ):
                     leader = host.default.core.leader
                     if all(other.default.core.leader == leader for other in hosts):

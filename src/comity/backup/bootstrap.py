@@ -129,7 +129,7 @@ async def _bootstrap(
         counts, total = dict.fromkeys(image.shard_maps, 0), sum(map(image.count, image.shard_maps))
         for name in image.shard_maps:
             for keys, commands in _batches(image, name):
-                await _load_batch(shell, shell.host.directory.of_key(commands[0][1]), commands)
+                await _load_batch(shell, shell.host.directory.route_key(commands[0][1]), commands)
                 counts[name] += keys
                 advance(sum(counts.values()), total)
         await node.stop()

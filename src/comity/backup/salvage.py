@@ -50,7 +50,7 @@ def open_offline(settings: ServerConfig) -> Iterator[Host]:
         for served in host.directory.replicas.values():
             _apply_all(served)
         host.start()
-        if reason := next(iter(host.directory.lacking.values()), ""):
+        if reason := next(iter(host.directory.unsupported.values()), ""):
             raise BackupError(f"{reason.partition(':')[0]}: pass its source with --protocol")
         yield host
     finally:
@@ -58,7 +58,7 @@ def open_offline(settings: ServerConfig) -> Iterator[Host]:
 
 
 def _apply_all(served: Replica) -> None:
-    if not served.logged:
+    if not served.has_log:
         return
     log, machine = getattr(served.core, "log", None), served.machine
     if not isinstance(log, Log):
@@ -109,7 +109,7 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
             lost = f"writes that had not reached node {replicas[0].context.node}"
             lost += "; keys with no surviving replica" if group.holders < len(group.nodes) else ""
         else:
-            longest = max((each for each in replicas if each.logged), key=_length)
+            longest = max((each for each in replicas if each.has_log), key=_length)
             replicas = [longest]
             machine = image.machines[number] = longest.machine
             index, stamp_ms = machine.applied, machine.stamp_ms

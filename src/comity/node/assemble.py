@@ -180,9 +180,9 @@ class Components:
             seed,
             hooks.on_replica_created,
         )
-        logs = [self.holdings.hold_from_settings(keyspace) for keyspace in config.keyspaces]
+        logs = [self.holdings.create_static(keyspace) for keyspace in config.keyspaces]
         self.default = next(log for log in logs if not log.number)
-        self.chartered = [self.holdings.hold_from_charter(charter) for charter in config.charters]
+        self.chartered = [self.holdings.create_chartered(charter) for charter in config.charters]
 
     def _build_executors(self, upcalls: _Upcalls) -> None:
         common, control = self._common, self.control

@@ -117,7 +117,7 @@ class Host(Components):
         self.context.began_ns = self.context.now_ns
         self.audit.begin()
         if self.config.charters_only:
-            self.directory.retreat()
+            self.directory.keep_only_chartered()
             self.journal.pinned = bool(self.journal.unclaimed())
         for served in self.directory.replicas.values():
             served.core.start(self.context.now_ns)
@@ -150,8 +150,8 @@ class Host(Components):
     def _continue_stop(self) -> None:
         """Stop once leadership is elsewhere (or time is up) and the state is durable."""
         self.farewell.wake()
-        served = self.directory.everyone()
-        waiting = any(log.leads and log.can_hand_over for log in self.directory.logs())
+        served = self.directory.active_groups()
+        waiting = any(log.is_leader and log.can_transfer_leadership for log in self.directory.logs())
         busy = not self.context.refusing or not all(each.idle for each in served)
         if (waiting or busy) and self.context.now_ns < self._stop_deadline_ns:
             return
@@ -207,7 +207,7 @@ class Host(Components):
         served = self.directory.by_name[group.encode()]
         transfer = isinstance(operation, TransferLeadership)
         objection = self.keyspaces.objection(operation) if served is self.default else ""
-        if served.viewed or (group in self.control.catalogue.keyspaces and not transfer):
+        if served.uses_views or (group in self.control.catalogue.keyspaces and not transfer):
             objection = MANAGED
         if not objection and isinstance(served, LogReplicaBase):
             served.administer(operation, done)
@@ -232,13 +232,13 @@ class Host(Components):
             if not stirred:
                 break
             for key in stirred:
-                served = self.directory.planned(key)
+                served = self.directory.by_schedule_key(key)
                 if served is None:
                     continue  # It was dropped: what its core has to say is for nobody.
                 if isinstance(served, LocalReplica):
-                    served.push(now)
+                    served.send_pending(now)
                     self._carry_out(served, now)
-                    if served.committed and (context.frames or self.journal.due) and served.put_off():
+                    if served.committed and (context.frames or self.journal.due) and served.defer_apply():
                         # What leaves, and the disk, come first: a leader waits for them, nobody for this.
                         again[key] = None
                     elif served.apply(now, share):
@@ -302,8 +302,8 @@ class Host(Components):
         encode = served.protocol.codec.encode
         if effects.write:
             self.journal.add(number, effects.write)
-            if served.followed:
-                served.journaled(effects.write)
+            if served.traced_entries:
+                served.on_wal_write(effects.write)
         encoded: dict[int, bytes] = {}
         for send in effects.send:
             key = id(send.message)
@@ -321,7 +321,7 @@ class Host(Components):
         if effects.apply:
             served.commit(effects.apply)
         for reply in effects.reply:
-            asked = served.asked.pop(reply.request, None)
+            asked = served.core_callbacks.pop(reply.request, None)
             if asked is not None:
                 asked(reply.outcome)
         for request in effects.snapshot:
@@ -353,7 +353,9 @@ class Host(Components):
             # A keyspace that nobody writes to keeps its last entries: copied, they keep no segment.
             most = max(most, bounds.segment_bytes // COPIED_PART)
         if most:
-            records += [(served.number, record) for served in groups for record in served.copied(most)]
+            records += [
+                (served.number, record) for served in groups for record in served.retained_records(most)
+            ]
         return records
 
     def _compacted(self, number: int) -> int:

@@ -111,7 +111,7 @@ class _Collector:
             labels=["keyspace"],
         )
         for number, histogram in metrics.groups.items():
-            if served := self.host.directory.known_as(number):
+            if served := self.host.directory.handles_of(number):
                 buckets, total = _buckets(histogram)
                 by_keyspace.add_metric([served[0].name], buckets, total)
                 failures.add_metric([served[0].name], histogram.failed)
@@ -178,7 +178,7 @@ class _Collector:
             labels=["keyspace", "protocol", "what"],
         )
         for name, group in self._by_name():
-            if group.viewed:
+            if group.uses_views:
                 for what, value in _numbers(statuses[name]):
                     statistics.add_metric([name, group.protocol.name, what], value)
         yield statistics

@@ -213,7 +213,7 @@ class AsyncioDriver(HostLoop):
         self.deliver(
             self.host.job_done, job.number, None if error is None else f"{type(error).__name__}: {error}"
         )
-        if self.host.jobs.lacks_room and self.files.release_ballast(
+        if self.host.jobs.disk_full and self.files.release_ballast(
             ENGINE_WRITE_BYTES, "the storage engine is out of disk space"
         ):
             self._on_low_space(self.files.low_space_reason)

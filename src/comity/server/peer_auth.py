@@ -74,7 +74,9 @@ class PeerAuthenticator:
         if not self.authenticated.get(node):
             return ""
         peers = self.driver.host.peers
-        forgotten = peers.objection(node, hello.incarnation, hello.directory) if hello is not None else ""
+        forgotten = (
+            peers.directory_rejection(node, hello.incarnation, hello.directory) if hello is not None else ""
+        )
         return forgotten or (
             f"node {node} no longer presents the cluster key; copy the file cluster.key "
             "from the data directory of another member into its own"

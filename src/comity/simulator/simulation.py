@@ -91,8 +91,8 @@ def _created(cluster: Cluster) -> bool:
     for process in cluster.processes.values():
         if process.host is None or not process.host.control.catalogue.has(NAME):
             return False
-        group = process.host.directory.places.get(NAME.encode())
-        if group is None or group.closed:
+        group = process.host.directory.owners.get(NAME.encode())
+        if group is None or group.closed_reason:
             return False
     return True
 
@@ -238,7 +238,7 @@ class Simulation:
             return "there is no leader"
         for process in live:
             for served in process.host.directory.replicas.values() if process.host is not None else ():
-                if served.logged and served.machine.context.txns.votes:
+                if served.has_log and served.machine.context.txns.votes:
                     return f"node {process.number} has undecided transactions in {served.name}"
         reason = self._format_blocker(live) or self._leaderless_blocker(live)
         if reason is not None:
@@ -249,7 +249,7 @@ class Simulation:
         for name, leading in leader.host.directory.replicas.items():
             if leading.keyed:
                 continue
-            if leading.viewed:
+            if leading.uses_views:
                 found = leader.host.control.catalogue.keyspaces[leading.name]
                 holders = [process.number for process in live if process.number in found.nodes]
                 if not set(holders) <= set(found.view.nodes):

@@ -199,7 +199,9 @@ class Busy(Cluster):
     def begin(self) -> None:
         """With leaders all over: one node alone would always tell of one instant."""
         for host in self.hosts.values():
-            for log in [log for log in host.directory.replicas.values() if log.leads and not log.viewed]:
+            for log in [
+                log for log in host.directory.replicas.values() if log.is_leader and not log.uses_views
+            ]:
                 log.administer(TransferLeadership(self.draw.randint(1, 3)), lambda _: None)
         self.run(200)
         self.counter, self.banker = self.connect(1), self.connect(1)

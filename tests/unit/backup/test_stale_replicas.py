@@ -85,7 +85,7 @@ def test_no_moment_is_whole_without_an_asynchronous_primary() -> None:
 def test_nothing_of_a_history_that_was_lost_is_mixed_with_the_next(what: str) -> None:
     backup, primary = with_asynchronous_primary()
     cluster = backup.cluster
-    log = backup.taker._logs[cluster.hosts[primary].directory.of_key(b"k:a").number]
+    log = backup.taker._logs[cluster.hosts[primary].directory.route_key(b"k:a").number]
     cluster.run(10_000 if what == "sample" else 0)
     backup.unreached = {1, 2, 3} - {primary}
     backup.once()

@@ -8,8 +8,8 @@ import msgspec
 from tests.support.memory_cluster import Cluster, encode
 
 from comity.node import NodeLimits
-from comity.node.groups.log.linger import MOST_NS
-from comity.node.groups.log.replica import PUT_OFF_TURNS, LogReplica
+from comity.node.groups.log.linger import MAX_LINGER_NS
+from comity.node.groups.log.replica import MAX_DEFERRED_TURNS, LogReplica
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.turn import Turn
 from comity.protocols.raft.core import RaftCore
@@ -44,7 +44,7 @@ def test_what_a_turn_sends_and_writes_leaves_before_large_entries_are_applied() 
     run = 0
     for effects, applied, left in seen:
         run = run + 1 if effects and left and not applied else 0
-        assert run <= PUT_OFF_TURNS
+        assert run <= MAX_DEFERRED_TURNS
     assert len({host.default.machine.applied for host in cluster.hosts.values()}) == 1
 
 
@@ -112,7 +112,7 @@ def test_a_command_that_waited_for_the_batch_in_flight_leaves_soon_after_that_is
             if (node, first) in cluster.replies:
                 break
         assert cluster.received(node, first) == b"+OK\r\n"
-        cluster.run(MOST_NS // MILLISECOND_NS + 2)
+        cluster.run(MAX_LINGER_NS // MILLISECOND_NS + 2)
         assert cluster.received(node, second) == b"+OK\r\n"
 
 
@@ -128,7 +128,7 @@ def test_a_batch_that_went_ahead_of_a_refused_one_is_sent_again_behind_it() -> N
     cluster.send(leader, first, ("SET", "key", "x" * 1500))
     host.client_input.data(large, encode(("SET", "key", "x" * 2000)))
     cluster.send(leader, small, ("SET", "key", "x" * 100))
-    assert [pending.exposed for pending in host.default.writes.pending.values()] == [True, False, True]
+    assert [pending.maybe_logged for pending in host.default.writes.pending.values()] == [True, False, True]
     last = core.log.last
     cluster.run(100)
     assert core.log.last == last, "it is not put in the log again and again in front of the refused one"

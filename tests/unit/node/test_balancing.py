@@ -157,11 +157,13 @@ def test_a_session_reads_in_its_own_zone_what_it_has_written_elsewhere() -> None
         for node, host in cluster.hosts.items()
         if isinstance(found := host.directory.by_name[b"k"], GroupProxy)
     }
-    assert {cluster.zones[holder - 1] for holder in next(iter(remotes.values())).holders} == {"a", "b"}
-    leader = next(iter(remotes.values())).first
+    assert {cluster.zones[holder - 1] for holder in next(iter(remotes.values())).replica_nodes} == {"a", "b"}
+    leader = next(iter(remotes.values())).preferred_leader
     tried = 0
     for node, remote in remotes.items():
-        near = {holder for holder in remote.holders if cluster.zones[holder - 1] == cluster.zones[node - 1]}
+        near = {
+            holder for holder in remote.replica_nodes if cluster.zones[holder - 1] == cluster.zones[node - 1]
+        }
         for _ in range(4):
             connection = cluster.connect(node)
             cluster.ask(connection, node, "COMITY.CONSISTENCY", "session")

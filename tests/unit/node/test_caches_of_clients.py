@@ -172,7 +172,7 @@ def test_all_is_void_when_a_keyspace_gets_another_level() -> None:
 
 
 def test_the_keys_of_a_transaction_are_void_before_it_is_acknowledged(cluster: Cluster) -> None:
-    leader = next(node for node, host in cluster.hosts.items() if host.default.leads)
+    leader = next(node for node, host in cluster.hosts.items() if host.default.is_leader)
     client = tracking(cluster, leader)
     told(cluster, leader, client, ("GET", "k"))
     answers = told(

@@ -173,7 +173,7 @@ def test_writes_of_a_pipeline_go_to_all_shards_at_once_and_are_answered_in_order
     cluster.send(
         2, connection, *rounds, ("GET", "o:1"), ("DEL", "o:1"), ("MULTI",), ("GET", "o:1"), ("EXEC",)
     )
-    busy = [group for group in cluster.hosts[2].directory.places[b"o"].groups if group.oldest_ns() != NEVER]
+    busy = [group for group in cluster.hosts[2].directory.owners[b"o"].groups if group.oldest_ns() != NEVER]
     assert len(busy) == 4
     cluster.cut.clear()
     cluster.run(2000)
@@ -251,14 +251,14 @@ def test_while_keys_move_none_is_lost_and_none_counted_twice(kind: str) -> None:
 
 def test_a_shard_without_a_quorum_fails_what_concerns_it_and_says_what_is_known() -> None:
     cluster = sharded("raft", replicas=1)
-    groups = cluster.hosts[1].directory.places[b"o"].groups
+    groups = cluster.hosts[1].directory.owners[b"o"].groups
     held = {node: host.directory for node, host in cluster.hosts.items()}
     number = next(group.number for group in groups if group.number not in held[1].replicas)
     away = next(node for node in (2, 3) if number in held[node].replicas)
     cluster.kill(away)
     cluster.run(3000)
-    others = [key for key in keys() if held[1].of_key(key.encode()).number not in held[away].replicas]
-    lost = next(key for key in keys() if held[1].of_key(key.encode()).number == number)
+    others = [key for key in keys() if held[1].route_key(key.encode()).number not in held[away].replicas]
+    lost = next(key for key in keys() if held[1].route_key(key.encode()).number == number)
 
     def said(*words: str) -> bytes:
         return cluster.call(1, words, within_ms=12_000)

@@ -92,7 +92,7 @@ def test_who_may_have_died_with_the_others_is_not_left_alone_with_everything() -
     cluster.hosts[leader].administer("default", TransferLeadership(outsider), lambda outcome: None)
     cluster.turn(leader)
     cluster.run(2000)
-    assert cluster.hosts[outsider].default.leads
+    assert cluster.hosts[outsider].default.is_leader
     cluster.kill(first)
     cluster.run(600)  # By now it is not held dead, and when it is, the other has not been missed for long.
     cluster.kill(second)

@@ -28,7 +28,7 @@ def cluster_with(kind: str, nodes: int = 4) -> Cluster:
 
 
 def leader(cluster: Cluster) -> int:
-    return next(node for node, host in cluster.hosts.items() if host.default.leads)
+    return next(node for node, host in cluster.hosts.items() if host.default.is_leader)
 
 
 def keyspace(cluster: Cluster) -> GroupSpec:

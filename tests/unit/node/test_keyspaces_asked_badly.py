@@ -71,10 +71,10 @@ def test_a_command_done_on_some_keys_is_not_reported_as_not_done() -> None:
         connection, b"*5\r\n$4\r\nMSET\r\n$3\r\nk:a\r\n$1\r\n1\r\n$3\r\nk:b\r\n$1\r\n2\r\n"
     )
     (run,) = group.runs.values()
-    first, second = run.asked.values()
+    first, second = run.in_flight.values()
     group._answer(first, NO_QUORUM)
     group._answer(second, b"+OK\r\n")
-    group.asked.clear()
+    group.core_callbacks.clear()
     assert b"".join(host.clients.connections[connection].output) == PARTLY
 
 
@@ -104,7 +104,7 @@ def test_what_a_session_pipelines_is_carried_out_in_order() -> None:
     cluster.cut = {(1, 2), (1, 3), (2, 1), (3, 1)}
     connection = cluster.connect(1)
     cluster.send(1, connection, ("COMITY.CONSISTENCY", "session"), ("SET", "k:a", 1), ("SET", "k:b", 2))
-    assert len(_group(cluster).asked) == 1
+    assert len(_group(cluster).core_callbacks) == 1
     cluster.cut.clear()
     cluster.run(300)
     assert cluster.received(1, connection) == b"+OK\r\n" * 3

@@ -191,7 +191,7 @@ def test_a_node_away_while_a_keyspace_goes_and_comes_under_the_same_name_serves_
     cluster.run(3000)
     # Who is away is not waited for.
     assert cluster.received(1, connection) == OK
-    assert b"k" not in cluster.hosts[1].directory.places
+    assert b"k" not in cluster.hosts[1].directory.owners
     cluster.cut.clear()
     cluster.run(7000)
     assert b"k" not in cluster.hosts[1].directory.by_name

@@ -211,7 +211,7 @@ def test_a_keyspace_of_the_settings_takes_its_keys_in() -> None:
     run_until_active(cluster, "carts")
     for node in (1, 2, 3):
         assert cluster.call(node, ("GET", "carts:1"), within_ms=500) == b"$10\r\nin default\r\n"
-    assert cluster.hosts[leader].directory.of_key(b"carts:1").protocol.name == CARTS.replication
+    assert cluster.hosts[leader].directory.route_key(b"carts:1").protocol.name == CARTS.replication
 
 
 def test_another_leader_goes_on_where_one_was_lost() -> None:

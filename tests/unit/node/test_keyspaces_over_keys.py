@@ -29,7 +29,7 @@ def test_live_keys_go_into_a_keyspace_of_their_name_and_others_stay(kind: str) -
     create = ("KEYSPACE", "CREATE", "session", "REPLICATION", kind)
     assert cluster.call(leader % 3 + 1, create, within_ms=2000) == OK
     cluster.run(1000)
-    assert cluster.hosts[leader].directory.of_key(b"session:1").protocol.name == kind
+    assert cluster.hosts[leader].directory.route_key(b"session:1").protocol.name == kind
     for node in cluster.hosts:
         assert cluster.call(node, ("GET", keys[node]), within_ms=500).endswith(
             b"<%b>\r\n" % keys[node].encode()

@@ -32,7 +32,7 @@ def cluster_with(nodes: int = 4, replicas: int = 3, kind: str = "raft") -> Clust
 
 
 def governor(cluster: Cluster) -> int:
-    return next(node for node, host in cluster.hosts.items() if host.default.leads)
+    return next(node for node, host in cluster.hosts.items() if host.default.is_leader)
 
 
 def keyspace(cluster: Cluster) -> GroupSpec:
@@ -51,7 +51,7 @@ def log(cluster: Cluster, node: int) -> LogReplica:
 
 def leader(cluster: Cluster) -> int:
     """Of the keyspace's log."""
-    return next(node for node in keyspace(cluster).view.nodes if log(cluster, node).leads)
+    return next(node for node in keyspace(cluster).view.nodes if log(cluster, node).is_leader)
 
 
 def transfer(cluster: Cluster, name: str, source: int, target: int = 0) -> None:
@@ -123,7 +123,7 @@ def test_who_leaves_still_answers_at_once_what_its_clients_have_asked() -> None:
     cluster = cluster_with()
     node = next(node for node in keyspace(cluster).view.nodes if node != leader(cluster))
     # The others have it now, and what nobody waits for here has had its share of the time.
-    log(cluster, node).arriving = True
+    log(cluster, node).is_standby = True
     cluster.hosts[node].context.leisure.until_ns = NEVER
     assert cluster.call(node, ("SET", "k:a", 2), within_ms=10) == OK
 
@@ -245,7 +245,7 @@ def test_what_a_replica_that_was_left_answers_after_all_is_in_the_session() -> N
     cluster.run(5)
     host = cluster.hosts[node]
     # The view in which it has no part arrives before the answer does.
-    host.holdings.serve_elsewhere(keyspace(cluster))
+    host.holdings.serve_by_proxy(keyspace(cluster))
     cluster.cut = set()
     cluster.run(300)
     assert cluster.received(node, connection) == OK

@@ -60,12 +60,12 @@ class Nodes(Cluster):
 
     def replica(self, node, mode=None):
         directory = self.hosts[node].directory
-        served = directory.places.get(b"k", directory.rest).groups[0]
+        served = directory.owners.get(b"k", directory.default_owner).groups[0]
         return served if served.keyed and mode in (None, served.protocol.name) else None
 
     def stored(self):
         """The number of cells, on all running nodes, that still hold the expiring payload."""
-        groups = [group for host in self.hosts.values() for group in host.directory.places[b"k"].groups]
+        groups = [group for host in self.hosts.values() for group in host.directory.owners[b"k"].groups]
         cells = [cell for group in groups for _, _, cell in group.machine.peek_walk()]
         return sum(MARK.encode() in cell for cell in cells)
 

@@ -37,7 +37,7 @@ def test_snapshots_rest_between_pieces_unless_a_voter_needs_them_or_the_log_pres
         return count
 
     assert read(SnapshotRead(8, 1, b"k"), SnapshotRead(9, 1, b"k")) == 1
-    rested_ns = host.context.now_ns + disk_jobs.REST * took_ns
+    rested_ns = host.context.now_ns + disk_jobs.PAUSE_FACTOR * took_ns
     assert read(SnapshotRead(2, 1, b"k"), SnapshotRead(8, 1, b"l", pressing=True)) == 2
     assert host.jobs.deadline_ns() == rested_ns
     host.context.now_ns = rested_ns

@@ -51,7 +51,7 @@ def test_an_answer_to_what_was_asked_before_a_restart_answers_nothing_asked_sinc
     cluster.run(1000)
     group = cluster.hosts[node].directory.by_name[b"k"]
     assert isinstance(group, GroupProxy)
-    holder = group.holders[0]
+    holder = group.replica_nodes[0]
     cluster.cut.add((holder, node))
     connection = cluster.connect(node)
     cluster.send(node, connection, ("GET", "k:a"))
@@ -70,7 +70,7 @@ def test_an_answer_to_what_was_asked_before_a_restart_answers_nothing_asked_sinc
 def test_a_relay_that_is_not_text_stops_no_node() -> None:
     cluster = cluster_with("REPLICATION", "gossip", "REPLICAS", "1")
     _, remote = away(cluster)
-    host = cluster.hosts[remote.holders[0]]
+    host = cluster.hosts[remote.replica_nodes[0]]
     body = messages.encode(Relay(1, 1, 2, "name", b"", [[b"GET", b"k:a"]]))
     refused = host.metrics.peer_messages_refused
     host.peer_input.frame(9, [(remote.number, KIND_RELAY, body.replace(b"name", b"\xff\xfe\xff\xfe"))])
@@ -87,7 +87,7 @@ def test_who_does_not_hold_a_keyspace_says_so_at_once() -> None:
     node, remote = away(cluster)
     host = cluster.hosts[node]
     relay = messages.encode(Relay(1, 7, 2, "", b"", [[b"SET", b"k:a", b"1"], [b"GET", b"k:a"]]))
-    host.peer_input.frame(remote.holders[0], [(remote.number, KIND_RELAY, relay)] * 2)
+    host.peer_input.frame(remote.replica_nodes[0], [(remote.number, KIND_RELAY, relay)] * 2)
     assert relayed_of(host.turn()) == [Relayed(1, 7, [MOVED, MOVED], b"")]
 
 
@@ -100,7 +100,8 @@ def test_a_session_that_asks_one_holder_after_the_other_reads_its_writes() -> No
     assert cluster.received(node, connection) == b"+OK\r\n" * 2
     token = cluster.hosts[node].clients.connections[connection].tokens[remote.number]
     applied = max(
-        cluster.hosts[holder].directory.replicas[remote.number].machine.applied for holder in remote.holders
+        cluster.hosts[holder].directory.replicas[remote.number].machine.applied
+        for holder in remote.replica_nodes
     )
     assert 0 < int.from_bytes(token, "big") <= applied
     # It goes with the next command, to whomever that is sent, and with the session to other nodes.
@@ -141,7 +142,7 @@ def test_a_transaction_is_carried_out_where_its_keyspace_is_held(kind: str) -> N
     assert exchange(cluster, node, connection, "INCR", "k:a") == b"+QUEUED\r\n"
     assert exchange(cluster, node, connection, "GET", "k:a") == b"+QUEUED\r\n"
     assert exchange(cluster, node, connection, "EXEC") == b"*2\r\n:2\r\n$1\r\n2\r\n"
-    holder = remote.holders[0]
+    holder = remote.replica_nodes[0]
     assert cluster.call(holder, ("GET", "k:a")) == b"$1\r\n2\r\n"
 
 
@@ -150,23 +151,23 @@ def test_a_transaction_whose_watched_key_changed_does_nothing_wherever_it_was_se
     node, remote = away(cluster)
     connection = cluster.connect(node)
     assert exchange(cluster, node, connection, "WATCH", "k:a") == b"+OK\r\n"
-    assert cluster.call(remote.holders[0], ("SET", "k:a", "theirs")) == b"+OK\r\n"
+    assert cluster.call(remote.replica_nodes[0], ("SET", "k:a", "theirs")) == b"+OK\r\n"
     cluster.send(node, connection, ("MULTI",), ("SET", "k:a", "mine"))
     cluster.run(10)
     cluster.received(node, connection)
     assert exchange(cluster, node, connection, "EXEC") == b"*-1\r\n"
-    assert cluster.call(remote.holders[0], ("GET", "k:a")) == b"$6\r\ntheirs\r\n"
+    assert cluster.call(remote.replica_nodes[0], ("GET", "k:a")) == b"$6\r\ntheirs\r\n"
 
 
 def test_a_transaction_that_gets_no_answer_may_have_happened_and_a_watch_has_not() -> None:
     cluster = cluster_with("REPLICATION", "raft", "REPLICAS", "1")
     node, remote = away(cluster)
     connection = cluster.connect(node)
-    cluster.cut.add((remote.holders[0], node))
+    cluster.cut.add((remote.replica_nodes[0], node))
     cluster.send(node, connection, ("MULTI",), ("SET", "k:a", 1), ("EXEC",))
     cluster.run(7000)
     assert cluster.received(node, connection).startswith(b"+OK\r\n+QUEUED\r\n-INDETERMINATE ")
-    assert cluster.call(remote.holders[0], ("GET", "k:a")) == b"$1\r\n1\r\n"
+    assert cluster.call(remote.replica_nodes[0], ("GET", "k:a")) == b"$1\r\n1\r\n"
     cluster.send(node, connection, ("WATCH", "k:a"))
     cluster.run(7000)
     assert cluster.received(node, connection).startswith(b"-CLUSTERDOWN ")

@@ -7,7 +7,7 @@ from tests.support.memory_cluster import Cluster
 
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import CommandGroup
-from comity.node.groups.idempotency import BY_A_NODE, InflightRequest
+from comity.node.groups.idempotency import NODE_CLIENT_PREFIX, InflightRequest
 from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.errors import INDETERMINATE, MOVED, STOPPING
 
@@ -60,7 +60,7 @@ def test_commands_that_fail_elsewhere_do_not_fill_the_memory_of_clients_there() 
     assert cluster.call(1, ("SET", "o:text", "x"), within_ms=1000) == b"+OK\r\n"
     for _ in range(50):
         assert cluster.call(1, ("LPUSH", "o:text", "y"), within_ms=1000).startswith(b"-WRONGTYPE")
-    served = cluster.hosts[3].directory.of_key(b"o:text")
+    served = cluster.hosts[3].directory.route_key(b"o:text")
     assert isinstance(served, LogReplica)
     assert len(served.machine.context.clients) <= 2
 
@@ -71,7 +71,7 @@ def test_what_a_log_may_have_done_before_its_keys_went_to_registers_is_said_to_b
     cluster.elect()
     create = ("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos")
     assert cluster.call(1, create, within_ms=2000) == b"+OK\r\n"
-    named = (BY_A_NODE + b"1234:1", b"somebody")
+    named = (NODE_CLIENT_PREFIX + b"1234:1", b"somebody")
     said = [cluster.call(1, ("CLIENT", "ONCE", name, 2, "SET", "k:a", 1), within_ms=500) for name in named]
     assert said[0].startswith(b"-INDETERMINATE ")
     assert said[1].startswith(b"-ERR CLIENT is not supported in keyspace 'k' (paxos)")
@@ -86,11 +86,11 @@ def test_a_refusal_of_what_another_node_was_given_before_says_nothing_of_that() 
     commands, routes = [[b"INCR", b"a"], [b"GET", b"a"], once], host.admission.routes.by_name
     looked = [(routes[args[0]], args, [b"a"]) for args in commands]
     run = CommandGroup(connection, host.default, looked[0][0], LOG, "", commands, 0, count=3, looked=looked)
-    asked = InflightRequest(run, 2, commands, repeatable=True)
-    assert asked.certain([STOPPING] * 3) == [STOPPING] * 3
-    asked.repeated = True
-    assert asked.certain([STOPPING] * 3) == [INDETERMINATE, STOPPING, INDETERMINATE]
-    assert asked.certain([MOVED] * 3) == [MOVED] * 3
+    asked = InflightRequest(run, 2, commands, retryable=True)
+    assert asked.checked_replies([STOPPING] * 3) == [STOPPING] * 3
+    asked.retried = True
+    assert asked.checked_replies([STOPPING] * 3) == [INDETERMINATE, STOPPING, INDETERMINATE]
+    assert asked.checked_replies([MOVED] * 3) == [MOVED] * 3
 
 
 def test_what_comes_back_from_two_nodes_is_not_refused_for_certain_by_a_third() -> None:

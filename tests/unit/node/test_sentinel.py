@@ -28,7 +28,7 @@ def cluster() -> Cluster:
 
 
 def test_every_node_names_the_one_that_leads(cluster: Cluster) -> None:
-    leader = next(node for node, host in cluster.hosts.items() if host.default.leads)
+    leader = next(node for node, host in cluster.hosts.items() if host.default.is_leader)
     for node in cluster.hosts:
         assert answer(cluster, node, "SENTINEL", "get-master-addr-by-name", "nothing") is None
         masters = answer(cluster, node, "SENTINEL", "MASTERS")
@@ -42,7 +42,7 @@ def test_every_node_names_the_one_that_leads(cluster: Cluster) -> None:
 
 
 def test_a_node_that_is_gone_is_down_and_no_master(cluster: Cluster) -> None:
-    leader = next(node for node, host in cluster.hosts.items() if host.default.leads)
+    leader = next(node for node, host in cluster.hosts.items() if host.default.is_leader)
     gone = answer(cluster, leader, "SENTINEL", "MYID")
     other = next(node for node in cluster.hosts if node != leader)
     cluster.kill(leader)

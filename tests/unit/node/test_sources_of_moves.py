@@ -33,7 +33,7 @@ def test_what_was_over_at_a_register_under_a_broken_seal_is_asked_again() -> Non
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos"), within_ms=2000) == OK
     cluster.run(500)
     host = cluster.hosts[1]
-    served = host.directory.of_key(b"k:1")
+    served = host.directory.route_key(b"k:1")
     assert isinstance(served, KeyedReplica)
     source = RegisterSource(served, b"k:", 7, host.keyspaces.drivers.givers, lambda _: None)
     source.seal(5, ())
@@ -74,7 +74,7 @@ def test_who_tells_of_changed_keys_of_a_lattice_says_what_has_to_be_received_to_
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", "gossip"), within_ms=2000) == OK
     cluster.run(1000)
     host = cluster.hosts[3]
-    number = host.directory.of_key(b"k:1").number
+    number = host.directory.route_key(b"k:1").number
     givers, told = host.keyspaces.drivers.givers, list[DirtyKeysResponse]()
     givers._leaving.add(number)
     givers.ask(number, DirtyKeysRequest(7, 1, 1 << 40), told.append)

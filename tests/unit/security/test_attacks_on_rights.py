@@ -194,10 +194,10 @@ def test_a_user_is_deleted_on_a_node_that_is_cut_off() -> None:
     connection = cluster.login(3)
     assert cluster.ask(3, connection, "SET", "app:1", 1) == b"+OK\r\n"
     cluster.cut |= {(a, b) for a in (1, 2, 3) for b in (1, 2, 3) if 3 in (a, b) and a != b}
-    leader = 1 if cluster.hosts[1].default.leads else 2
-    if not cluster.hosts[leader].default.leads:
+    leader = 1 if cluster.hosts[1].default.is_leader else 2
+    if not cluster.hosts[leader].default.is_leader:
         cluster.run(3000)  # Node 3 has led.
-        leader = 1 if cluster.hosts[1].default.leads else 2
+        leader = 1 if cluster.hosts[1].default.is_leader else 2
     admin = cluster.connect(leader)
     began = cluster.now_ns
     assert cluster.ask(leader, admin, "ACL", "DELUSER", "app", within_ms=12_000) == b":1\r\n"

@@ -43,7 +43,7 @@ def test_the_order_has_all_keys_and_no_others(
     found = 0
     for process in held[0].cluster.processes.values():
         for served in process.host.directory.replicas.values() if process.host is not None else ():
-            context = served.machine.context if served.logged else None
+            context = served.machine.context if served.has_log else None
             if context is not None and context.order is not None:
                 keys = sorted((place[HASH_BYTES:], cell[2]) for place, cell in context.walk())
                 assert list(context.order.between(b"", b"\xff", backwards=False)) == keys

@@ -154,7 +154,7 @@ class AccessControl:
         """Whether a command is for a keyspace that both sides of a partition serve, or for nobody's keys."""
         if route.kind == HERE:
             return "no_auth" in route.command.flags or "no_acl_lease" in route.command.flags
-        served = self.directory.of_command(route, args)
+        served = self.directory.route_command(route, args)
         return served.number != NOBODY and served.guarantees.partition_available
 
     def refuse(

@@ -13,7 +13,7 @@ READ = 2
 ADDS = 3
 """What a command does that goes through the log, and may make the data larger."""
 REMOVES = 4
-"""The index in `Served.refused` for a write that only removes data. No route has it: see `removals`."""
+"""The index in `GroupHandle.cached_rejections` for a write that only removes data, see `removals`."""
 
 
 class CommandInfo:

@@ -42,7 +42,7 @@ class Executor(Protocol):
 class Session(Protocol):
     """A replica that serves its keyspace no more, and still answers what it was asked before."""
 
-    def seen_by(self, connection: Connection) -> None:
+    def advance_session(self, connection: Connection) -> None:
         """Let the connection's session have seen everything that is applied here."""
 
 
@@ -215,7 +215,7 @@ class Connection(msgspec.Struct, eq=False):
     def arrived(self) -> None:
         """The last answer came from a replica that serves no more: its session has seen that state."""
         if self.leaving is not None:
-            self.leaving.seen_by(self)
+            self.leaving.advance_session(self)
             self.leaving = None
 
     @property

@@ -311,7 +311,7 @@ class ClientManager:
     def left(self, served: int, replica: Session) -> None:
         """Others serve a keyspace from now on, and may have applied less than sessions have seen here."""
         for connection in self.connections.values():
-            replica.seen_by(connection)
+            replica.advance_session(connection)
             if connection.outstanding and connection.served == served:
                 connection.arrived()  # What it waited for in another keyspace is answered.
                 connection.leaving = replica

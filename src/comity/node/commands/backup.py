@@ -150,8 +150,8 @@ class BackupCommands(Commands):
             self._partner, self._told, self._told_ns = connection, told, context.now_ns
             for number in context.tails.of:
                 context.tails.trim(number, request.fetched.get(number, 0))
-        addresses = {member.node: member.redis for member in self.directory.default.known()}
-        groups = self.groups() if version >= request.version and not self.directory.lacking else None
+        addresses = {member.node: member.redis for member in self.directory.default.known_members()}
+        groups = self.groups() if version >= request.version and not self.directory.unsupported else None
         heard = [peer for peer, at_ns in self.peers.heard_ns.items() if context.now_ns - at_ns < HEARD_NS]
         return Greeting(
             context.node, context.incarnation, self._run, version, addresses, groups, tuple(heard)
@@ -168,12 +168,12 @@ class BackupCommands(Commands):
                 found.pop(each.number, None)
                 continue
             served = self.directory.serving(each.number)
-            nodes = each.view.nodes if served.viewed else ()
-            holders = 0 if served.logged else served.guarantees.replication_factor
+            nodes = each.view.nodes if served.uses_views else ()
+            holders = 0 if served.has_log else served.guarantees.replication_factor
             if holders and (old := each.view.outgoing):  # The new ones may have nothing yet.
                 nodes, holders = tuple(dict.fromkeys(old + nodes)), min(holders, len(old), len(nodes))
             elif (
-                served.logged and served.guarantees.may_lose_writes
+                served.has_log and served.guarantees.may_lose_writes
             ):  # Only the first has all that is acknowledged.
                 nodes = nodes[:1]
             quorum = served.guarantees.write_quorum if holders else 0
@@ -189,7 +189,7 @@ class BackupCommands(Commands):
         room = ANSWER_BYTES
         for number, (position, last) in request.wanted.items():
             served = self.directory.replicas.get(number)
-            if served is not None and served.logged and not served.installing:
+            if served is not None and served.has_log and not served.installing:
                 applied = served.machine.applied_term, served.machine.applied
                 tail = self.context.tails.of.get(number) or Tail(applied)
                 entries = found[number] = tail.after(position, last, room)
@@ -264,8 +264,8 @@ class BackupCommands(Commands):
         for key in request.keys:
             if size < ANSWER_BYTES:
                 keys[key] = None
-                size += len(key) + served.weight(key)
-        if not keys or self._reading is not None or served.others > 4 * MOST_KEYS:
+                size += len(key) + served.key_size(key)
+        if not keys or self._reading is not None or served.internal_operations > 4 * MOST_KEYS:
             return {}
         found: backup_messages.Values = {}
         reading = self._reading = partial(self._later(connection), found)
@@ -282,5 +282,5 @@ class BackupCommands(Commands):
                 self.wake()
 
         for key in list(keys):
-            served.give(key, partial(told, key))
+            served.export_key(key, partial(told, key))
         return LATER

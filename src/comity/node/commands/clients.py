@@ -99,7 +99,7 @@ class ClientCommands(Commands):
     @property
     def address(self) -> str:
         """Where clients connect to this node."""
-        known = {member.node: member.redis for member in self.directory.default.known()}
+        known = {member.node: member.redis for member in self.directory.default.known_members()}
         return known.get(self.context.node, "") or "?:0"
 
     def _list(self, connection: Connection, args: list[bytes]) -> bytes:

@@ -40,10 +40,10 @@ class ClockCommands(Commands):
             log
             for log in self.directory.replicas.values()
             if isinstance(log, LogReplica) and not isinstance(log, ByzantineReplica)
-            if log.leads and log.ahead_ms() and context.barred is None
+            if log.is_leader and log.clock_lead_ms() and context.barred is None
         ]
         for log in logs:
-            context.note("log time reset proposed", keyspace=log.name, ahead_ms=log.ahead_ms())
+            context.note("log time reset proposed", keyspace=log.name, ahead_ms=log.clock_lead_ms())
             log.core.propose(context.now_ns, context.request(), entry)
             context.stirred[log.key] = None
         return resp.integer(len(logs))

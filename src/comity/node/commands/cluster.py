@@ -188,7 +188,7 @@ class ClusterCommands(Commands):
                 raise CommandError(b"ERR this node has too many keys to search by slot: use SCAN")
             for place, _ in context.live():
                 key = place[HASH_BYTES:]
-                if slot_of(key) == slot and self.directory.of_key(key) is served:
+                if slot_of(key) == slot and self.directory.route_key(key) is served:
                     yield key
 
 

@@ -70,7 +70,7 @@ class FunctionCommands(Commands):
         words = args[2:-1]
         if any(word.upper() != b"REPLACE" for word in words):
             return resp.error(f"ERR Unknown option given: {shown(words[0])}")
-        if refusal := self.directory.default.overfull():
+        if refusal := self.directory.default.oom_rejection():
             return refusal
         (library,) = self._read_all([args[-1]])
         return self._keep(
@@ -153,7 +153,7 @@ class FunctionCommands(Commands):
             return resp.error(
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."
             )
-        if refusal := self.directory.default.overfull():
+        if refusal := self.directory.default.oom_rejection():
             return refusal
         try:
             libraries = self._read_all(decode_dump(args[2]))

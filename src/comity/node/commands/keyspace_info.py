@@ -68,7 +68,12 @@ class KeyspaceInfo:
             served for served in self.directory.by_name.values() if served.name not in catalogue.keyspaces
         ]
         rows += [
-            (served.name, served.protocol.name, served.level, "signed" if served.unwritable() else "active")
+            (
+                served.name,
+                served.protocol.name,
+                served.level,
+                "signed" if served.write_rejection() else "active",
+            )
             for served in here
         ]
         rows.sort(key=lambda row: (row[0] != definition.DEFAULT, row[0]))

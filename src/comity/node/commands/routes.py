@@ -52,7 +52,7 @@ class RouteCommands(Commands):
         first = self.directory.serving(shards.groups[0])
         parts = [self._shard(start, group) for start, group in zip(shards.starts, shards.groups, strict=True)]
         words = (name, first.level, shards.partition)
-        logged = resp.integer(first.logged)
+        logged = resp.integer(first.has_log)
         return resp.array([*(resp.bulk(word.encode()) for word in words), logged, resp.array(parts)])
 
     def _shard(self, start: bytes, group: int) -> bytes:

@@ -93,9 +93,9 @@ class SessionCommands(Commands):
 
     def _siblings(self, connection: Connection, args: list[bytes]) -> bytes:
         """COMITY.SIBLINGS key: every value that no other has superseded, as far as this replica knows."""
-        served = self.directory.of_key(args[1])
-        if served.closed:
-            return resp.error(served.closed)
+        served = self.directory.route_key(args[1])
+        if served.closed_reason:
+            return resp.error(served.closed_reason)
         core: object = served.core if isinstance(served, LocalReplica) else None
         if not isinstance(core, SiblingCore):
             return resp.error(
@@ -121,7 +121,7 @@ class SessionCommands(Commands):
             connection.arrived()
             for number, served in self.directory.replicas.items():
                 if number not in self.directory.remotes:
-                    served.seen_by(connection)
+                    served.advance_session(connection)
             return resp.bulk(base64.urlsafe_b64encode(msgspec.msgpack.encode(connection.tokens)))
         if len(args) != 2:
             return resp.error("ERR wrong number of arguments for 'comity.session' command")
@@ -140,7 +140,7 @@ class SessionCommands(Commands):
                 if not self.directory.ready:
                     joined[number] = token  # Its keyspace may be known soon.
                 continue
-            if known.logged and len(token) != TOKEN_INDEX_BYTES:
+            if known.has_log and len(token) != TOKEN_INDEX_BYTES:
                 return resp.error("ERR the session token belongs to another cluster")
             joins = (
                 isinstance(known, LocalReplica)

@@ -61,10 +61,10 @@ class AclLease:
         if not self.control.catalogue.users:
             self._propose()
             return
-        default.asked.pop(self._asked, None)
+        default.core_callbacks.pop(self._asked, None)
         self._asked, self._began_ns, self._index = self.context.request(), now, -1
         self.due_ns = now + PATIENCE_NS
-        default.asked[self._asked] = self._answered
+        default.core_callbacks[self._asked] = self._answered
         default.core.read(now, self._asked)
         self.context.stirred[default.key] = None
 

@@ -102,7 +102,7 @@ class Controller:
             self.nodes,
             self.unconfirmed,
             self._protocol,
-            self.directory.lacking,
+            self.directory.unsupported,
             self._silent_ns,
         )
 
@@ -224,7 +224,7 @@ class Controller:
         members = self.control.members
         known = members == self._members
         for name, keyspace in (self.control.unsettled if known else catalogue.keyspaces).items():
-            if keyspace.number in self.directory.lacking:
+            if keyspace.number in self.directory.unsupported:
                 continue
             if keyspace.state == ACTIVE:
                 nodes = self._still_members(keyspace)

@@ -80,6 +80,6 @@ class NodeHeartbeats:
     def _changed(self, peer: int) -> None:
         self.peers.silent ^= {peer}
         for served in self.directory.replicas.values():
-            if served.logged:
+            if served.has_log:
                 served.core.node_changed(self.context.now_ns, peer)
                 self.peers.scheduler.on_input(served)

@@ -58,7 +58,7 @@ class MemoryLimits:
     def wake(self, now_ns: int, reachable: Collection[int]) -> None:
         """Poll the replicas that do not notice by themselves that they have to evict."""
         for eviction in self._log_shards:
-            if eviction.log.leads and eviction.excess() > 0:
+            if eviction.log.is_leader and eviction.excess() > 0:
                 self.context.stirred[eviction.log.key] = None
         waits_ns = [each.poll(now_ns, reachable) for each in self._leaderless.values()]
         self.due_ns = now_ns + min(waits_ns, default=PAUSE_NS)

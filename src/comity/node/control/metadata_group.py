@@ -81,7 +81,7 @@ class ControlGroup:
     @property
     def leads(self) -> bool:
         """Whether this node leads the control group, and so governs."""
-        return self.directory.default.leads
+        return self.directory.default.is_leader
 
     @property
     def driver(self) -> dict[int, tuple[int, int]]:

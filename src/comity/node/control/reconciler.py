@@ -124,7 +124,7 @@ class CatalogueReconciler:
         self._asked = self.context.request()
         self.context.timers.invalidate(TimerId.CATALOGUE)
         self._ask_ns = now + 10 * ASK_AGAIN_NS
-        default.asked[self._asked] = self._answered
+        default.core_callbacks[self._asked] = self._answered
         default.core.read(now, self._asked)
         self.context.stirred[default.key] = None
 
@@ -217,7 +217,7 @@ class CatalogueReconciler:
             self.memory.wake(now, self.peers.up)
         self.trust.wake()
         if now >= self._ask_ns:
-            self.directory.default.asked.pop(self._asked, None)
+            self.directory.default.core_callbacks.pop(self._asked, None)
             self._ask()
         if now >= self._report_ns:
             if not self._member:
@@ -231,7 +231,7 @@ class CatalogueReconciler:
         """Whether everything is answered that was asked under an older definition of what has changed."""
         asked: list[ActiveGroup] = [self.directory.default]
         for number in self._touched:
-            asked += self.directory.known_as(number)
+            asked += self.directory.handles_of(number)
         return all(served.oldest_ns() > self._adopted_ns for served in asked)
 
     def adopt(self) -> None:
@@ -280,7 +280,7 @@ class CatalogueReconciler:
         stages = {source: move.stage for move in catalogue.migrations.values() for source in move.sources}
         for number, replica in self.directory.replicas.items():
             if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
-                replica.go_by(version, leaving=number in stages)
+                replica.set_catalogue_version(version, leaving=number in stages)
         self._recall(before)
         self.drivers.adopt(self.control.catalogue)
         for group in leaving:
@@ -289,7 +289,7 @@ class CatalogueReconciler:
             self.holdings.drop(group.number)
         self.memory.adopt(catalogue)
         self.holdings.clients.held.release()
-        self.peers.hear_early(definition.FIRST_GROUP_ID + self.control.catalogue.numbers - 1)
+        self.peers.deliver_early(definition.FIRST_GROUP_ID + self.control.catalogue.numbers - 1)
         if before is definition.EMPTY:
             self.peers.members_changed()  # Those that the disk had may know other members.
         self.context.note("catalogue adopted", version=version, keyspaces=len(keyspaces))
@@ -303,23 +303,23 @@ class CatalogueReconciler:
         """Others have sealed a source without this node: what it had begun there must not come to
         anything."""
         for source in move.sources:
-            for served in self.directory.known_as(source):
-                if served.number and not served.logged:
-                    served.give_up()
+            for served in self.directory.handles_of(source):
+                if served.number and not served.has_log:
+                    served.fail_pending()
 
     def _recall(self, before: Catalogue) -> None:
         """What was asked of groups that are sealed now, or not any more, and is not on its way, goes where
         the keys are."""
         for number in sorted(_losing(before, self.control.catalogue)):
             self._touched.add(number)
-            for served in self.directory.known_as(number):
-                served.recall()
-                served.close(served.closed)
+            for served in self.directory.handles_of(number):
+                served.requeue_unsent()
+                served.close(served.closed_reason)
             self.on_keys_moved(number)
 
     def _bring_in_line(self, keyspace: GroupSpec) -> None:
         if keyspace.replication not in self.protocols:
-            self.holdings.lack(keyspace)
+            self.holdings.mark_unsupported(keyspace)
             return
         node, number = self.context.node, keyspace.number
         here = node in keyspace.view.everyone()
@@ -330,29 +330,29 @@ class CatalogueReconciler:
         if served is None and (
             here or node in keyspace.nodes or (fresh and self.holdings.has_stored(number))
         ):
-            served = self.holdings.hold(keyspace)
+            served = self.holdings.create(keyspace)
         elif served is not None and served.view is not None and served.view.epoch < keyspace.view.epoch:
-            served.adopt(keyspace.view)
-        if served is not None and not served.viewed:
+            served.apply_view(keyspace.view)
+        if served is not None and not served.uses_views:
             # Who does not follow the log yet can answer nobody, and neither can those who leave it soon.
             here = node in (*keyspace.view.nodes, *(keyspace.view.outgoing if served.keyed else ()))
-        if served is not None and served.leads and keyspace.nodes[0] != node:
+        if served is not None and served.is_leader and keyspace.nodes[0] != node:
             self._look_ns = 0  # Another is to lead it, see `follow`.
         if served is not None and here:
-            self.holdings.serve_here(served)
+            self.holdings.serve_locally(served)
         else:
-            self.holdings.serve_elsewhere(keyspace)
+            self.holdings.serve_by_proxy(keyspace)
         self._touched.add(number)
         if is_settled(self.protocols[keyspace.replication], keyspace):
             self.control.unsettled.pop(keyspace.name, None)
         else:
             self.control.unsettled[keyspace.name] = keyspace
-        for group in self.directory.known_as(number):
+        for group in self.directory.handles_of(number):
             if group.level != keyspace.level:
                 # Client-side caches may be staler than the new level allows.
                 self.context.changes.invalidate_all()
             group.level = keyspace.level
-            group.floor = keyspace.floor
+            group.min_read_tokens = keyspace.floor
             group.configure(keyspace.options, len(keyspace.nodes))
 
     def members_changed(self) -> None:
@@ -376,7 +376,7 @@ class CatalogueReconciler:
                     f"node {node} has no join token: create one with `comity member add` or "
                     f"COMITY.TOKEN INVITE {node}"
                 )
-            return self.peers.forgetful.get(node, "")
+            return self.peers.lost_data.get(node, "")
         if isinstance(operation, RemoveMember):
             leaving: tuple[int, ...] = (operation.node,)
         elif isinstance(operation, ReplaceMembers):
@@ -418,7 +418,7 @@ class CatalogueReconciler:
     def _reopen(self, keyspaces: Iterable[GroupSpec]) -> None:
         """Which of these keyspaces are served, and why not the others."""
         for keyspace in keyspaces:
-            for served in self.directory.known_as(keyspace.number):
+            for served in self.directory.handles_of(keyspace.number):
                 served.close(self._closed(keyspace))
         self.directory.unknown.close(
             self.configured.closed if self.control.ready and self.configured.missing else STARTING
@@ -428,27 +428,27 @@ class CatalogueReconciler:
         places = {name.encode(): self._place(name, shards) for name, shards in placed.items()}
         for name, move in catalogue.migrations.items():
             if move.stage == FROZEN and name not in placed:
-                places[name.encode()] = self.directory.held
+                places[name.encode()] = self.directory.migrating
         places |= {served.name.encode(): served for served in self._from_the_start}
         rest = places.pop(DEFAULT.encode())
         self.directory.leaving = {number for number, _ in _left(catalogue)}
-        self.holdings.changed(places, rest, self.control.ready, self.configured.missing)
+        self.holdings.set_owners(places, rest, self.control.ready, self.configured.missing)
         arriving = {target for move in catalogue.migrations.values() for target in move.targets}
         for log in self.directory.logs():
-            log.watch(log.number not in arriving)
+            log.set_notifications(log.number not in arriving)
 
     def _place(self, name: str, shards: Shards) -> GroupHandle:
         """Who has the keys of a keyspace, for the directory."""
-        move, held = self.control.catalogue.migrations.get(name), self.directory.held
+        move, held = self.control.catalogue.migrations.get(name), self.directory.migrating
         sealed = move.sources if move is not None and move.stage == FROZEN else ()
         groups = [held if number in sealed else self.directory.serving(number) for number in shards.groups]
         if len(set(groups)) == 1:
             return groups[0]
-        known = self.directory.rest if name == DEFAULT else self.directory.places.get(name.encode())
+        known = self.directory.default_owner if name == DEFAULT else self.directory.owners.get(name.encode())
         if isinstance(known, ShardedKeyspace) and known.parts == (shards, groups):
             return known
         for group in groups:
-            group.apart = not group.logged
+            group.is_leaderless_shard = not group.has_log
         return ShardedKeyspace(self.context, name, shards, groups)
 
     def _closed(self, keyspace: GroupSpec) -> str:
@@ -473,7 +473,7 @@ class CatalogueReconciler:
         steady = {node for node in self.peers.up if now - self.peers.since_ns[node] > STEADY_NS}
         for keyspace in (control.catalogue.keyspaces if all_of_them else control.unsettled).values():
             served = self.directory.replicas.get(keyspace.number)
-            if served is not None and served.logged and not served.viewed:
+            if served is not None and served.has_log and not served.uses_views:
                 follow(served, keyspace, self.control.members, steady)
 
     # -- reporting
@@ -530,7 +530,7 @@ class CatalogueReconciler:
             core = served.core
             if served.view is not None:
                 positions[number] = messages.Position(served.view.epoch, 0, core.caught_up, core.position)
-            elif served.leads:
+            elif served.is_leader:
                 followed = core.steady and core.members.voters == tuple(sorted(view.nodes))
                 settled = view.epoch if followed else 0
                 positions[number] = messages.Position(view.epoch, settled, core.caught_up, (0, 0))

@@ -28,7 +28,7 @@ def follow(served: LogReplicaBase, keyspace: GroupSpec, cluster: Members, steady
     """As the leader of its log, take the next step towards the view in force, if one is left to take; then
     let the first of the keyspace's nodes lead it, where that is steadily there. While others are still being
     brought up to date it need not, and a group without a leader would cost its clients more than ever."""
-    if served.leads and not served.administering:
+    if served.is_leader and not served.admin_operations:
         operation = next_step(served.core.members, keyspace, cluster)
         first = keyspace.nodes[0]
         able = first in steady and first in served.core.members.voters

@@ -18,7 +18,7 @@ def starts(directory: KeyRouter, name: str, shards: Shards, count: int) -> tuple
     orders = []
     for number in shards.groups:
         replica = directory.replicas.get(number)
-        order = replica.machine.context.order if replica is not None and replica.logged else None
+        order = replica.machine.context.order if replica is not None and replica.has_log else None
         if order is None:
             raise KeyspaceError(
                 f"this node cannot choose split points, because it lacks some keys of {name!r}: use "

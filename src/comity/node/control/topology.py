@@ -62,7 +62,7 @@ class NodeLocator:
     def first(self, group: int) -> int:
         """The node that leads a group; of one that nobody leads, the first that has it."""
         if (remote := self.directory.remotes.get(group)) is not None:
-            return remote.first
+            return remote.preferred_leader
         replica = self.directory.replicas.get(group)
         return 0 if replica is None else replica.leader
 

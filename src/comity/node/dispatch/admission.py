@@ -13,7 +13,7 @@ from comity.node.clients.audit import REFUSED
 from comity.node.clients.command_info import HERE, LOG, READ, REMOVES, CommandIndex, CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import PAST, GroupHandle
+from comity.node.groups.base import STALE, GroupHandle
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, LOADING, STOPPING
@@ -50,37 +50,39 @@ class Admission:
     def refusal(self, served: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
         """Why a command for this keyspace is not taken now; None when it is. removes: the write only removes
         data."""
-        if served.moment != self.context.moment:
+        if served.admission_epoch != self.context.moment:
             self.look(served)
-        return served.refused[(REMOVES if removes else LOG) if write else READ]
+        return served.cached_rejections[(REMOVES if removes else LOG) if write else READ]
 
     def look(self, served: GroupHandle) -> None:
         """See what holds for all commands of a keyspace at this moment: many may come."""
         context = self.context
         error = None
-        if served.sealed:
-            served.refused, served.moment = (HELD,) * 5, PAST
+        if served.frozen:
+            served.cached_rejections, served.admission_epoch = (HELD,) * 5, STALE
             return
         if not context.serving or context.bootstrapping:
             error = LOADING
         elif context.refusing and not (
-            isinstance(served, LogReplicaBase) and served.leader == context.node and served.can_hand_over
+            isinstance(served, LogReplicaBase)
+            and served.leader == context.node
+            and served.can_transfer_leadership
         ):
             error = STOPPING
-        elif served.closed:
-            error = resp.error(served.closed)
-        write = read = error or served.refusal()
-        write = removal = write or served.unwritable()
+        elif served.closed_reason:
+            error = resp.error(served.closed_reason)
+        write = read = error or served.rejection()
+        write = removal = write or served.write_rejection()
         if error is None and self.disk.troubles:
             write = self.disk.refusal(True, served.keyed) or write
             read = self.disk.refusal(False, served.keyed) or read
             removal = write if self.disk.stuck else removal
         if self.clients.audit.trouble and self.clients.audit.refuses:
             write = read = removal = REFUSED
-        adds = write or served.overfull()
+        adds = write or served.oom_rejection()
         # CLIENT ONCE comes first, and may wrap a write that adds.
-        served.refused = (adds, write, read, adds, removal)
-        served.moment = context.moment if write is None else PAST
+        served.cached_rejections = (adds, write, read, adds, removal)
+        served.admission_epoch = context.moment if write is None else STALE
 
     def is_once(self, route: CommandInfo, args: list[bytes]) -> bool:
         """Whether this is a well-formed CLIENT ONCE: it carries a command that goes through the log."""

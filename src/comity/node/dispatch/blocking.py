@@ -108,7 +108,7 @@ class BlockedClients:
         connection, route = waiter.run.connection, waiter.run.route
         if waiter.waits:
             connection.outstanding -= 1  # It is counted again.
-        served = self.directory.of_command(route, waiter.args)
+        served = self.directory.route_command(route, waiter.args)
         now_ns, size = self.context.now_ns, sum(map(len, args))
         run = CommandGroup(
             connection, served, route, route.kind, LINEARIZABLE, [args], now_ns, size, finish=finish
@@ -117,8 +117,8 @@ class BlockedClients:
         access = self.admission.access
         if connection.restricted and (denied := access.denial(connection, route, waiter.args)) is not None:
             error = access.refuse(connection, route, waiter.args, denied, "toplevel")  # It has changed.
-        if error is None and served.choosy:
-            error = served.suits(run, route, args)
+        if error is None and served.validates_commands:
+            error = served.check_command(run, route, args)
         waiter.run, waiter.under_way = run, True
         if error is None:
             served.take(run)
@@ -203,7 +203,7 @@ class BlockedClients:
     def _place(self, waiter: Waiter) -> GroupHandle:
         """Look out for what comes to the keys of a client; who serves them."""
         run = waiter.run
-        served = self.directory.of_command(run.route, waiter.args)
+        served = self.directory.route_command(run.route, waiter.args)
         if waiter.places and waiter.places[0][0] != served.number:
             self._vacate(waiter)  # Its keys have come into another keyspace.
         self._served[served.number] = served

@@ -17,7 +17,7 @@ from comity.node.dispatch.admission import Admission, count_bytes, no_such_level
 from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.scatter_gather import ScatterGather, in_parts
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.idempotency import was_sent
+from comity.node.groups.idempotency import is_proxied_write
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.errors import HELD, INDETERMINATE, MALFORMED_RELAY, MOVED, STOPPING
 from comity.node.runtime.timers import TimerId
@@ -97,15 +97,15 @@ class Dispatcher:
                     return self._alone(connection, self.executors.local, route)
                 error = MALFORMED_RELAY
             else:
-                if len(queue) > 1 and self.directory.only is None and not connection.outstanding:
+                if len(queue) > 1 and self.directory.sole_owner is None and not connection.outstanding:
                     run = self.executors.scatter_gather.at_once(connection)
                     if run is not None:
                         return run
-                served = self.directory.only or self.serving(connection, route, args)
+                served = self.directory.sole_owner or self.serving(connection, route, args)
                 if connection.outstanding and (
                     served.number != connection.served
                     or connection.whole is not None
-                    or not served.joins(connection, route.kind)
+                    or not served.can_pipeline(connection, route.kind)
                 ):
                     return None  # Answers leave in the order of the commands, refusals among them.
                 if (
@@ -114,14 +114,14 @@ class Dispatcher:
                     and self.executors.can_commit_across_shards()
                 ):
                     return self._alone(connection, self.executors.cross_shard, route)
-                if served.moment != self.context.moment:
+                if served.admission_epoch != self.context.moment:
                     self.admission.look(served)
-                error = served.refused[route.does]
+                error = served.cached_rejections[route.does]
                 if error:
                     if only_removes(args):
-                        error = served.refused[REMOVES]
+                        error = served.cached_rejections[REMOVES]
                     elif route.kind == HERE and not adds_data(args):
-                        error = served.refused[LOG]
+                        error = served.cached_rejections[LOG]
                 level = connection.level or served.level
                 if connection.relayed not in (NOBODY, served.key):
                     error = MOVED
@@ -129,14 +129,14 @@ class Dispatcher:
                     error = MOVED  # The client's own node keeps it waiting, and asks again.
                 elif error is None and level not in served.guarantees.levels:
                     error = no_such_level(served, level)
-                if error is None and served.locking and level != EVENTUAL and served.blocks(args):
+                if error is None and served.has_locks and level != EVENTUAL and served.is_blocked(args):
                     error = HELD
                     self.context.hindered = True
                     self.context.timers.invalidate(TimerId.TRANSACTIONS)
                 if error is None:
                     now_ns = self.context.now_ns
                     run = CommandGroup(connection, served, route, route.kind or LOG, level, [args], now_ns)
-                    error = served.suits(run, route, args) if served.choosy else None
+                    error = served.check_command(run, route, args) if served.validates_commands else None
                     if error is None:
                         if len(queue) > 1:
                             self._gather(run, served)
@@ -152,7 +152,7 @@ class Dispatcher:
                 return None
             queue.popleft()
             # Of one that came back from other nodes nobody knows whether one of them has done it.
-            unsure = connection.relayed == NOBODY and (was_sent(args) or connection.was_given(args))
+            unsure = connection.relayed == NOBODY and (is_proxied_write(args) or connection.was_given(args))
             self.clients.answer(connection, INDETERMINATE if unsure else error, route)
             if error is MOVED:
                 self._refuse_rest(connection)
@@ -184,11 +184,11 @@ class Dispatcher:
         """
         connection, commands, route = run.connection, run.commands, run.route
         queue, most = connection.queue, self.context.bounds.batch_commands
-        if served.refused[ADDS] and (run.mode != READ or self.admission.disk.troubles):
+        if served.cached_rejections[ADDS] and (run.mode != READ or self.admission.disk.troubles):
             most = 1  # At `maxmemory` or on a full disk, a rejected write must not join an accepted command.
         total = len(queue)
-        alike = not (served.choosy or connection.restricted)
-        plain = self.directory.only and alike and route.kind != HERE and not served.locking
+        alike = not (served.validates_commands or connection.restricted)
+        plain = self.directory.sole_owner and alike and route.kind != HERE and not served.has_locks
         if plain and FEW <= total <= most and _alike(queue, route):
             commands[:] = queue
             queue.clear()
@@ -201,15 +201,15 @@ class Dispatcher:
                 args = queue[0]
                 following = self._following(connection, served, args)
                 if following is None or (
-                    served.suits(run, following, args) is not None
-                    if served.choosy
+                    served.check_command(run, following, args) is not None
+                    if served.validates_commands
                     else run.mode == READ and following.kind != READ
                 ):
                     break
                 following.calls += 1
                 commands.append(queue.popleft())
                 reads = reads + 1 if following.kind == READ else 0
-            if reads and run.mode == LOG and not served.choosy:
+            if reads and run.mode == LOG and not served.validates_commands:
                 connection.covered = reads
                 queue.extendleft(reversed(commands[-reads:]))
                 del commands[-reads:]
@@ -222,15 +222,15 @@ class Dispatcher:
         """The route of a command that follows others of a keyspace, None where it does not belong to them, or
         may not be given."""
         route = self.admission.joining(connection, args)
-        if route is None or (served.locking and served.blocks(args)):
+        if route is None or (served.has_locks and served.is_blocked(args)):
             return None
-        return route if self.directory.only or self.serving(connection, route, args) is served else None
+        return route if self.directory.sole_owner or self.serving(connection, route, args) is served else None
 
     def _covered(self, connection: Connection) -> CommandGroup | None:
         """Reads behind a write that is applied here now."""
         count, connection.covered = connection.covered, 0
         served = self.directory.serving(connection.served)
-        unsure = served.locking or connection.relayed not in (NOBODY, served.key)
+        unsure = served.has_locks or connection.relayed not in (NOBODY, served.key)
         if unsure or self.admission.refusal(served, write=False) is not None:
             return self.admit(connection)
         queue = connection.queue
@@ -250,18 +250,18 @@ class Dispatcher:
         if route.kind == HERE:  # CLIENT ONCE carries a command.
             inner = self.routes.find(args[4])
             assert inner is not None
-            return self.directory.of_command(inner, args[4:])
+            return self.directory.route_command(inner, args[4:])
         if route.everywhere and connection.relayed != NOBODY:
-            return self.directory.part_of_all(connection.relayed)
-        served = self.directory.of_command(route, args)
+            return self.directory.owner_by_schedule_key(connection.relayed)
+        served = self.directory.route_command(route, args)
         several = served is self.directory.several
-        if served.apart and len(args) > 2:
+        if served.is_leaderless_shard and len(args) > 2:
             several = route.first_key > 0 and not route.ranged
         if (
             several
             and route.name == "mset"
             and self.executors.can_commit_across_shards()
-            and not served.apart
+            and not served.is_leaderless_shard
         ):
             return self.directory.several
         return self.executors.scatter_gather if several and in_parts(route) else served

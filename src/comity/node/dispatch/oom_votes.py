@@ -19,8 +19,8 @@ def reject_growth(served: Replica, commands: list[list[bytes]]) -> dict[int, byt
 
     Return the OOM vote for each replaced position, to be sent if the query aborts the transaction.
     """
-    error = served.overfull()
-    if error is None or not served.logged:
+    error = served.oom_rejection()
+    if error is None or not served.has_log:
         return {}
     votes = {}
     for position, args in enumerate(commands):

@@ -62,9 +62,9 @@ class ProxyServer:
         connection = self._connection(relayed)
         served = self.directory.replicas.get(number)
         first = relay.commands[0][0] if relay.commands else b""
-        if number in self.directory.lacking:
-            refusal = BEHIND if relay.choosy else resp.error(self.directory.serving(number).closed)
-        elif served is None or self.directory.serving(number) is not served or served.closed:
+        if number in self.directory.unsupported:
+            refusal = BEHIND if relay.choosy else resp.error(self.directory.serving(number).closed_reason)
+        elif served is None or self.directory.serving(number) is not served or served.closed_reason:
             # Who is told so need not wait to see that no answer comes.
             refusal = MOVED
         elif relay.choosy and served.lags:
@@ -79,8 +79,8 @@ class ProxyServer:
             return
         else:
             removes = bool(self.admission.disk.troubles) and only_removes(relay.commands[0])
-            refused = self.admission.refusal(served, first == b"EXEC", removes) if served.logged else MOVED
-            if refused is None and (overfull := served.overfull()) and adds_data(relay.commands[0]):
+            refused = self.admission.refusal(served, first == b"EXEC", removes) if served.has_log else MOVED
+            if refused is None and (overfull := served.oom_rejection()) and adds_data(relay.commands[0]):
                 refused = overfull
             if refused is None:
                 # A transaction is one command in the log, and its check one read.
@@ -142,7 +142,7 @@ class ProxyServer:
         served = self.directory.replicas.get(number)
         if served is not None:
             # The next of the session's commands may go to another holder, which has to have applied as much.
-            served.seen_by(connection)
+            served.advance_session(connection)
         token = connection.tokens.get(number, b"")
         answer = messages.Relayed(relay.incarnation, relay.request, relayed.answers, token)
         self.context.send(relayed.peer, number, messages.KIND_RELAYED, messages.encode(answer))

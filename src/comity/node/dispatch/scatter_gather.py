@@ -29,7 +29,7 @@ from comity.node.dispatch.admission import Admission, count_bytes, no_such_level
 from comity.node.dispatch.proxy_server import TOO_MUCH as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupGuarantees, GroupHandle
-from comity.node.groups.keyed.replica import NOT_TOLD
+from comity.node.groups.keyed.replica import REPLY_DROPPED
 from comity.node.groups.keyed.requests import error_of
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
@@ -80,7 +80,7 @@ class FanOut(msgspec.Struct, eq=False):
 class ScatterGather(GroupHandle):
     """Stands for all groups, and takes what concerns several of them."""
 
-    choosy = True
+    validates_commands = True
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ class ScatterGather(GroupHandle):
         self.kept_bytes = 0
         """Answers that wait for those of other groups."""
 
-    def suits(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
+    def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
         """Each goes by itself."""
         if run.looked:
             return OVERLOADED
@@ -136,7 +136,7 @@ class ScatterGather(GroupHandle):
 
     def _refusal(self, connection: Connection, served: GroupHandle, route: CommandInfo) -> bytes | None:
         """Why a group cannot do its part."""
-        if connection.level and connection.level not in served.guarantees.levels and not served.sealed:
+        if connection.level and connection.level not in served.guarantees.levels and not served.frozen:
             return no_such_level(served, connection.level)
         return self.admission.refusal(served, route.kind != READ, only_removes([route.command.name]))
 
@@ -172,8 +172,8 @@ class ScatterGather(GroupHandle):
         route = self.admission.joining(connection, args)
         if route is None or not route.first_key or route.kind != kind:
             return None
-        served = self.directory.of_command(route, args)
-        if served.closed or served.sealed or (connection.level or served.level) != LINEARIZABLE:
+        served = self.directory.route_command(route, args)
+        if served.closed_reason or served.frozen or (connection.level or served.level) != LINEARIZABLE:
             return None
         return served
 
@@ -195,12 +195,12 @@ class ScatterGather(GroupHandle):
         name, keys = run.commands[0][0], keys_of(run.route.command, run.commands[0])
         found: dict[int, tuple[GroupHandle, list[int]]] = {}
         for place, key in enumerate(keys):
-            served = self.directory.of_key(key)
+            served = self.directory.route_key(key)
             found.setdefault(served.number, (served, []))[1].append(place)
         parts = []
         for served, places in found.values():
             chosen = [keys[place] for place in places]
-            commands = [[name, *chosen]] if served.logged else [[name, key] for key in chosen]
+            commands = [[name, *chosen]] if served.has_log else [[name, key] for key in chosen]
             parts.append(self._part(run, served, commands, places))
         return parts
 
@@ -210,14 +210,14 @@ class ScatterGather(GroupHandle):
         name, start, end, *options = run.commands[0]
         found = [
             self._part(run, served, [[name, first, last, *options]], [])
-            for served, first, last in self.directory.between(start, end)
+            for served, first, last in self.directory.split_range(start, end)
         ]
         return found[::-1] if b"REV" in [word.upper() for word in options] else found
 
     def _everywhere(self, run: CommandGroup) -> list[SubRequest]:
         """A part for each group that the command is about."""
         parts = []
-        for served in self.directory.about(run.route, run.commands[0]):
+        for served in self.directory.groups_covered(run.route, run.commands[0]):
             part = self._part(run, served, [run.commands[0]], [])
             part.connection.relayed = served.key  # Nobody else can do this part.
             parts.append(part)
@@ -265,7 +265,7 @@ class ScatterGather(GroupHandle):
             if again and (len(reply) > room or reply == TOO_LARGE):
                 self._stop(scatter)
                 return
-            kept = reply if len(reply) <= room else (TOO_MUCH if scatter.run.mode == READ else NOT_TOLD)
+            kept = reply if len(reply) <= room else (TOO_MUCH if scatter.run.mode == READ else REPLY_DROPPED)
             scatter.size += len(kept)
             self.kept_bytes += len(kept)
             part.answers.append(kept)
@@ -316,7 +316,7 @@ class ScatterGather(GroupHandle):
         answers = [answer for part in scatter.parts for answer in part.answers]
         if not run.route.first_key:
             asked = [part.served for part in scatter.parts]
-            if MOVED in answers or asked != list(self.directory.about(run.route, run.commands[0])):
+            if MOVED in answers or asked != list(self.directory.groups_covered(run.route, run.commands[0])):
                 # Others have keys now. To do all of it again does no harm.
                 self.clients.return_to(run.connection, run.commands, hold=True)
                 return
@@ -404,11 +404,11 @@ def _listed(scatter: FanOut, directory: KeyRouter) -> bytes:
 
 def _place(served: GroupHandle, key: bytes) -> int:
     """Where a key is in the order of its group."""
-    return xxh3_64_intdigest(key if served.logged else CLIENT + key)
+    return xxh3_64_intdigest(key if served.has_log else CLIENT + key)
 
 
 def _has(directory: KeyRouter, served: GroupHandle, key: bytes) -> bool:
-    return directory.of_key(key).number == served.number
+    return directory.route_key(key).number == served.number
 
 
 def _end(data: bytes, start: int) -> int:

@@ -92,7 +92,7 @@ class TrackingTable:
         """A client has read these keys. said: what it has said of it with CLIENT CACHING."""
         if not keys:
             return
-        seen = self.directory.serving(connection.served).tells
+        seen = self.directory.serving(connection.served).observes_changes
         if not seen:
             self._tell(tracking, list(keys))
         elif not tracking.prefixes and (tracking.only != "optin" if said is None else said):

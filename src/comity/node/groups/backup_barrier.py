@@ -16,8 +16,8 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 
-LONGEST_NS = 50 * MILLISECOND_NS
-EACH_NS = 100 * MILLISECOND_NS
+MAX_HOLD_NS = 50 * MILLISECOND_NS
+MIN_INTERVAL_NS = 100 * MILLISECOND_NS
 """The minimum interval between barriers, so that repeated requests cannot starve writes."""
 
 
@@ -44,9 +44,9 @@ class WriteBarrier:
         if now_ns < self._next_ns:
             return False
         self.wake()
-        self._holder, self._next_ns = holder, now_ns + EACH_NS
-        self.timer.set(now_ns + LONGEST_NS)
-        self._before = {log.number: (_end_of(log), log.leads) for log in self._logs()}
+        self._holder, self._next_ns = holder, now_ns + MIN_INTERVAL_NS
+        self.timer.set(now_ns + MAX_HOLD_NS)
+        self._before = {log.number: (_end_of(log), log.is_leader) for log in self._logs()}
         self.context.barred = {}
         return True
 
@@ -58,10 +58,10 @@ class WriteBarrier:
             self.wake()
         found = {}
         for log in self._logs():
-            end, leads, members = _end_of(log), log.leads, log.core.members
+            end, leads, members = _end_of(log), log.is_leader, log.core.members
             applied = log.machine.applied_term, log.machine.applied
             ended, led = before.get(log.number, (None, False))
-            voters = () if log.viewed else tuple(filter(None, (members.voters, members.outgoing)))
+            voters = () if log.uses_views else tuple(filter(None, (members.voters, members.outgoing)))
             still = end in (None, ended) or (held and led and leads)
             found[log.number] = LogPosition(end or applied, applied, leads, still, voters)
         return found

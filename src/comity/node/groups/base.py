@@ -24,13 +24,13 @@ from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER, View
 
-PAST = -1
-"""A value of `GroupHandle.moment` that is never current. Assigning it invalidates the cached rejections."""
+STALE = -1
+"""An `admission_epoch` that is never current. Assigning it invalidates the cached rejections."""
 
 REMOTE = 1 << 32
 """The bit that distinguishes the scheduling key of a proxy from that of a local replica of the same group."""
 
-RUN_COMMANDS = 1024
+MAX_BATCH_COMMANDS = 1024
 """The maximum number of pipelined commands that a leaderless replica or a proxy accepts as one batch."""
 
 
@@ -59,9 +59,9 @@ class GroupHandle:
 
     keyed = False
     """Whether this is a local replica that replicates each key separately, without a log."""
-    choosy = False
-    """Whether each command must pass `suits` before it is added to a batch."""
-    locking = False
+    validates_commands = False
+    """Whether each command must pass `check_command` before it is added to a batch."""
+    has_locks = False
     """Whether cross-shard transactions hold locks on any of the group's keys."""
 
     def __init__(self, context: NodeContext, number: int, name: str, protocol: AnyProtocol) -> None:
@@ -73,34 +73,34 @@ class GroupHandle:
         self.keyspace_name = name.partition(":")[0]
         """The name to show to users. `name` can end with a group number, as in `orders:24`."""
         self.protocol = protocol
-        self.logged = is_log(protocol)
+        self.has_log = is_log(protocol)
         """Whether the protocol orders all writes in one log. The replicas may be on other nodes."""
-        self.viewed = has_managed_membership(protocol)
+        self.uses_views = has_managed_membership(protocol)
         """Whether the metadata group chooses the replicas, rather than the protocol's own reconfiguration."""
         self.level: str = LEVELS[0]
         """The consistency level for clients that do not request one."""
         self.guarantees = _DEFAULT_GUARANTEES
-        self.apart = False
+        self.is_leaderless_shard = False
         """Whether this is a shard of a leaderless keyspace. Multi-key commands may span such shards."""
-        self.closed = ""
+        self.closed_reason = ""
         """The error message with which all commands are rejected, or "" while the group is open."""
-        self.moment = PAST
-        """The value of `NodeContext.moment` for which `refused` was computed, or `PAST` if it is stale."""
-        self.refused: tuple[bytes | None, ...] = (None,) * 5
+        self.admission_epoch = STALE
+        """The `NodeContext.moment` for which `cached_rejections` was computed, or `STALE`."""
+        self.cached_rejections: tuple[bytes | None, ...] = (None,) * 5
         """The cached rejection for each class of command, indexed by `CommandInfo.does`."""
 
     def close(self, reason: str) -> None:
         """Reject all commands with the error message `reason`. An empty reason reopens the group."""
-        self.closed = reason
-        self.moment = PAST
+        self.closed_reason = reason
+        self.admission_epoch = STALE
 
     # -- routing
 
-    def of(self, key: bytes) -> GroupHandle:
+    def shard_for(self, key: bytes) -> GroupHandle:
         """Return the shard of this keyspace that owns a key."""
         return self
 
-    def between(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
+    def split_range(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
         """Split a key range by owner, and return (shard, start, end) for each part."""
         return ((self, start, end),)
 
@@ -112,31 +112,31 @@ class GroupHandle:
     # -- admission
 
     @property
-    def sealed(self) -> bool:
+    def frozen(self) -> bool:
         """Whether a migration has frozen the keys, so that commands wait until the new owner is known."""
         return False
 
-    def refusal(self) -> bytes | None:
+    def rejection(self) -> bytes | None:
         """Return the error reply if the group accepts no commands now, else None."""
         return None
 
-    def unwritable(self) -> bytes | None:
+    def write_rejection(self) -> bytes | None:
         """Return the error reply for writes if the group accepts only reads, else None."""
         return None
 
-    def overfull(self) -> bytes | None:
+    def oom_rejection(self) -> bytes | None:
         """Return the error reply for commands that add data if the group is at `maxmemory`, else None."""
         return None
 
-    def blocks(self, args: list[bytes]) -> bool:
+    def is_blocked(self, args: list[bytes]) -> bool:
         """Return whether a command must wait because a transaction has locked one of its keys."""
         return False
 
-    def joins(self, connection: Connection, kind: int) -> bool:
+    def can_pipeline(self, connection: Connection, kind: int) -> bool:
         """Return whether a command of this kind may start before the connection's earlier ones finish."""
         return False
 
-    def suits(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
+    def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
         """Validate a command and account for it in the batch `run`. Return the error reply, or None."""
         return None
 
@@ -146,18 +146,18 @@ class GroupHandle:
     def take(self, run: CommandGroup) -> None:
         """Execute a batch of commands from one connection, and deliver the replies in order."""
 
-    def weight(self, key: bytes) -> int:
+    def key_size(self, key: bytes) -> int:
         """Return the approximate size of a key in bytes, or 0 if this node does not know it."""
         return 0
 
     @property
-    def tells(self) -> bool:
+    def observes_changes(self) -> bool:
         """Whether this node observes every change to the group's keys, which client-side caching requires."""
         return False
 
     # -- sessions
 
-    def seen_by(self, connection: Connection) -> None:
+    def advance_session(self, connection: Connection) -> None:
         """Advance the connection's session token to the applied index, if this is a local log replica."""
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
@@ -168,7 +168,7 @@ class GroupHandle:
 class MigratingGroup(GroupHandle):
     """The placeholder for keys that a migration has frozen. Their commands wait for the new owner."""
 
-    sealed = True
+    frozen = True
 
     def take(self, run: CommandGroup) -> None:
         """Fail an assertion: the dispatcher parks every command before it gets here."""
@@ -176,11 +176,11 @@ class MigratingGroup(GroupHandle):
 
 
 class UnavailableGroup(GroupHandle):
-    """The placeholder for commands that no group can execute. They are rejected with `closed`."""
+    """The placeholder for commands that no group can execute. They fail with `closed_reason`."""
 
     def take(self, run: CommandGroup) -> None:
         """Fail an assertion: the dispatcher rejects every command before it gets here."""
-        raise AssertionError(f"a command was admitted to a keyspace that is closed: {self.closed}")
+        raise AssertionError(f"a command was admitted to a keyspace that is closed: {self.closed_reason}")
 
 
 class ActiveGroup(GroupHandle):
@@ -190,7 +190,7 @@ class ActiveGroup(GroupHandle):
         super().__init__(context, number, name, protocol)
         self.scheduled_ns = NEVER
         """The time of this group's entry in the timer queue. It is never later than `deadline_ns()`."""
-        self.floor: tuple[bytes, ...] = ()
+        self.min_read_tokens: tuple[bytes, ...] = ()
         """Session tokens for the data that migrations copied into the group. Every read must cover them."""
 
     def configure(self, options: Mapping[str, object], replicas: int) -> None:
@@ -209,7 +209,7 @@ class ActiveGroup(GroupHandle):
         )
 
     @abc.abstractmethod
-    def adopt(self, view: View) -> None:
+    def apply_view(self, view: View) -> None:
         """Apply a view that the metadata group has issued."""
 
     # -- requests in flight
@@ -223,11 +223,11 @@ class ActiveGroup(GroupHandle):
     def oldest_ns(self) -> int:
         """Return the arrival time of the oldest unanswered command, or `NEVER` if there is none."""
 
-    def recall(self) -> None:
+    def requeue_unsent(self) -> None:
         """Requeue the commands that have not been sent yet, because their keys may have a new owner."""
 
     @abc.abstractmethod
-    def give_up(self) -> None:
+    def fail_pending(self) -> None:
         """Fail all unanswered commands. Those that may have been executed are reported as indeterminate."""
 
     # -- timers
@@ -246,10 +246,10 @@ class ActiveGroup(GroupHandle):
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """Handle a peer message that is not addressed to the core. Return False if its kind is unexpected."""
 
-    def link_up(self, peer: int) -> None:
+    def on_link_up(self, peer: int) -> None:
         """Handle a new connection to a peer. Messages sent on the previous connection may have been lost."""
 
-    def peer_lost(self, peer: int, gone: bool) -> None:
+    def on_peer_lost(self, peer: int, gone: bool) -> None:
         """Handle the loss of the connection to a peer. `gone` is true if the peer's process has exited."""
 
     @abc.abstractmethod
@@ -260,9 +260,9 @@ class ActiveGroup(GroupHandle):
 class RemoteGroup(ActiveGroup):
     """A group whose commands this node proxies to replicas on other nodes."""
 
-    first = 0
+    preferred_leader = 0
     """The first node of the group's placement, which is its leader unless a failure prevents that."""
 
     @abc.abstractmethod
-    def depart(self) -> None:
+    def retire(self) -> None:
         """Stop pipelining behind the requests in flight, because a local replica serves the group again."""

@@ -26,15 +26,15 @@ from comity.store.errors import EngineError, SnapshotError
 RETRY_NS = 1_000_000_000
 RETRY_MAX_NS = 16_000_000_000
 
-SPREAD = 8
+SCATTERED_RATIO = 8
 """The ratio of dirty bytes to applied bytes from which the writes count as small, scattered updates."""
-PATIENCE = 4
+SCATTERED_FLUSH_FACTOR = 4
 """The factor by which the flush threshold grows for scattered updates."""
-NOTICED_BYTES, TURNS = 1 << 20, 5
+LARGE_FLUSH_BYTES, FLUSH_SLOTS = 1 << 20, 5
 """A flush of at least this size slows a node down. Such flushes are staggered over this many wall-clock slots
 of the flush interval, so that the other replicas can form a quorum meanwhile.
 """
-REST, REST_MAX_NS = 20, 200_000_000
+PAUSE_FACTOR, MAX_PAUSE_NS = 20, 200_000_000
 """After a low-priority snapshot chunk, pause for this multiple of the time that it took to read, up to the
 maximum. Sending, staging and merging the chunk cost several times as much as reading it.
 """
@@ -62,29 +62,29 @@ class StorageJobs:
     replicas: Mapping[int, Replica]
     on_flush_begin: Callable[[], None]
     """Called when a flush has taken its copy of the changes."""
-    lacks_room: bool = False
+    disk_full: bool = False
     """Whether the engine cannot write because the disk is full."""
     _number: int = 0
     _waiting: deque[_Work] = field(default_factory=deque)
-    _unhurried: deque[_Work] = field(default_factory=deque)
+    _low_priority: deque[_Work] = field(default_factory=deque)
     """The low-priority snapshot reads, for replicas that do not vote yet. There is at most one per
     replica.
     """
-    _rested_ns: int = 0
+    _low_priority_ns: int = 0
     """The earliest time for the next low-priority snapshot read."""
     _running: tuple[int, _Work] | None = None
-    _refused: EngineError | None = None
+    _retryable_error: EngineError | None = None
     """The retryable error of the job that ran last."""
-    _trouble: str = ""
+    _write_error: str = ""
     """The reason why the engine cannot write now, or "" if it can."""
-    _again_ns: int = 0
+    _retry_at_ns: int = 0
     _retry_ns: int = RETRY_NS
     _flushing: bool = False
     _due_ns: int = NEVER
     _applied: bool = False
-    _ahead: int = 0
+    _applied_bytes: int = 0
     """Bytes applied since the last flush began."""
-    _looked: int = 0
+    _measured_at_bytes: int = 0
     """The bytes applied since the last flush, as of the last measurement of the dirty bytes."""
     _flushing_bytes: int = 0
     _journal_at_sync: int = 0
@@ -99,11 +99,11 @@ class StorageJobs:
     @property
     def waiting(self) -> bool:
         """Whether a job is ready to start."""
-        return self._running is None and bool(self._waiting) and self.context.now_ns >= self._again_ns
+        return self._running is None and bool(self._waiting) and self.context.now_ns >= self._retry_at_ns
 
     def take(self) -> list[Job]:
         """Start the next job and return it in a list, or return an empty list if none can start."""
-        if not self.waiting or (self._trouble and not self._mend()):
+        if not self.waiting or (self._write_error and not self._recover_engine()):
             return []
         work = self._waiting.popleft()
         self._number += 1
@@ -117,7 +117,7 @@ class StorageJobs:
         except EngineError as error:
             if error.damage:
                 raise
-            self._refused = error
+            self._retryable_error = error
 
     def done(self, number: int, error: str | None) -> None:
         """Handle a finished job. A permanent failure stops the node, because the engine cannot be trusted."""
@@ -128,37 +128,37 @@ class StorageJobs:
         if error is not None:
             self._fail(error)
             return
-        refused, self._refused = self._refused, None
+        refused, self._retryable_error = self._retryable_error, None
         if refused is not None:
             self._waiting.appendleft(work)
-            self._put_off(refused)
+            self._back_off(refused)
             return
-        if self._trouble:
+        if self._write_error:
             self.context.note("state engine writes again")
-            self._trouble, self.lacks_room, self._retry_ns = "", False, RETRY_NS
+            self._write_error, self.disk_full, self._retry_ns = "", False, RETRY_NS
             self.disk.caught_up()
         work.then()
         self.consider()
 
     def try_now(self) -> None:
         """Retry the failed job without further delay, because disk space has become available."""
-        self._again_ns, self._retry_ns = 0, RETRY_NS
+        self._retry_at_ns, self._retry_ns = 0, RETRY_NS
 
     def _fail(self, error: str) -> None:
         self.context.fail(f"the storage engine failed: {error}")
         self.context.note("state engine failed", error=error)
 
-    def _put_off(self, error: EngineError) -> None:
+    def _back_off(self, error: EngineError) -> None:
         """Delay the failed job, and with it the whole queue, with exponential backoff."""
         self.context.metrics.state_failures += 1
-        if not self._trouble:
+        if not self._write_error:
             self.context.note("state engine cannot write, and is tried until it can", error=str(error))
-        self._trouble = error.what
-        self.lacks_room = error.full
-        self._again_ns = self.context.now_ns + self._retry_ns
+        self._write_error = error.what
+        self.disk_full = error.full
+        self._retry_at_ns = self.context.now_ns + self._retry_ns
         self._retry_ns = min(2 * self._retry_ns, RETRY_MAX_NS)
 
-    def _mend(self) -> bool:
+    def _recover_engine(self) -> bool:
         """Try to make the engine writable again. This runs on the event loop, so there are no concurrent
         reads.
         """
@@ -170,7 +170,7 @@ class StorageJobs:
             if error.damage:
                 self._fail(str(error))
             else:
-                self._put_off(error)
+                self._back_off(error)
             return False
         return True
 
@@ -187,7 +187,7 @@ class StorageJobs:
 
     def applied(self, size: int = 0) -> None:
         """Account for `size` applied bytes, and schedule a flush within one flush interval."""
-        self._ahead += size
+        self._applied_bytes += size
         self._applied = True
         if self._due_ns == NEVER:
             self._due_ns = self.context.now_ns + self.context.bounds.flush_interval_ns
@@ -205,7 +205,7 @@ class StorageJobs:
     @property
     def full(self) -> bool:
         """Whether so much applied data is unflushed that applying must pause."""
-        return self._ahead + self._flushing_bytes >= self.context.bounds.unflushed_bytes
+        return self._applied_bytes + self._flushing_bytes >= self.context.bounds.unflushed_bytes
 
     @property
     def behind(self) -> bool:
@@ -233,36 +233,38 @@ class StorageJobs:
         """Start a flush or a sync when one is due."""
         bounds = self.context.bounds
         late = self.context.now_ns >= self._due_ns
-        if self._unhurried and self.context.now_ns >= self._rested_ns:
-            self._begin_unhurried()
+        if self._low_priority and self.context.now_ns >= self._low_priority_ns:
+            self._start_low_priority()
         if self._flushing:
-            if self._trouble and (
+            if self._write_error and (
                 self.full
                 or self._dirty_bytes() >= bounds.unflushed_bytes
                 or self.unsynced_bytes >= bounds.log_bytes
             ):
-                self.disk.fell_behind(self._trouble)
+                self.disk.fell_behind(self._write_error)
             return
         if not (self._applied or late):
             return
         self._applied = False
         dirty = 0
-        if late or self._ahead - self._looked >= bounds.flush_bytes // 64:
-            self._looked = self._ahead
+        if late or self._applied_bytes - self._measured_at_bytes >= bounds.flush_bytes // 64:
+            self._measured_at_bytes = self._applied_bytes
             dirty = self._dirty_bytes()
         # Syncing bounds the recovery time: the WAL is replayed at about 100,000 commands per second.
         sync = self.unsynced_bytes >= bounds.log_bytes // 4 or (late and bool(self._erasures))
         # If small writes have dirtied many rows, those rows will probably change again, so flush later.
         much = dirty >= (
-            bounds.flush_bytes if dirty < SPREAD * self._ahead else PATIENCE * bounds.flush_bytes
+            bounds.flush_bytes
+            if dirty < SCATTERED_RATIO * self._applied_bytes
+            else SCATTERED_FLUSH_FACTOR * bounds.flush_bytes
         )
         if sync or much or (late and dirty) or self.full:
             self._flush(sync)
         elif late:
             self._due_ns = NEVER
-        elif dirty >= NOTICED_BYTES:
+        elif dirty >= LARGE_FLUSH_BYTES:
             interval_ns, context = bounds.flush_interval_ns, self.context
-            own_ns = interval_ns * (2 * context.node % TURNS) // TURNS
+            own_ns = interval_ns * (2 * context.node % FLUSH_SLOTS) // FLUSH_SLOTS
             wait_ns = (own_ns - context.wall_ms * 1_000_000) % interval_ns
             self._due_ns = min(self._due_ns, context.now_ns + wait_ns)
 
@@ -277,14 +279,14 @@ class StorageJobs:
     def deadline_ns(self) -> int:
         """Return the time at which a flush, a retry or a low-priority snapshot read is due."""
         if self._waiting and self._running is None:
-            return self._again_ns
+            return self._retry_at_ns
         due_ns = NEVER if self._flushing else self._due_ns
-        return min(due_ns, self._rested_ns) if self._unhurried else due_ns
+        return min(due_ns, self._low_priority_ns) if self._low_priority else due_ns
 
     def _flush(self, sync: bool) -> None:
         self._flushing = True
         self._due_ns = NEVER
-        self._flushing_bytes, self._ahead, self._looked = self._ahead, 0, 0
+        self._flushing_bytes, self._applied_bytes, self._measured_at_bytes = self._applied_bytes, 0, 0
         flushes = []
         for served in self.replicas.values():
             if served.installing:
@@ -329,7 +331,7 @@ class StorageJobs:
 
         Return True once that is done, or if the engine cannot write. The WAL has the data in either case.
         """
-        if self._finished or self._trouble:
+        if self._finished or self._write_error:
             return True
         if not self._finishing and not self._flushing:
             self._finishing = True
@@ -373,18 +375,18 @@ class StorageJobs:
             self.context.stirred[served.key] = None
 
         hurried = request.pressing or not request.cursor or served.core.members.votes(request.peer)
-        (self._waiting if hurried else self._unhurried).append(_Work("snapshot-read", run, then))
+        (self._waiting if hurried else self._low_priority).append(_Work("snapshot-read", run, then))
 
-    def _begin_unhurried(self) -> None:
+    def _start_low_priority(self) -> None:
         """Queue the next low-priority snapshot read. The pause after it grows with the load on the
         machine.
         """
-        work, began_ns = self._unhurried.popleft(), self.context.now_ns
-        self._rested_ns = NEVER
+        work, began_ns = self._low_priority.popleft(), self.context.now_ns
+        self._low_priority_ns = NEVER
 
         def then() -> None:
             now_ns = self.context.now_ns
-            self._rested_ns = now_ns + min(REST * (now_ns - began_ns), REST_MAX_NS)
+            self._low_priority_ns = now_ns + min(PAUSE_FACTOR * (now_ns - began_ns), MAX_PAUSE_NS)
             work.then()
 
         self.add(work.kind, work.run, then)
@@ -419,7 +421,7 @@ class StorageJobs:
                 served.installing = False
                 served.core.snapshot_refused(self.context.now_ns)
             elif last:
-                served.installed(chunk.index, self.context.now_ns, request.replaces)
+                served.on_snapshot_installed(chunk.index, self.context.now_ns, request.replaces)
             else:
                 served.core.snapshot_staged(self.context.now_ns)
             self.context.stirred[served.key] = None

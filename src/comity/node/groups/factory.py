@@ -67,7 +67,7 @@ class ReplicaFactory:
 
     # -- static keyspaces
 
-    def hold_from_settings(self, keyspace: KeyspaceConfig) -> LogReplica:
+    def create_static(self, keyspace: KeyspaceConfig) -> LogReplica:
         """Create the replica of a log that the settings define, with the configured members."""
         name = keyspace.name
         number = group_number(name)
@@ -81,12 +81,12 @@ class ReplicaFactory:
             )
         known = tuple(sorted(self.config.members))
         voters = () if self.config.joining else tuple(sorted(member.node for member in known))
-        surroundings = self._surroundings(name, Members(voters=voters, known=known), View(0, ()))
-        log = self._log(number, protocol, keyspace.options, surroundings)
-        self.directory.hold(log)
+        surroundings = self._core_context(name, Members(voters=voters, known=known), View(0, ()))
+        log = self._build_log(number, protocol, keyspace.options, surroundings)
+        self.directory.add_replica(log)
         return log
 
-    def hold_from_charter(self, data: bytes) -> ByzantineReplica:
+    def create_chartered(self, data: bytes) -> ByzantineReplica:
         """Create the replica of a Byzantine keyspace. Its group number is below those that the catalogue
         assigns.
         """
@@ -95,7 +95,7 @@ class ReplicaFactory:
         if number in self.directory.replicas or first.name.encode() in self.directory.by_name:
             raise ValueError(f"the charter of {first.name} collides with another keyspace; rename one")
         surroundings = msgspec.structs.replace(
-            self._surroundings(first.name, Members(()), View(0, ())),
+            self._core_context(first.name, Members(()), View(0, ())),
             charter=data,
             secret=self.config.signing_key,
         )
@@ -109,13 +109,13 @@ class ReplicaFactory:
         log = ByzantineReplica(
             context, self.clients, self.peers, self.jobs, number, first.name, protocol, core, machine
         )
-        self.directory.hold(log)
-        self.directory.chartered[first.name.encode()] = self.directory.places[first.name.encode()] = log
+        self.directory.add_replica(log)
+        self.directory.chartered[first.name.encode()] = self.directory.owners[first.name.encode()] = log
         return log
 
     # -- from the catalogue
 
-    def hold(self, keyspace: GroupSpec) -> Replica:
+    def create(self, keyspace: GroupSpec) -> Replica:
         """Create and start the replica of a group in the catalogue."""
         number, view = keyspace.number, keyspace.view
         # A node that joins later, or has lost its data, learns the voters from the log.
@@ -123,89 +123,93 @@ class ReplicaFactory:
         voters = tuple(sorted(keyspace.initial_nodes)) if founds else ()
         members = Members(voters=voters, known=self.directory.default.core.members.known)
         protocol = self.protocols[keyspace.replication]
-        surroundings = self._surroundings(keyspace.name, members, view)
+        surroundings = self._core_context(keyspace.name, members, view)
         served: Replica
         if isinstance(protocol, Protocol):
-            served = self._log(number, protocol, keyspace.options, surroundings, keyspace.ordered)
+            served = self._build_log(number, protocol, keyspace.options, surroundings, keyspace.ordered)
         else:
-            served = self._registers(number, protocol, keyspace.options, surroundings, keyspace.space)
-        self.directory.hold(served)
+            served = self._build_keyed(number, protocol, keyspace.options, surroundings, keyspace.space)
+        self.directory.add_replica(served)
         self.on_replica_created(served)
         served.core.start(self.context.now_ns)
         self.context.stirred[served.key] = None
         return served
 
-    def serve_here(self, served: Replica) -> None:
+    def serve_locally(self, served: Replica) -> None:
         """Route this node's clients to the local replica. A previous proxy finishes its requests in
         flight.
         """
         remote = self.directory.remotes.pop(served.number, None)
         self.directory.by_name[served.name.encode()] = served
-        served.arriving = False
+        served.is_standby = False
         if remote is not None and not remote.idle:
-            remote.depart()
-            self.directory.departing[served.number] = remote
+            remote.retire()
+            self.directory.retired_proxies[served.number] = remote
 
-    def serve_elsewhere(self, keyspace: GroupSpec) -> None:
+    def serve_by_proxy(self, keyspace: GroupSpec) -> None:
         """Route this node's clients to a proxy for the group."""
         number, directory = keyspace.number, self.directory
         remote, replica = directory.remotes.get(number), directory.replicas.get(number)
         if replica is not None:
-            replica.arriving = True
+            replica.is_standby = True
         if remote is None:
             protocol = self.protocols[keyspace.replication]
-            remote = directory.departing.pop(number, None) or GroupProxy(
+            remote = directory.retired_proxies.pop(number, None) or GroupProxy(
                 self.context, self.clients, self.peers, number, keyspace.name, protocol
             )
             directory.remotes[number] = remote
-            if replica is not None and replica.logged:
+            if replica is not None and replica.has_log:
                 self.clients.left(number, replica)
         directory.by_name[keyspace.name.encode()] = remote
-        remote.adopt(keyspace.view)
-        remote.first = (keyspace.view if remote.viewed else keyspace).nodes[0]
+        remote.apply_view(keyspace.view)
+        remote.preferred_leader = (keyspace.view if remote.uses_views else keyspace).nodes[0]
 
-    def lack(self, keyspace: GroupSpec) -> None:
+    def mark_unsupported(self, keyspace: GroupSpec) -> None:
         """Install a handle that rejects all commands, for a group whose protocol is not installed on this
         node.
         """
         number, directory = keyspace.number, self.directory
-        if number not in directory.lacking:
+        if number not in directory.unsupported:
             lacking = directory.remotes[number] = UnsupportedProtocolGroup(
                 self.context, self.clients, self.peers, keyspace
             )
-            directory.lacking[number] = lacking.reason
+            directory.unsupported[number] = lacking.reason
             self.context.note("keyspace failed to start", reason=lacking.reason)
-            self._pin()
+            self._pin_wal()
         directory.remotes[number].level = keyspace.level
-        self.serve_elsewhere(keyspace)
+        self.serve_by_proxy(keyspace)
 
-    def _pin(self) -> None:
+    def _pin_wal(self) -> None:
         """Keep old WAL segments while they hold records of an unsupported group, which cannot checkpoint its
         votes.
         """
-        self.journal.pinned = not self.directory.lacking.keys().isdisjoint(self.journal.unclaimed())
+        self.journal.pinned = not self.directory.unsupported.keys().isdisjoint(self.journal.unclaimed())
 
     def drop(self, number: int) -> None:
         """Remove a group's replica and proxies, fail their pending commands, and erase its stored data."""
         directory = self.directory
         replica = directory.replicas.pop(number, None)
-        for served in (directory.remotes.pop(number, None), directory.departing.pop(number, None), replica):
+        for served in (
+            directory.remotes.pop(number, None),
+            directory.retired_proxies.pop(number, None),
+            replica,
+        ):
             if served is not None:
                 if directory.by_name.get(served.name.encode()) is served:
                     del directory.by_name[served.name.encode()]
-                served.give_up()
+                served.fail_pending()
         if replica is not None:
             self.context.tails.drop(number)
             self.jobs.erase(replica.machine.erase, partial(self.journal.forget, number))
-        elif directory.lacking.pop(number, None):
-            self._pin()
+        elif directory.unsupported.pop(number, None):
+            self._pin_wal()
             self.clear_leftovers(range(number, number + 1))
 
-    def changed(
+    def set_owners(
         self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
     ) -> None:
         """Update the router's key ownership, and invalidate what depended on the previous owners."""
-        if self.directory.changed(places, rest, ready, missing):
+        if self.directory.set_owners(places, rest, ready, missing):
             self.clients.uncover()
             self.context.changes.invalidate_all()
 
@@ -231,13 +235,13 @@ class ReplicaFactory:
             if place not in self.directory.replicas:
                 left.add(place)
             place += 1
-        for number in sorted(left - self.directory.lacking.keys()):
+        for number in sorted(left - self.directory.unsupported.keys()):
             self.context.note("leftover of a keyspace removed", number=number)
             self.jobs.erase(KeyedStore(number, self.engine).erase, partial(self.journal.forget, number))
 
     # -- construction
 
-    def _log(
+    def _build_log(
         self,
         number: int,
         protocol: Protocol,
@@ -261,7 +265,7 @@ class ReplicaFactory:
         name = surroundings.group
         return LogReplica(context, self.clients, self.peers, self.jobs, number, name, protocol, core, machine)
 
-    def _registers(
+    def _build_keyed(
         self,
         number: int,
         protocol: KeyedProtocol,
@@ -280,7 +284,7 @@ class ReplicaFactory:
             return ExternalGroup(*parts, protocol, core, machine, semantics, space=space)
         return KeyedReplica(*parts, protocol, core, machine, semantics)
 
-    def _surroundings(self, name: str, members: Members, view: View) -> CoreContext:
+    def _core_context(self, name: str, members: Members, view: View) -> CoreContext:
         context = self.context
 
         def stream(label: str) -> SeededRng:

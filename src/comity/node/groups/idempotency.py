@@ -16,46 +16,46 @@ from comity.store.commands import two_phase
 FORGOTTEN = b"-" + UNKNOWN_CLIENT + b"\r\n"
 IDEMPOTENT = frozenset(command.name for command in two_phase.COMMANDS)
 """The internal commands that are safe to send repeatedly."""
-OURS = frozenset({"script", "internal"})
+UNWRAPPABLE_FLAGS = frozenset({"script", "internal"})
 """The flags of the commands that cannot be wrapped in CLIENT ONCE."""
 NOT_DONE = (b"-TRYAGAIN", b"-CLUSTERDOWN", b"-LOADING", b"-MISCONF", b"-OOM", b"-NOPERM", b"-NOAUTH")
 """The prefixes of the errors with which a node rejects a command before it reaches the log."""
-BY_A_NODE = b"node:"
+NODE_CLIENT_PREFIX = b"node:"
 """The prefix of the client IDs that nodes generate."""
-MOST = 16
+MAX_WRAPPED_WRITES = 16
 """The maximum number of writes in a batch that is wrapped. Larger batches would cost too much, and are not
 retried.
 """
 
 
-def was_sent(args: list[bytes]) -> bool:
+def is_proxied_write(args: list[bytes]) -> bool:
     """Return whether a node has wrapped this command in CLIENT ONCE in order to proxy it."""
-    return args[0] == b"CLIENT" and len(args) > 4 and args[2].startswith(BY_A_NODE)
+    return args[0] == b"CLIENT" and len(args) > 4 and args[2].startswith(NODE_CLIENT_PREFIX)
 
 
 class InflightRequest(msgspec.Struct, eq=False):
     """A batch that was proxied to the node `target`.
 
-    `commands` are as sent, and `names` are the (client ID, sequence) pairs that wrap them. `repeatable` says
-    that a retry is safe, and `repeated` that there has been one. `choosy` says that another replica is
-    available, so the target may decline if it lags.
+    `commands` are as sent, and `client_ids` are the (client ID, sequence) pairs that wrap them. `retryable`
+    says that a retry is safe, and `retried` that there has been one. `may_decline` says that another replica
+    is available, so the target may decline if it lags.
     """
 
     run: CommandGroup
     target: int
     commands: list[list[bytes]]
-    names: list[tuple[int, int]] = []
-    repeatable: bool = False
-    repeated: bool = False
-    choosy: bool = False
+    client_ids: list[tuple[int, int]] = []
+    retryable: bool = False
+    retried: bool = False
+    may_decline: bool = False
     trace: ActiveSpan | None = None
 
-    def certain(self, replies: list[bytes]) -> list[bytes]:
+    def checked_replies(self, replies: list[bytes]) -> list[bytes]:
         """Return the replies, with rejected writes changed to indeterminate if the request was retried.
 
         A rejection covers only the last attempt. An earlier attempt may have been executed.
         """
-        if not self.repeated or len(replies) != len(self.run.looked):
+        if not self.retried or len(replies) != len(self.run.looked):
             return replies
         return [
             INDETERMINATE if route.kind != READ and reply.startswith(NOT_DONE) and reply != MOVED else reply
@@ -73,45 +73,47 @@ class ProxyRequestIds:
         """The unused client IDs, each with its last sequence number."""
         self._made = 0
 
-    def ask(self, run: CommandGroup, target: int, logged: bool) -> InflightRequest:
+    def build_request(self, run: CommandGroup, target: int, logged: bool) -> InflightRequest:
         """Build the request for a batch. Its writes are wrapped in CLIENT ONCE if the group has a log."""
-        kinds = [route.kind for route, _, _ in run.looked if OURS.isdisjoint(route.command.flags)]
+        kinds = [
+            route.kind for route, _, _ in run.looked if UNWRAPPABLE_FLAGS.isdisjoint(route.command.flags)
+        ]
         if len(kinds) != len(run.commands) or run.connection.importing:
-            return InflightRequest(run, target, run.commands, repeatable=run.commands[0][0] in IDEMPOTENT)
+            return InflightRequest(run, target, run.commands, retryable=run.commands[0][0] in IDEMPOTENT)
         if LOG not in kinds:
-            return InflightRequest(run, target, run.commands, repeatable=logged or set(kinds) <= {READ})
-        if not logged or kinds.count(LOG) > MOST:
+            return InflightRequest(run, target, run.commands, retryable=logged or set(kinds) <= {READ})
+        if not logged or kinds.count(LOG) > MAX_WRAPPED_WRITES:
             return InflightRequest(run, target, run.commands)
-        asked = InflightRequest(run, target, [], repeatable=True)
+        asked = InflightRequest(run, target, [], retryable=True)
         for kind, args in zip(kinds, run.commands, strict=True):
-            asked.commands.append(self._numbered(asked, args) if kind == LOG else args)
+            asked.commands.append(self._wrap(asked, args) if kind == LOG else args)
         return asked
 
-    def _numbered(self, asked: InflightRequest, args: list[bytes]) -> list[bytes]:
+    def _wrap(self, asked: InflightRequest, args: list[bytes]) -> list[bytes]:
         if not self._free:
             self._made += 1
             self._free.append((self._made, 0))
         name, used = self._free.pop()
-        asked.names.append((name, used + 1))
-        client = b"%b%b:%d" % (BY_A_NODE, self._secret, name)
+        asked.client_ids.append((name, used + 1))
+        client = b"%b%b:%d" % (NODE_CLIENT_PREFIX, self._secret, name)
         return [b"CLIENT", b"ONCE", client, b"%d" % (used + 1), *args]
 
-    def answered(self, asked: InflightRequest, replies: list[bytes]) -> bool:
+    def release(self, asked: InflightRequest, replies: list[bytes]) -> bool:
         """Return the request's client IDs to the pool, unless one of its attempts may still be in flight.
 
         Return False if the log had expired an ID and so executed nothing. The batch must then be sent with
         new IDs.
         """
-        if asked.repeated or not asked.names:
+        if asked.retried or not asked.client_ids:
             return True
         if replies == [FORGOTTEN]:
             return False
         if replies == [OK]:
-            self._free += asked.names
+            self._free += asked.client_ids
             return True
         looked = zip(asked.run.looked, replies, strict=False)
         answers = [reply for (route, _, _), reply in looked if route.kind == LOG]
-        for (name, used), reply in zip(asked.names, answers, strict=False):
+        for (name, used), reply in zip(asked.client_ids, answers, strict=False):
             # Reuse IDs where possible: each abandoned one takes up space in the log's shared table of
             # clients.
             known = used > 1 or not reply.startswith(NOT_DONE)

@@ -65,14 +65,14 @@ def submit(
     now_ns = group.context.now_ns
     mode, level = (READ, session.level or LINEARIZABLE) if route.kind == READ else (LOG, group.level)
     run = CommandGroup(session, group, route, mode, level, commands, now_ns, size, len(commands), done)
-    if group.choosy:
+    if group.validates_commands:
         run.commands = []
         for args in commands:
-            error = group.suits(run, ROUTES[args[0]], args)
+            error = group.check_command(run, ROUTES[args[0]], args)
             if error is OVERLOADED and run.commands:
                 group.take(run)  # This batch is full.
                 run = CommandGroup(session, group, route, LOG, group.level, [], now_ns, size, 0, done)
-                error = group.suits(run, ROUTES[args[0]], args)
+                error = group.check_command(run, ROUTES[args[0]], args)
             if error is not None:
                 return error
             run.commands.append(args)
@@ -97,7 +97,7 @@ def submit_one_batch(group: GroupHandle, writes: list[list[bytes]], done: OnRepl
     route, now_ns = ROUTES[writes[0][0]], group.context.now_ns
     run = CommandGroup(anonymous_session(), group, route, LOG, group.level, [], now_ns, finish=done)
     for args in writes:
-        if group.suits(run, ROUTES[args[0]], args) is not None:
+        if group.check_command(run, ROUTES[args[0]], args) is not None:
             break
         run.commands.append(args)
     run.count = accepted = len(run.commands)

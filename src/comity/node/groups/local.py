@@ -43,42 +43,42 @@ class LocalReplica(ActiveGroup):
     machine: StateMachine | KeyedStore
     committed: Collection[Committed] = ()
     """The log entries that are committed but not yet applied."""
-    followed: Collection[int] = ()
+    traced_entries: Collection[int] = ()
     """The indexes of the log entries that belong to a traced request."""
     lags = False
     """Whether so much remains to be applied that clients would wait a long time."""
 
     def __init__(self, context: NodeContext, number: int, name: str, protocol: AnyProtocol) -> None:
         super().__init__(context, number, name, protocol)
-        self.asked: dict[int, Callable[[Outcome], None]] = {}
+        self.core_callbacks: dict[int, Callable[[Outcome], None]] = {}
         """The callback of each request that the core has not answered yet, by request ID."""
         self.installing = False
         """Whether a snapshot is about to replace the state."""
-        self.arriving = False
+        self.is_standby = False
         """Whether this node still proxies its clients to other replicas, so no client waits for this one."""
         self.leader = 0
-        """The leader as of the last `push`, or 0 if there is none or the protocol has none."""
+        """The leader as of the last `send_pending`, or 0 if there is none or the protocol has none."""
         self.commands = 0
         """The number of commands submitted to this replica since it started."""
 
     # -- the event loop
 
     @abc.abstractmethod
-    def push(self, now_ns: int) -> None:
+    def send_pending(self, now_ns: int) -> None:
         """Pass pending requests to the core. The event loop calls this before it collects the effects."""
 
     def records(self) -> Sequence[Record]:
         """Return the WAL records of this turn that do not come from the core."""
         return ()
 
-    def journaled(self, records: Sequence[Record]) -> None:
-        """Record in the traces of `followed` entries that these records were handed to the WAL."""
+    def on_wal_write(self, records: Sequence[Record]) -> None:
+        """Record in the spans of `traced_entries` that these records were handed to the WAL."""
 
     def commit(self, entries: Sequence[Committed]) -> None:
         """Queue committed entries to be applied in order."""
         raise AssertionError(f"keyspace {self.name} has no log and was given {len(entries)} entries")
 
-    def put_off(self) -> bool:
+    def defer_apply(self) -> bool:
         """Return whether to postpone `apply`, so that this turn's messages and WAL write go out first."""
         return False
 
@@ -104,13 +104,13 @@ class LocalReplica(ActiveGroup):
         """Return the records with which a new WAL segment must begin."""
         return ()
 
-    def copied(self, most_bytes: int) -> Sequence[Record]:
+    def retained_records(self, most_bytes: int) -> Sequence[Record]:
         """Return all retained log entries for copying into a new segment, or none if they are too large."""
         return ()
 
     # -- membership and migration
 
-    def adopt(self, view: View) -> None:
+    def apply_view(self, view: View) -> None:
         """Pass a view from the metadata group to the core."""
         self.core.view(self.context.now_ns, view)
         self.context.stirred[self.key] = None
@@ -121,21 +121,21 @@ class LocalReplica(ActiveGroup):
         """The core's current view, or None if the protocol manages its own membership."""
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this replica is the leader of its group."""
         return False
 
     @property
-    def drives(self) -> bool:
+    def can_migrate(self) -> bool:
         """Whether this replica may start migrating the group's keys to another group."""
-        return self.leads
+        return self.is_leader
 
     @property
-    def follows(self) -> bool:
+    def is_replicating(self) -> bool:
         """Whether this replica still receives the group's writes, and so can continue a migration."""
         return True
 
-    def go_by(self, version: int, *, leaving: bool) -> None:
+    def set_catalogue_version(self, version: int, *, leaving: bool) -> None:
         """Record the catalogue version under which commands run, and whether the keys are being migrated."""
 
     # -- introspection
@@ -144,7 +144,7 @@ class LocalReplica(ActiveGroup):
         """Return the approximate size of all keys in bytes, or 0 if it is not known."""
         return 0
 
-    def ahead_ms(self) -> int:
+    def clock_lead_ms(self) -> int:
         """Return how far a log's clock is ahead of this node's, or 0 if clock skew can explain it."""
         return 0
 
@@ -168,29 +168,29 @@ class LocalReplica(ActiveGroup):
 class LogReplicaBase(LocalReplica):
     """The interface of a replica whose protocol orders all writes in one log."""
 
-    logged: Literal[True]
+    has_log: Literal[True]
     keyed: Literal[False] = False
     protocol: Protocol
     core: Core
     machine: StateMachine
-    administering = 0
+    admin_operations = 0
     """The number of membership changes and leadership transfers in progress."""
 
     @property
-    def tells(self) -> bool:
+    def observes_changes(self) -> bool:
         """Always true, because the replica applies every write."""
         return True
 
     @property
-    def can_hand_over(self) -> bool:
+    def can_transfer_leadership(self) -> bool:
         """Whether leadership can be transferred: the protocol elects its leader and has another voter."""
-        return not self.viewed and len(self.core.members.voters) > 1
+        return not self.uses_views and len(self.core.members.voters) > 1
 
-    def known(self) -> Sequence[Member]:
+    def known_members(self) -> Sequence[Member]:
         """Return the members that the core knows, with their addresses."""
         return self.core.members.known
 
-    def ahead_ms(self) -> int:
+    def clock_lead_ms(self) -> int:
         """Return how far the log's clock is ahead of this node's, or 0 if clock skew can explain it."""
         ahead_ms = self.machine.stamp_ms - self.context.wall_ms
         return ahead_ms if ahead_ms > MAX_SKEW_MS else 0
@@ -200,15 +200,15 @@ class LogReplicaBase(LocalReplica):
         """Start a membership change or a leadership transfer. `done` is called in a later turn."""
 
     @abc.abstractmethod
-    def hand_over(self) -> None:
+    def transfer_leadership(self) -> None:
         """Transfer leadership to another voter, if this replica leads and the protocol elects its leader."""
 
     @abc.abstractmethod
-    def watch(self, serves: bool) -> None:
+    def set_notifications(self, serves: bool) -> None:
         """Turn notifications about changed keys on or off. They are off while a migration fills the group."""
 
     @abc.abstractmethod
-    def installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
+    def on_snapshot_installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
         """Resume after a snapshot at `index` was installed. `replaces` discards the old history as well."""
 
 
@@ -221,7 +221,7 @@ class ByzantineReplicaBase(LogReplicaBase):
 class KeyedReplicaBase(LocalReplica):
     """The interface of a replica whose protocol replicates each key separately, without a log."""
 
-    logged: Literal[False]
+    has_log: Literal[False]
     keyed: Literal[True] = True
     protocol: KeyedProtocol
     core: KeyedCore
@@ -229,4 +229,4 @@ class KeyedReplicaBase(LocalReplica):
 
 
 Replica = LogReplicaBase | KeyedReplicaBase
-"""Any local replica. A test of `logged` or `keyed` narrows the types of its core and its state machine."""
+"""Any local replica. A test of `has_log` or `keyed` narrows the types of its core and its state machine."""

@@ -57,7 +57,7 @@ class PeerInput:
                     accepted = True
                 else:
                     key = number | REMOTE if kind == messages.KIND_RELAYED else number
-                    group = self.directory.planned(key)
+                    group = self.directory.by_schedule_key(key)
                     accepted = group is not None and group.on_message(peer, kind, body)
             except msgspec.DecodeError as error:
                 context.note("peer message refused", peer=peer, number=number, error=str(error))

@@ -20,12 +20,12 @@ from comity.node.runtime.context import NodeContext
 from comity.placement import Machine, shared_labels
 from comity.replica import Contradiction, Member, NodeId
 
-INTRODUCED_PEERS = 128
+MAX_HANDSHAKE_PEERS = 128
 REFUSAL_FRESH_NS = 5_000_000_000
 LOST_STATE = "is back with an empty data directory"
 """The text after the node ID in a handshake rejection. The rejected node recognizes these words."""
 
-MOST_EARLY, EARLY_BYTES = 1000, 4096
+MAX_EARLY_MESSAGES, EARLY_BYTES = 1000, 4096
 """The maximum number and size of the messages buffered for groups that this node does not know yet."""
 
 
@@ -85,9 +85,9 @@ class Peers:
         faulty.
         """
         self._introduced: dict[int, str] = {}
-        self._lives: dict[int, tuple[int, str]] = {}
+        self._handshakes: dict[int, tuple[int, str]] = {}
         """The incarnation and the data directory name in each peer's last handshake."""
-        self._invitations: dict[int, str] = {}
+        self._join_tokens: dict[int, str] = {}
         """The join token in each peer's last accepted handshake."""
         self.rejected: dict[int, str] = {}
         """The peers whose accepted handshake is invalid under a newer catalogue, each with the reason. Their
@@ -98,7 +98,7 @@ class Peers:
         restarted, so that it cannot form a quorum with members that have no record of it."""
         self._counted: set[int] = set()
         """The current and former members. Their votes and acknowledgements have been counted."""
-        self.forgetful: dict[int, str] = {}
+        self.lost_data: dict[int, str] = {}
         """The rejection message for each peer that has come back without its data."""
         self._refusals: dict[int, tuple[int, str]] = {}
         """The time and the reason of each peer's last rejection of this node's handshake."""
@@ -131,7 +131,7 @@ class Peers:
             self.context.note("peer linked", peer=peer)
             self._count_voters()
         for served in self.directory.replicas.values():
-            served.link_up(peer)
+            served.on_link_up(peer)
         self.listener.on_link_up(peer)
 
     def introduced(
@@ -151,19 +151,19 @@ class Peers:
         """
         if (objection := self.check_join_token(peer, directory, invitation)) and not self._chartered(peer):
             return objection
-        if objection := self.objection(peer, incarnation, directory):
-            self.forgetful[peer] = objection
+        if objection := self.directory_rejection(peer, incarnation, directory):
+            self.lost_data[peer] = objection
             return objection
-        self.forgetful.pop(peer, None)
+        self.lost_data.pop(peer, None)
         self.rejected.pop(peer, None)
         if formats.oldest == UNNUMBERED:
             self.listener.on_first_release_data()
-        if peer in self._lives or len(self._lives) < INTRODUCED_PEERS:
-            self._lives[peer] = (incarnation, directory)
-            self._invitations[peer] = invitation
+        if peer in self._handshakes or len(self._handshakes) < MAX_HANDSHAKE_PEERS:
+            self._handshakes[peer] = (incarnation, directory)
+            self._join_tokens[peer] = invitation
             self.read[peer] = formats
         self._record_directory(peer, directory)
-        known = peer in self._introduced or len(self._introduced) < INTRODUCED_PEERS
+        known = peer in self._introduced or len(self._introduced) < MAX_HANDSHAKE_PEERS
         if peer != self.context.node and known and address:
             self._introduced[peer] = address
             self.members_changed()
@@ -198,13 +198,13 @@ class Peers:
         }
         if changed:
             journal.record_directories(changed)
-        for peer, (incarnation, directory) in self._lives.items():
-            if peer in changed and (objection := self.objection(peer, incarnation, directory)):
-                self.rejected[peer] = self.forgetful[peer] = objection
-            elif objection := self._uninvited(peer, directory):
+        for peer, (incarnation, directory) in self._handshakes.items():
+            if peer in changed and (objection := self.directory_rejection(peer, incarnation, directory)):
+                self.rejected[peer] = self.lost_data[peer] = objection
+            elif objection := self._join_rejection(peer, directory):
                 self.rejected[peer] = objection
 
-    def _uninvited(self, peer: NodeId, directory: str) -> str:
+    def _join_rejection(self, peer: NodeId, directory: str) -> str:
         """Return why a connected peer may not join, or "" if it may.
 
         Voters and the leader have joined already, so a node that replays an old catalogue must not reject
@@ -213,7 +213,7 @@ class Peers:
         core = self.directory.default.core
         if peer == core.leader or peer in core.members.voters or self._chartered(peer):
             return ""
-        return self.check_join_token(peer, directory, self._invitations[peer])
+        return self.check_join_token(peer, directory, self._join_tokens[peer])
 
     @property
     def own_formats(self) -> Formats:
@@ -235,12 +235,12 @@ class Peers:
             if node not in self.members and self.unreadable(node, formats) and self.links.pop(node, ""):
                 self.links_changed = True
 
-    def objection(self, peer: NodeId, incarnation: int, directory: str) -> str:
+    def directory_rejection(self, peer: NodeId, incarnation: int, directory: str) -> str:
         """Return a rejection if a peer has come back with a different or an outdated data
         directory, else "".
         """
         recorded = self.jobs.journal.directories.get(peer, "")
-        lives, last = self._lives.get(peer, (0, ""))
+        lives, last = self._handshakes.get(peer, (0, ""))
         replaced = directory and recorded and directory != recorded
         # The incarnations of a wrong directory that was once accepted say nothing about the recorded one.
         stale = incarnation < lives and peer in self._counted and (not recorded or last in ("", recorded))
@@ -268,8 +268,8 @@ class Peers:
             self.context.metrics.peers_lost += 1
             self.context.note("peer lost", peer=peer, address=self.links.get(peer, ""), process_gone=refused)
             self._count_voters()
-        for served in self.directory.everyone():
-            served.peer_lost(peer, refused)
+        for served in self.directory.active_groups():
+            served.on_peer_lost(peer, refused)
         if refused:
             for served in self.directory.replicas.values():
                 served.core.peer_lost(self.context.now_ns, peer)
@@ -293,7 +293,7 @@ class Peers:
         """Recompute the peers to connect to, after the membership of a group may have changed."""
         links: dict[int, str] = dict(self._introduced)
         for served in (*self.directory.logs(), *self.directory.chartered.values()):
-            for member in served.known():  # An address in a charter takes precedence.
+            for member in served.known_members():  # An address in a charter takes precedence.
                 if member.node != self.context.node and member.peer:
                     links[member.node] = member.peer
         for member in self.config.members:
@@ -304,7 +304,7 @@ class Peers:
             self.links_changed = True
         self.members = frozenset(self.directory.default.core.members.everyone())
         self._counted.update(self.members)
-        for peer, (_, directory) in self._lives.items():
+        for peer, (_, directory) in self._handshakes.items():
             if peer not in self.rejected:
                 self._record_directory(peer, directory)
         self._count_voters()
@@ -313,7 +313,7 @@ class Peers:
     def member(self, node: NodeId) -> Member | None:
         """Return the addresses of a node, or None if they are not known."""
         for served in self.directory.logs():
-            for found in served.known():
+            for found in served.known_members():
                 if found.node == node:
                     return found
         return next((member for member in self.config.members if member.node == node), None)
@@ -322,12 +322,12 @@ class Peers:
         """Return the addresses of all members, and this node's admin address, for status reports."""
         found = {
             member.node: {"redis": member.redis, "peer": member.peer}
-            for member in self.directory.default.known()
+            for member in self.directory.default.known_members()
         }
         found.setdefault(self.context.node, {"redis": "", "peer": ""})["admin"] = self.config.admin
         return dict(sorted(found.items()))
 
-    def hear_early(self, newest: int) -> None:
+    def deliver_early(self, newest: int) -> None:
         """Deliver the buffered messages, now that this node knows the groups up to `newest`."""
         self.newest = newest
         early, self.early = self.early, []
@@ -346,7 +346,7 @@ class Peers:
         Raises `msgspec.DecodeError` if the message is malformed.
         """
         served = self.directory.replicas.get(number)
-        room = len(self.early) < MOST_EARLY and len(body) < EARLY_BYTES
+        room = len(self.early) < MAX_EARLY_MESSAGES and len(body) < EARLY_BYTES
         if served is None and number > self.newest > 0 and room:
             self.early.append((peer, number, bytes(body)))
             return True
@@ -355,7 +355,7 @@ class Peers:
             return False
         message = served.protocol.codec.decode(body)
         if not number and self.members and peer not in self.members:
-            self._tell_stranger(peer)
+            self._notify_removed(peer)
         try:
             served.core.receive(self.context.now_ns, peer, message)
         except Contradiction as error:
@@ -372,7 +372,7 @@ class Peers:
             self.scheduler.on_input(served)
         return True
 
-    def _tell_stranger(self, peer: NodeId) -> None:
+    def _notify_removed(self, peer: NodeId) -> None:
         """Tell a node that it was removed. If it missed its removal, it would otherwise campaign forever."""
         stranger = messages.NotAMember(self.directory.default.machine.applied)
         self.context.send(peer, 0, messages.KIND_STRANGER, messages.encode(stranger))

@@ -14,7 +14,7 @@ from comity.keyspaces.options import AnyProtocol
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import NOBODY, CommandGroup
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import PAST, REMOTE, RUN_COMMANDS, RemoteGroup
+from comity.node.groups.base import MAX_BATCH_COMMANDS, REMOTE, STALE, RemoteGroup
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
@@ -22,9 +22,9 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import BEHIND, INDETERMINATE, MOVED, NO_QUORUM, OVERLOADED
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, SESSION, KeyedProtocol, View
 
-NEW_NS = 1_000_000_000
+WARM_UP_NS = 1_000_000_000
 """A replica whose connection is younger than this is avoided, because it may still be catching up."""
-BEHIND_NS = 100_000_000
+AVOID_LAGGING_NS = 100_000_000
 """How long a replica is avoided after it has reported that it lags."""
 GRACE_NS = 200_000_000
 """The extra time before a request times out here. The replica times out first, and knows more about the
@@ -35,7 +35,7 @@ outcome.
 class GroupProxy(RemoteGroup):
     """Sends this node's client commands to the replicas of one remote group."""
 
-    choosy = True
+    validates_commands = True
 
     def __init__(
         self,
@@ -50,18 +50,18 @@ class GroupProxy(RemoteGroup):
         self.key = number | REMOTE
         self.clients = clients
         self.peers = peers
-        self.holders: tuple[int, ...] = ()
+        self.replica_nodes: tuple[int, ...] = ()
         self.requests: dict[int, InflightRequest] = {}
         """The requests in flight, by request ID, oldest first."""
-        self.numbering = ProxyRequestIds(context)
+        self.request_ids = ProxyRequestIds(context)
         self.waiting_bytes = 0
         self._epoch = 0
         self._behind_ns: dict[int, int] = {}
         """The time at which each replica last reported that it lags."""
 
-    def adopt(self, view: View) -> None:
+    def apply_view(self, view: View) -> None:
         self._epoch = view.epoch
-        self.holders = view.nodes
+        self.replica_nodes = view.nodes
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
         """Merge two session tokens. Log positions are compared; other tokens need the protocol's
@@ -72,13 +72,13 @@ class GroupProxy(RemoteGroup):
 
     # -- commands
 
-    def suits(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
+    def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
         """Add a command to a batch while the batch fits in one frame. The replica does all other
         validation.
         """
         size = sum(map(len, args))
         if run.makes and (
-            run.makes + size > self.context.bounds.frame_bytes or len(run.commands) >= RUN_COMMANDS
+            run.makes + size > self.context.bounds.frame_bytes or len(run.commands) >= MAX_BATCH_COMMANDS
         ):
             return OVERLOADED
         run.makes += size
@@ -94,19 +94,19 @@ class GroupProxy(RemoteGroup):
         connection.begin(LOG, self.number, run.count)
         run.size = sum([len(word) for args in run.commands for word in args])
         self.waiting_bytes += run.size
-        asked = self.numbering.ask(run, 0, self.logged)
-        asked.repeated = bool(connection.given) and any(map(connection.was_given, run.commands))
-        self._ask(asked)
-        self.moment = PAST  # This request may fill the queue, so make admission check again.
+        asked = self.request_ids.build_request(run, 0, self.has_log)
+        asked.retried = bool(connection.given) and any(map(connection.was_given, run.commands))
+        self._send(asked)
+        self.admission_epoch = STALE  # This request may fill the queue, so make admission check again.
 
-    def _ask(self, asked: InflightRequest) -> None:
+    def _send(self, asked: InflightRequest) -> None:
         """Send a request to the most suitable replica."""
         context, run, connection = self.context, asked.run, asked.run.connection
         level = run.level
         if level == EVENTUAL and any(number == self.number for number, _ in connection.watches):
             level = SESSION  # A read after WATCH must not be older than the watched version, on any replica.
-        able = self._able()
-        asked.target, asked.choosy = self._target(able, run, level), len(able) > 1
+        able = self._candidates()
+        asked.target, asked.may_decline = self._target(able, run, level), len(able) > 1
         request = context.request()
         self.requests[request] = asked
         trace = ""
@@ -123,28 +123,28 @@ class GroupProxy(RemoteGroup):
             (connection.read_quorum, connection.write_quorum),
             connection.rights.name if connection.restricted and connection.rights else b"",
             connection.importing,
-            asked.choosy,
+            asked.may_decline,
             trace,
         )
         context.send(asked.target, self.number, messages.KIND_RELAY, messages.encode(relay))
         context.stirred[self.key] = None
 
-    def peer_lost(self, peer: int, gone: bool) -> None:
+    def on_peer_lost(self, peer: int, gone: bool) -> None:
         """Retry the requests to a lost peer if that is safe. Otherwise fail them if its process has
         exited.
         """
         for request in [request for request, asked in self.requests.items() if asked.target == peer]:
             asked = self.requests[request]
-            if not asked.repeatable or not self.peers.up.intersection(self.holders):
+            if not asked.retryable or not self.peers.up.intersection(self.replica_nodes):
                 if gone:
-                    self._give_up(request)
+                    self._fail(request)
                 continue
-            self._over(request)
-            asked.repeated = True
-            self._ask(asked)
-        self._in_order()
+            self._finish(request)
+            asked.retried = True
+            self._send(asked)
+        self._sort_requests()
 
-    def _over(self, request: int, failed: str = "") -> InflightRequest:
+    def _finish(self, request: int, failed: str = "") -> InflightRequest:
         """Stop tracking a request, end its span, and return it."""
         asked = self.requests.pop(request)
         if asked.trace is not None:
@@ -152,21 +152,21 @@ class GroupProxy(RemoteGroup):
             asked.trace = None
         return asked
 
-    def _in_order(self) -> None:
+    def _sort_requests(self) -> None:
         """Restore the arrival order of `requests` after a retry has added an old request at the end."""
         self.requests = dict(sorted(self.requests.items(), key=lambda each: each[1].run.arrived_ns))
 
-    def _able(self) -> Sequence[int]:
+    def _candidates(self) -> Sequence[int]:
         """Return the replicas that are likely to answer soon, falling back to less likely ones."""
         peers, now = self.peers, self.context.now_ns
-        linked: Sequence[int] = self.holders
+        linked: Sequence[int] = self.replica_nodes
         if not (peers.up.issuperset(linked) and peers.members.issuperset(linked)):
             linked = [node for node in linked if node in peers.members] or linked
             linked = [node for node in linked if node in peers.up] or linked
-        linked = [node for node in linked if now - peers.since_ns.get(node, 0) >= NEW_NS] or linked
+        linked = [node for node in linked if now - peers.since_ns.get(node, 0) >= WARM_UP_NS] or linked
         if not self._behind_ns:
             return linked
-        late = {node for node, since_ns in self._behind_ns.items() if now - since_ns < BEHIND_NS}
+        late = {node for node, since_ns in self._behind_ns.items() if now - since_ns < AVOID_LAGGING_NS}
         return [node for node in linked if node not in late] or linked[:1]
 
     def _target(self, able: Sequence[int], run: CommandGroup, level: str) -> int:
@@ -175,8 +175,8 @@ class GroupProxy(RemoteGroup):
 
         Any replica can serve a session, because it waits until it has caught up with the session's token.
         """
-        if self.logged and self.first in able and (run.mode != READ or level == LINEARIZABLE):
-            return self.first
+        if self.has_log and self.preferred_leader in able and (run.mode != READ or level == LINEARIZABLE):
+            return self.preferred_leader
         near = self.peers.nearest(able)
         return near[run.connection.number % len(near)]
 
@@ -190,16 +190,16 @@ class GroupProxy(RemoteGroup):
         asked = self.requests.get(relayed.request)
         if relayed.incarnation != self.context.incarnation or asked is None:
             return True
-        self._over(relayed.request)
-        if asked.choosy and BEHIND in relayed.replies:
+        self._finish(relayed.request)
+        if asked.may_decline and BEHIND in relayed.replies:
             self._behind_ns[peer] = self.context.now_ns
-            self._ask(asked)
-            self._in_order()
+            self._send(asked)
+            self._sort_requests()
             return True
-        run, replies = asked.run, asked.certain(relayed.replies)
-        if not self.numbering.answered(asked, relayed.replies):
-            self._ask(self.numbering.ask(run, 0, self.logged))
-            self._in_order()
+        run, replies = asked.run, asked.checked_replies(relayed.replies)
+        if not self.request_ids.release(asked, relayed.replies):
+            self._send(self.request_ids.build_request(run, 0, self.has_log))
+            self._sort_requests()
             return True
         self.waiting_bytes -= run.size
         if len(replies) != run.count:
@@ -210,8 +210,8 @@ class GroupProxy(RemoteGroup):
         if replies[-1] == MOVED and run.finish is None:
             # The two nodes have different catalogue versions. Hold the commands until they agree.
             done = replies.index(MOVED)
-            commands = asked.commands if asked.repeated else run.commands
-            if asked.repeated:
+            commands = asked.commands if asked.retried else run.commands
+            if asked.retried:
                 run.connection.returned_by_others(commands[done:])
             self.clients.return_to(run.connection, commands[done:], hold=True)
             run.count, replies = done, replies[:done]
@@ -219,7 +219,7 @@ class GroupProxy(RemoteGroup):
             self.clients.deliver([run], replies)
         return True
 
-    def refusal(self) -> bytes | None:
+    def rejection(self) -> bytes | None:
         """Reject commands while too many requests or bytes are in flight."""
         bounds = self.context.bounds
         many = len(self.requests) >= bounds.commands_waiting or self.waiting_bytes >= bounds.waiting_bytes
@@ -239,18 +239,18 @@ class GroupProxy(RemoteGroup):
         """Time out the requests that are past their deadline."""
         limit_ns = now_ns - self.context.bounds.request_deadline_ns - GRACE_NS
         while self.oldest_ns() <= limit_ns:
-            self._give_up(next(iter(self.requests)))
+            self._fail(next(iter(self.requests)))
 
-    def depart(self) -> None:
+    def retire(self) -> None:
         for asked in self.requests.values():
             asked.run.connection.served = NOBODY
 
-    def give_up(self) -> None:
+    def fail_pending(self) -> None:
         for request in list(self.requests):
-            self._give_up(request)
+            self._fail(request)
 
-    def _give_up(self, request: int) -> None:
-        run = self._over(request, "given up").run
+    def _fail(self, request: int) -> None:
+        run = self._finish(request, "given up").run
         self.waiting_bytes -= run.size
         self.clients.deliver_error([run], INDETERMINATE if run.mode == LOG else NO_QUORUM)
 
@@ -265,6 +265,6 @@ class GroupProxy(RemoteGroup):
             "protocol": self.protocol.name,
             "held": False,
             "epoch": self._epoch,
-            "nodes": list(self.holders),
+            "nodes": list(self.replica_nodes),
             "waiting_commands": len(self.requests),
         }

@@ -41,29 +41,29 @@ class KeyRouter:
         self.several: GroupHandle = UnavailableGroup(context, several, "?", protocol)
         """The placeholder for commands whose keys are in several groups."""
         self.several.close(SEVERAL)
-        self.held: GroupHandle = MigratingGroup(context, held, "?", protocol)
+        self.migrating: GroupHandle = MigratingGroup(context, held, "?", protocol)
         """The placeholder for keys that are frozen for a migration."""
         self.replicas: dict[int, Replica] = {}
         """The local replicas, by group number."""
-        self.lacking: dict[int, str] = {}
+        self.unsupported: dict[int, str] = {}
         """An error message for each group whose protocol is not installed on this node."""
         self.remotes: dict[int, RemoteGroup] = {}
         """The proxies, by group number. The node may also have a replica of such a group that does not serve
         clients.
         """
-        self.departing: dict[int, RemoteGroup] = {}
+        self.retired_proxies: dict[int, RemoteGroup] = {}
         """Former proxies that still have requests in flight, although a local replica serves the
         group now.
         """
         self.by_name: dict[bytes, Replica | RemoteGroup] = {}
         """The replica or proxy that serves each group for this node's clients, by group name."""
-        self.places: dict[bytes, GroupHandle] = {}
+        self.owners: dict[bytes, GroupHandle] = {}
         """The owner of each keyspace other than `default`, by keyspace name."""
         self.chartered: dict[bytes, ByzantineReplicaBase] = {}
         """The Byzantine keyspaces, by name. The metadata group has no authority over them."""
-        self.rest: GroupHandle = self.unknown
+        self.default_owner: GroupHandle = self.unknown
         """The owner of the `default` keyspace."""
-        self.only: GroupHandle | None = None
+        self.sole_owner: GroupHandle | None = None
         """The group that owns all keys, if there is just one. Routing then need not look at keys."""
         self.leaving: Collection[int] = ()
         """The groups that may still store keys that a migration has given to other groups."""
@@ -73,19 +73,19 @@ class KeyRouter:
     @cached_property
     def default(self) -> LogReplicaBase:
         """The replica of the metadata group. It also stores the keys that belong to no other keyspace, unless
-        they have been migrated. The value is cached, so it remains available after `retreat`."""
+        they have been migrated. The value is cached, so it survives `keep_only_chartered`."""
         replica = self.replicas[0]
-        assert replica.logged
+        assert replica.has_log
         return replica
 
-    def hold(self, served: Replica) -> None:
+    def add_replica(self, served: Replica) -> None:
         """Register a local replica, and make it the handle for its name."""
         self.replicas[served.number] = served
         self.by_name[served.name.encode()] = served
         if not served.number:
-            self.rest = self.default
+            self.default_owner = self.default
 
-    def changed(
+    def set_owners(
         self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
     ) -> bool:
         """Update the owners of keys, and return whether they have changed.
@@ -93,14 +93,14 @@ class KeyRouter:
         `ready` is true once the catalogue is up to date. `missing` names the configured keyspaces that have
         not been created yet.
         """
-        same = (places, rest, ready) == (self.places, self.rest, self.ready)
-        self.places, self.rest = places, rest
+        same = (places, rest, ready) == (self.owners, self.default_owner, self.ready)
+        self.owners, self.default_owner = places, rest
         self.ready, self._missing = ready, missing
-        whole = rest.of(b"") is rest and not (places or missing or rest.sealed)
-        self.only = rest if ready and whole else None
+        whole = rest.shard_for(b"") is rest and not (places or missing or rest.frozen)
+        self.sole_owner = rest if ready and whole else None
         return not same
 
-    def retreat(self) -> None:
+    def keep_only_chartered(self) -> None:
         """Forget all replicas except those of Byzantine keyspaces."""
         self.replicas.clear()
         self.replicas.update({served.number: served for served in self.chartered.values()})
@@ -108,34 +108,34 @@ class KeyRouter:
     def hand_over(self) -> None:
         """Transfer the leadership of every group that this node leads, where that is possible."""
         for log in self.logs():
-            log.hand_over()
+            log.transfer_leadership()
 
     # -- lookups
 
     def logs(self) -> list[LogReplicaBase]:
         """Return the local replicas of all log-replicated groups."""
-        return [replica for replica in self.replicas.values() if replica.logged]
+        return [replica for replica in self.replicas.values() if replica.has_log]
 
-    def everyone(self) -> tuple[ActiveGroup, ...]:
+    def active_groups(self) -> tuple[ActiveGroup, ...]:
         """Return all replicas and proxies, including former proxies that still have requests in flight."""
-        return (*self.replicas.values(), *self.remotes.values(), *self.departing.values())
+        return (*self.replicas.values(), *self.remotes.values(), *self.retired_proxies.values())
 
-    def planned(self, key: int) -> ActiveGroup | None:
+    def by_schedule_key(self, key: int) -> ActiveGroup | None:
         """Return the replica or proxy with this scheduling key, or None if it has been removed."""
         if key < REMOTE:
             return self.replicas.get(key)
-        return self.remotes.get(key - REMOTE) or self.departing.get(key - REMOTE)
+        return self.remotes.get(key - REMOTE) or self.retired_proxies.get(key - REMOTE)
 
-    def known_as(self, number: int) -> list[Replica | RemoteGroup]:
+    def handles_of(self, number: int) -> list[Replica | RemoteGroup]:
         """Return the replica and the proxies that this node has for one group."""
-        found = (self.replicas.get(number), self.remotes.get(number), self.departing.get(number))
+        found = (self.replicas.get(number), self.remotes.get(number), self.retired_proxies.get(number))
         return [served for served in found if served is not None]
 
     def serving(self, number: int) -> GroupHandle:
         """Return the handle that serves a group for this node's clients, or the `unknown` placeholder."""
         return self.remotes.get(number) or self.replicas.get(number) or self.unknown
 
-    def of_key(self, key: bytes) -> GroupHandle:
+    def route_key(self, key: bytes) -> GroupHandle:
         """Return the group that owns a key.
 
         The text before the first colon selects the keyspace. If there is no such keyspace, the key is in
@@ -143,48 +143,58 @@ class KeyRouter:
         """
         name, colon, _ = key.partition(b":")
         if colon:
-            found = self.places.get(name)
+            found = self.owners.get(name)
             if found is not None:
-                return found.of(key)
+                return found.shard_for(key)
             if not self.ready or name in self._missing:
                 return self.unknown
-        return self.rest.of(key)
+        return self.default_owner.shard_for(key)
 
-    def of_command(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
+    def route_command(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
         """Return the group that owns all keys of a command, or a placeholder if there is no such group."""
-        if self.only is not None:
-            return self.only
+        if self.sole_owner is not None:
+            return self.sole_owner
         if route.only_first:
             # OBJECT HELP has no key, unlike the other subcommands of OBJECT.
-            return self.of_key(args[route.first_key]) if len(args) > route.first_key else self.rest.of(b"")
+            return (
+                self.route_key(args[route.first_key])
+                if len(args) > route.first_key
+                else self.default_owner.shard_for(b"")
+            )
         if not route.first_key:
-            return self.of_all(self.about(route, args)) if route.everywhere else self.rest.of(b"")
+            return (
+                self.common_group(self.groups_covered(route, args))
+                if route.everywhere
+                else self.default_owner.shard_for(b"")
+            )
         if route.ranged:
-            return self.of_all([served for served, _, _ in self.between(args[1], args[2])])
-        return self.of_all([self.of_key(key) for key in keys_of(route.command, args)])
+            return self.common_group([served for served, _, _ in self.split_range(args[1], args[2])])
+        return self.common_group([self.route_key(key) for key in keys_of(route.command, args)])
 
     def key_size(self, key: bytes) -> int:
         """Return the approximate size of a key in bytes, or 0 if this node does not store the key."""
-        return self.of_key(key).weight(key)
+        return self.route_key(key).key_size(key)
 
-    def between(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
+    def split_range(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
         """Split a key range in the keyspace of `start` by owner, and return (group, start, end) for each
         part.
         """
         name, colon, _ = start.partition(b":")
-        if colon and name not in self.places and (not self.ready or name in self._missing):
-            return self.unknown.between(start, end)
-        return (self.places.get(name, self.rest) if colon else self.rest).between(start, end)
+        if colon and name not in self.owners and (not self.ready or name in self._missing):
+            return self.unknown.split_range(start, end)
+        return (self.owners.get(name, self.default_owner) if colon else self.default_owner).split_range(
+            start, end
+        )
 
-    def within(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
+    def route_in_transaction(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
         """Route a command inside a transaction, where a command on all keys covers only the `default`
         keyspace.
         """
         if route.everywhere and (route.name not in LISTING or keyspace_of(args) is None):
-            return self.of_all(self.rest.groups)
-        return self.of_command(route, args)
+            return self.common_group(self.default_owner.groups)
+        return self.route_command(route, args)
 
-    def about(self, route: CommandInfo, args: list[bytes]) -> Sequence[GroupHandle]:
+    def groups_covered(self, route: CommandInfo, args: list[bytes]) -> Sequence[GroupHandle]:
         """Return the groups that a command without a key covers.
 
         A listing whose pattern names a keyspace covers that keyspace. Other reads cover all keyspaces. Writes
@@ -192,30 +202,30 @@ class KeyRouter:
         """
         name = keyspace_of(args) if route.name in LISTING else None
         if name is None:
-            return self.groups() if route.kind == READ else self.rest.groups
-        if name not in self.places and (not self.ready or name in self._missing):
+            return self.groups() if route.kind == READ else self.default_owner.groups
+        if name not in self.owners and (not self.ready or name in self._missing):
             return (self.unknown,)
-        return self.places.get(name, self.rest).groups
+        return self.owners.get(name, self.default_owner).groups
 
     def groups(self) -> Sequence[GroupHandle]:
         """Return all groups that own keys."""
         if not self.ready:
             return (self.unknown,)
-        return [group for place in (self.rest, *self.places.values()) for group in place.groups]
+        return [group for place in (self.default_owner, *self.owners.values()) for group in place.groups]
 
-    def part_of_all(self, key: int) -> GroupHandle:
+    def owner_by_schedule_key(self, key: int) -> GroupHandle:
         """Return the group with this scheduling key if it still owns keys, else the `unknown` placeholder."""
-        found = self.planned(key)
+        found = self.by_schedule_key(key)
         return found if found is not None and found in self.groups() else self.unknown
 
-    def of_all(self, found: Iterable[GroupHandle]) -> GroupHandle:
-        """Return the common group of `found`, or the `held` or `several` placeholder.
+    def common_group(self, found: Iterable[GroupHandle]) -> GroupHandle:
+        """Return the common group of `found`, or the `migrating` or `several` placeholder.
 
         If `found` is empty, return the first shard of `default`.
         """
         different = {served.number: served for served in found}
-        if self.held.number in different:
-            return self.held
+        if self.migrating.number in different:
+            return self.migrating
         if len(different) > 1:
             return self.several
-        return different.popitem()[1] if different else self.rest.of(b"")
+        return different.popitem()[1] if different else self.default_owner.shard_for(b"")

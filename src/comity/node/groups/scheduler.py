@@ -43,7 +43,7 @@ class GroupScheduler:
         now_ns, heap = self.context.now_ns, self.heap
         while heap and heap[0][0] <= now_ns:
             deadline_ns, key = heappop(heap)
-            group = self.directory.planned(key)
+            group = self.directory.by_schedule_key(key)
             if group is None or deadline_ns != group.scheduled_ns:
                 continue  # The group was dropped, or an earlier entry replaced this one.
             group.scheduled_ns = NEVER

@@ -26,17 +26,17 @@ class ShardedKeyspace(GroupHandle):
             for first, last, number in shards.slots():
                 self._by_slot += [self._by_number[number]] * (last + 1 - first)
 
-    def of(self, key: bytes) -> GroupHandle:
+    def shard_for(self, key: bytes) -> GroupHandle:
         if self._by_slot:
             return self._by_slot[slot_of(key)]
         return self._by_number[self.shards.group_of(key)]
 
-    def between(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
+    def split_range(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
         """Split a key range by shard. Without range partitioning, the owner of `start` gets the
         whole range.
         """
         if self.shards.partition != RANGE:
-            return ((self.of(start), start, end),)
+            return ((self.shard_for(start), start, end),)
         return [
             (self._by_number[number], first, last) for number, first, last in self.shards.between(start, end)
         ]

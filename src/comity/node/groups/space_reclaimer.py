@@ -83,7 +83,7 @@ class Reclaimer:
         self._measure()
         live = sum(usage.size for usage in self._usage.values())
         # Registers do not store their size, so it is unknown after a restart.
-        known = all(served.logged for served in self.jobs.replicas.values())
+        known = all(served.has_log for served in self.jobs.replicas.values())
         if known and tables.table_bytes(*layout.ALL_GROUPS) > 2 * live + WAL_BYTES:
             self._sweep()
 
@@ -127,7 +127,7 @@ class Reclaimer:
         most = 0 if full else COPY_BYTES
         for served in jobs.replicas.values():
             self._truncate(served, most)
-        copies = {number: served.copied(most) for number, served in jobs.replicas.items()}
+        copies = {number: served.retained_records(most) for number, served in jobs.replicas.items()}
         copied = sum(len(record.data) for records in copies.values() for record in records)
 
         def compacted(number: int) -> int:
@@ -155,9 +155,9 @@ class Reclaimer:
     def _measure(self) -> None:
         before, self._usage = self._usage, {}
         for number, served in self.jobs.replicas.items():
-            size = served.machine.context.weight if served.logged else served.machine.growth
+            size = served.machine.context.weight if served.has_log else served.machine.growth
             peak = max(size, before[number].peak if number in before else 0)
-            self._usage[number] = _Usage(size, peak, served.logged)
+            self._usage[number] = _Usage(size, peak, served.has_log)
 
     def _sweep(self) -> None:
         self._swept = True

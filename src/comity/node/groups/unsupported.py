@@ -35,6 +35,6 @@ class UnsupportedProtocolGroup(GroupProxy):
         """Stay closed with the same error, whatever the reason."""
         super().close(f"CLUSTERDOWN {self.reason}; nothing was done")
 
-    def suits(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes:
+    def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes:
         """Reject the command. This also stops internal requests, such as those of a migration."""
-        return resp.error(self.closed)
+        return resp.error(self.closed_reason)

@@ -193,7 +193,9 @@ class ClusterStatus:
             "node": mine.node,
             "at_ms": self.context.system_ms,
             "logs_ahead_ms": {
-                log.name: log.ahead_ms() for log in self.directory.replicas.values() if log.ahead_ms()
+                log.name: log.clock_lead_ms()
+                for log in self.directory.replicas.values()
+                if log.clock_lead_ms()
             },
             "nodes": [
                 {"node": node, **addresses, **_told(sights.get(node), now_ns)}
@@ -291,7 +293,7 @@ def _group(served: Replica) -> GroupStatus:
         bytes=served.size(),
         commands=served.commands,
         trouble=served.health(),
-        ahead_ms=served.ahead_ms(),
+        ahead_ms=served.clock_lead_ms(),
     )
 
 

@@ -30,7 +30,7 @@ def ineffective_settings(
     for name, shards in catalogue.shard_maps().items():
         number = shards.groups[0]
         protocol = directory.serving(number).protocol
-        if number not in directory.lacking and not is_log(protocol):
+        if number not in directory.unsupported and not is_log(protocol):
             found[name] = list(_without_log(settings, name, protocol, hashed=shards.partition == HASH))
     if settings.text("notify-keyspace-events"):
         voters = directory.default.core.members.voters
@@ -48,7 +48,7 @@ def _nodes_without_replica(
     """For each log-replicated keyspace, the nodes that lack a replica of at least one of its shards."""
     found: dict[str, set[int]] = {}
     for group in catalogue.keyspaces.values():
-        if directory.serving(group.number).logged and (others := set(voters).difference(group.nodes)):
+        if directory.serving(group.number).has_log and (others := set(voters).difference(group.nodes)):
             found.setdefault(group.keyspace, set()).update(others)
     return found
 

@@ -90,7 +90,7 @@ class LocalStatus:
             "newest_format": config.formats.newest,
             "ready": healthy,
             "health": text,
-            "lacking": sorted(set(self.directory.lacking.values())),
+            "lacking": sorted(set(self.directory.unsupported.values())),
             "insecure": self.open,
             "stopping": context.stopping,
             "links": {peer: peer in self.peers.up for peer in sorted(self.peers.links)},

@@ -20,7 +20,7 @@ from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import only_remove
-from comity.node.groups.base import RUN_COMMANDS, GroupHandle
+from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import HELD, INDETERMINATE, OVERLOADED
@@ -99,7 +99,7 @@ class TxnCoordinator(Commands):
     def _ledgers(self) -> list[TxnTable]:
         """Those of the groups of which this node has a replica, where keys are locked."""
         replicas = self.directory.replicas.values()
-        return [served.machine.context.txns for served in replicas if served.logged and served.locking]
+        return [served.machine.context.txns for served in replicas if served.has_log and served.has_locks]
 
     # -- what clients send
 
@@ -109,13 +109,13 @@ class TxnCoordinator(Commands):
         """Why these groups cannot take part in one transaction now; None where they can. growing: those that
         would have more data. removes: the transaction only removes data."""
         for each in growing:
-            if (overfull := each.overfull()) is not None:
+            if (overfull := each.oom_rejection()) is not None:
                 return overfull
         for each in served:
             if (refusal := self.admission.refusal(each, write=True, removes=removes)) is not None:
                 return refusal
             name = each.keyspace_name.encode(), each.protocol.name.encode()
-            if not each.logged:
+            if not each.has_log:
                 return NO_LOG % name
             if each in self.directory.chartered.values():
                 return CHARTERED % name
@@ -313,7 +313,7 @@ class TxnCoordinator(Commands):
             for request in some:
                 command = self._command(request)
                 size = sum(map(len, command))
-                if commands and (size > room or len(commands) == RUN_COMMANDS):
+                if commands and (size > room or len(commands) == MAX_BATCH_COMMANDS):
                     self._ask(served, protocol, part, commands)
                     part, commands, room = deque(), [], self.context.bounds.frame_bytes
                 part.append(request)
@@ -372,7 +372,7 @@ class TxnCoordinator(Commands):
         self, asked: deque[Request], served: GroupHandle, connection: Connection, replies: list[bytes]
     ) -> None:
         """A group has done some of what it was asked for, or could not."""
-        served.seen_by(connection)
+        served.advance_session(connection)
         for reply in replies:
             self._hear(asked.popleft(), reply, connection.tokens)
         if connection.trace is not None and not asked:
@@ -417,7 +417,7 @@ class TxnCoordinator(Commands):
             served = self.directory.replicas.get(participant)
             if (
                 served is not None
-                and served.logged
+                and served.has_log
                 and (hindered := served.machine.context.txns.blocked_coordinators)
             ):
                 if hindered != {self.context.node}:
@@ -474,7 +474,7 @@ class TxnCoordinator(Commands):
     def settle(self, number: int) -> None:
         """See to what a group that this node leads has heard nothing of for long."""
         served = self.directory.replicas.get(number)
-        if served is None or not served.logged:
+        if served is None or not served.has_log:
             return
         ledger, now_ms = served.machine.context.txns, self.context.wall_ms
         for name, vote in list(ledger.votes.items()):

@@ -102,7 +102,7 @@ class CrossShardExecutor(Commands):
             self.begin(connection, route, keys_of(route.command, args), lambda trial: trial.do(args), back)
             return
         sets = [
-            (self.directory.of_key(args[at]), [b"SET", args[at], args[at + 1]])
+            (self.directory.route_key(args[at]), [b"SET", args[at], args[at + 1]])
             for at in range(1, len(args), 2)
         ]
         refusal = self.across.execute(connection, route, sets, (), _done, back, adds=True)
@@ -113,7 +113,7 @@ class CrossShardExecutor(Commands):
         """WATCH keys of several groups. Why that cannot be; None where it is under way."""
         parts: dict[int, tuple[GroupHandle, list[bytes]]] = {}
         for key in dict.fromkeys(keys):
-            served = self.directory.of_key(key)
+            served = self.directory.route_key(key)
             parts.setdefault(served.number, (served, []))[1].append(key)
         refusal = self.across.refusal([served for served, _ in parts.values()])
         if refusal is HELD:
@@ -180,7 +180,7 @@ class CrossShardExecutor(Commands):
     def _bring(self, wanted: CrossShardRequest, keys: Iterable[bytes]) -> None:
         parts: dict[int, tuple[GroupHandle, list[bytes]]] = {}
         for key in keys:
-            served = self.directory.of_key(key)
+            served = self.directory.route_key(key)
             parts.setdefault(served.number, (served, []))[1].append(key)
         if self._refused(wanted, [served for served, _ in parts.values()]):
             self._let_go(wanted)
@@ -278,7 +278,7 @@ class CrossShardExecutor(Commands):
         groups: dict[int, GroupHandle] = {}
         growing: list[GroupHandle] = []
         for key, read, commands in outcome:
-            served = self.directory.of_key(key)
+            served = self.directory.route_key(key)
             groups[served.number] = served
             part = parts.setdefault(served.number, TxnParticipant())
             part.watches.append(read)

@@ -111,7 +111,9 @@ class MultiExec(Commands):
     def _queue(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> bytes:
         queued, bounds = connection.queued, self.context.bounds
         assert queued is not None
-        if route.does == ADDS and (refusal := self.directory.within(route, args).overfull()):
+        if route.does == ADDS and (
+            refusal := self.directory.route_in_transaction(route, args).oom_rejection()
+        ):
             connection.queued_error = True
             return refusal
         size = sum(map(len, args)) + ARGUMENT_BYTES * len(args)
@@ -158,9 +160,12 @@ class MultiExec(Commands):
             return None
         if refusal is not None:
             return refusal
-        if any(number != self.directory.of_key(key).number for number, key in watches):
+        if any(number != self.directory.route_key(key).number for number, key in watches):
             return resp.null_array(connection.protocol)  # Others have them now, with versions of their own.
-        if any(route.does == ADDS for route, _ in commands) and (refusal := served.overfull()) is not None:
+        if (
+            any(route.does == ADDS for route, _ in commands)
+            and (refusal := served.oom_rejection()) is not None
+        ):
             return b"-EXECABORT Transaction discarded because of: " + refusal[1:]
         known = self._known(connection, commands)
         if known is None:
@@ -186,7 +191,7 @@ class MultiExec(Commands):
     ) -> bytes | None:
         """EXEC over several groups: each command is carried out by the one that has its keys."""
         directory = self.directory
-        if any(number != directory.of_key(key).number for number, key in watches):
+        if any(number != directory.route_key(key).number for number, key in watches):
             return resp.null_array(connection.protocol)
         known = self._known(connection, commands)
         if known is None:
@@ -198,7 +203,11 @@ class MultiExec(Commands):
         seen: list[Read] = [(key, *version) for (_, key), version in watches.items()]
         parts: list[tuple[GroupHandle, list[bytes]] | bytes] = []
         for (queued, _), given in zip(commands, known, strict=True):
-            served = directory.rest if isinstance(given, bytes) else directory.within(queued, given)
+            served = (
+                directory.default_owner
+                if isinstance(given, bytes)
+                else directory.route_in_transaction(queued, given)
+            )
             if served is directory.several or queued.scripted:
                 if once:
                     return NOT_ONCE % queued.name.encode()
@@ -212,7 +221,7 @@ class MultiExec(Commands):
                 self.gathering.begin(connection, route, (*keys, *(key for key, *_ in seen)), do, back, seen)
                 return None
             parts.append(given if isinstance(given, bytes) else (served, given))
-        placed = [(directory.of_key(watch[0]), watch) for watch in seen]
+        placed = [(directory.route_key(watch[0]), watch) for watch in seen]
         if not placed and all(isinstance(part, bytes) for part in parts):
             return resp.array([part for part in parts if isinstance(part, bytes)])
         reads = not once and all(queued.kind in (READ, HERE) for queued, _ in commands)
@@ -246,7 +255,7 @@ class MultiExec(Commands):
     def _watch(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """WATCH: remember what the keys are now, as of a linearizable read."""
         keys, bounds = args[1:], self.context.bounds
-        served = self.directory.of_all([self.directory.of_key(key) for key in keys])
+        served = self.directory.common_group([self.directory.route_key(key) for key in keys])
         several = served is self.directory.several and self.across.possible
         refusal = None if several else self._refusal(served, write=False)
         if refusal is HELD:
@@ -285,7 +294,7 @@ class MultiExec(Commands):
 
     def _refusal(self, served: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
         refusal = self.admission.refusal(served, write, removes)
-        return refusal if refusal is not None or served.logged else NO_LOG % served.keyspace_name.encode()
+        return refusal if refusal is not None or served.has_log else NO_LOG % served.keyspace_name.encode()
 
     def _known(self, connection: Connection, commands: Queued) -> list[list[bytes] | bytes] | None:
         """The queued commands, with the reply in place of those that need no log; None where the replies are
@@ -309,10 +318,14 @@ class MultiExec(Commands):
 
     def _keyspace(self, commands: Queued, watches: dict[tuple[int, bytes], tuple[int, int]]) -> GroupHandle:
         """The keyspace that all of it is about."""
-        return self.directory.of_all(
+        return self.directory.common_group(
             [
-                *(self.directory.of_key(key) for _, key in watches),
-                *(self.directory.within(route, args) for route, args in commands if route.kind != HERE),
+                *(self.directory.route_key(key) for _, key in watches),
+                *(
+                    self.directory.route_in_transaction(route, args)
+                    for route, args in commands
+                    if route.kind != HERE
+                ),
             ]
         )
 

@@ -117,7 +117,7 @@ class ScriptExecutor(Commands):
     def take(self, run: CommandGroup) -> None:
         """EVAL and the like."""
         connection, route, args = run.connection, run.route, run.commands[0]
-        served = self.directory.of_command(route, args)
+        served = self.directory.route_command(route, args)
         try:
             asked = self._asked(args)
         except ScriptError as error:
@@ -131,7 +131,7 @@ class ScriptExecutor(Commands):
             return
         refusal = self.refusal(served)
         if refusal is None and program.declares and not {"allow-oom", "no-writes"} & {*program.flags}:
-            refusal = served.overfull()
+            refusal = served.oom_rejection()
         if refusal is HELD:
             self.clients.held.put_back(connection, args)
         elif refusal is not None:
@@ -141,7 +141,7 @@ class ScriptExecutor(Commands):
             elsewhere = CommandGroup(
                 connection, served, route, LOG, LINEARIZABLE, [whole], self.context.now_ns
             )
-            served.suits(elsewhere, route, whole)
+            served.check_command(elsewhere, route, whole)
             served.take(elsewhere)
         else:
             work = partial(self._evaluate, served, connection, asked)
@@ -153,7 +153,7 @@ class ScriptExecutor(Commands):
     def refusal(self, served: GroupHandle) -> bytes | None:
         """Why nothing can be tried on a keyspace now."""
         refusal = self.admission.refusal(served, write=True)
-        return refusal if refusal is not None or served.logged else NO_LOG % served.keyspace_name.encode()
+        return refusal if refusal is not None or served.has_log else NO_LOG % served.keyspace_name.encode()
 
     def _asked(self, args: list[bytes]) -> ScriptCall:
         """The script or function that is meant, and what for. Raises `ScriptError`."""
@@ -188,9 +188,9 @@ class ScriptExecutor(Commands):
         """Run a script or a function."""
         program, keys, words, reads_only = asked
         most = self.context.bounds.transaction_bytes
-        overfull = None if "allow-oom" in program.flags else served.overfull()
+        overfull = None if "allow-oom" in program.flags else served.oom_rejection()
 
-        only, access = self.directory.only, self.admission.access
+        only, access = self.directory.sole_owner, self.admission.access
         guarded = connection.rights is not None and not connection.rights.unrestricted
 
         def call(words: list[bytes]) -> bytes:
@@ -222,7 +222,7 @@ class ScriptExecutor(Commands):
             if connection.tracking is not None:
                 connection.tracking.reading.update(keys_read(words))
             if only is None and served is not self.directory.several:
-                of_key = self.directory.of_key
+                of_key = self.directory.route_key
                 if any(of_key(key) is not served for key in keys_of(command, words)):
                     return ELSEWHERE % served.keyspace_name.encode()
             return trial.call(words, command)

@@ -40,8 +40,8 @@ def check_expiry(cluster: Cluster) -> None:
     """Raise `ViolationFound` if a log's time has followed the wrong clock, or a new key does not expire."""
     for process in cluster.processes.values():
         for served in process.host.directory.replicas.values() if process.host is not None else ():
-            if served.ahead_ms() > HOUR_MS:
-                detail = f"the time of {served.name} is {served.ahead_ms()} ms ahead, so no key expires"
+            if served.clock_lead_ms() > HOUR_MS:
+                detail = f"the time of {served.name} is {served.clock_lead_ms()} ms ahead, so no key expires"
                 raise ViolationFound("time", detail, process.number)
     written = False
     for _ in range(PROBE_STEPS):

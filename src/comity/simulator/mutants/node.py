@@ -87,7 +87,7 @@ def forward_only_new(self: WritePipeline, leader: int, now_ns: int) -> None:
     else:
         batches = [pending.payload for pending in self.pending.values() if not pending.sent]
     for pending in self.pending.values():
-        pending.sent = pending.exposed = True
+        pending.sent = pending.maybe_logged = True
     if batches:
         self.resend_ns = min(self.resend_ns, now_ns + self.resend_wait_ns)
         body = messages.encode(messages.Forward(batches))
@@ -191,7 +191,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="false-refusal",
         wrong="a command that was sent but got no reply is reported as rejected",
         rule="an unknown outcome is reported as indeterminate",
-        replacements=((InflightBatch, "exposed", property(always(False), always(None))),),
+        replacements=((InflightBatch, "maybe_logged", property(always(False), always(None))),),
         plan=short_deadlines,
     ),
     Mutant(

@@ -109,7 +109,7 @@ class Environment(ABC):
         if isinstance(group, LogReplica) and not (self.trial.loses and group.number != 0):
             self.oracle.watch(node, group)
         under_test = not self.trial.prefix or self.trial.transactions or group.name.partition(":")[0] == NAME
-        if under_test and (group.logged or group.keyed):
+        if under_test and (group.has_log or group.keyed):
             self.codecs[group.number] = group.protocol.codec
             for watcher in self.watchers:
                 watcher(node, group)

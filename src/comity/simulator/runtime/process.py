@@ -312,7 +312,9 @@ class Process:
             self.stimulus(life, self.host.peers.introduced, *hello)
 
     def objection(self, peer: int, incarnation: int, directory: str) -> str:
-        return self.host.peers.objection(peer, incarnation, directory) if self.host is not None else ""
+        return (
+            self.host.peers.directory_rejection(peer, incarnation, directory) if self.host is not None else ""
+        )
 
     def link_refused(self, peer: int, reason: str) -> None:
         if self.host is not None:

@@ -166,7 +166,7 @@ class CollectionChecker:
         `ViolationFound`.
         """
         for key, pushed in self._pushed.items():
-            having = [directory.of_key(key.encode()) for directory in directories]
+            having = [directory.route_key(key.encode()) for directory in directories]
             served = next((each for each in having if isinstance(each, LogReplicaBase)), None)
             if served is None:
                 continue

@@ -71,7 +71,7 @@ class MigrationCoordinator:
     protocol: Callable[[int], AnyProtocol]
     """Of a group."""
     lacking: Mapping[int, str] = field(default_factory=dict)
-    """See `Directory.lacking`."""
+    """See `KeyRouter.unsupported`."""
     silent_ns: Callable[[int], int] = lambda _: 0
     """The time since a node last reported."""
     _looked: dict[str, MigrationState] = field(default_factory=dict)

@@ -129,7 +129,9 @@ class DirtyKeyFeeds:
             then(msgspec.structs.replace(told, token=token))
 
         payload = served.semantics.payload(2, [[b"EXISTS", b""]], b"")
-        served.ask(KeyOperation(key=b"", payload=payload, writes=False, level=EVENTUAL), answered)
+        served.execute_internal(
+            KeyOperation(key=b"", payload=payload, writes=False, level=EVENTUAL), answered
+        )
 
 
 class SourceReplica(msgspec.Struct, eq=False):
@@ -269,7 +271,7 @@ class RegisterSource(Source):
             if level == EVENTUAL and served.protocol.semantics != "lattice"
             else 0
         )
-        served.give(key, partial(self._answered, key), self.token, quorum)
+        served.export_key(key, partial(self._answered, key), self.token, quorum)
 
     def _answered(self, key: bytes, outcome: Outcome) -> None:
         if self._reading.pop(key):

@@ -216,7 +216,7 @@ class MigrationWorker:
         return (
             self.context.format >= WITH_ENTRY_FORMATS
             and not self.compares
-            and all(self.directory.serving(number).logged for number in self.move.targets)
+            and all(self.directory.serving(number).has_log for number in self.move.targets)
         )
 
     def _bring_some(self) -> bool:
@@ -311,9 +311,9 @@ class MigrationWorker:
         Groups without a log cannot hold it. The control group keeps it for them, so that a retry is still
         recognized after the keyspace has been altered back to a mode with a log.
         """
-        logged = [number for number in self.move.targets if self.directory.serving(number).logged]
+        logged = [number for number in self.move.targets if self.directory.serving(number).has_log]
         source, control = self.source.served, self.directory.default
-        if logged or not source.logged or source is control or self.context.format < WITH_ENTRY_FORMATS:
+        if logged or not source.has_log or source is control or self.context.format < WITH_ENTRY_FORMATS:
             return logged
         return [control.number]
 
@@ -322,7 +322,7 @@ class MigrationWorker:
         targets, control = self._client_targets(), self.directory.default
         if not targets:
             return
-        upgraded, logged = self.context.format >= WITH_ENTRY_FORMATS, self.source.served.logged
+        upgraded, logged = self.context.format >= WITH_ENTRY_FORMATS, self.source.served.has_log
         if self.export is None:
             crosses = self.source.prefix or not logged or targets == [control.number]
             prefix = f"{self.name}:" if upgraded and crosses and self.name != DEFAULT else ""
@@ -422,7 +422,7 @@ class MigrationWorker:
                 self.trouble = reworded(failed[0])[13:].strip().decode("utf-8", "replace")
             elif strange := [reply for reply in failed if not reply.startswith(passes)]:
                 self.trouble = reworded(strange[0])[1:].strip().decode("utf-8", "replace")
-        served.seen_by(connection)
+        served.advance_session(connection)
         if token := connection.tokens.get(served.number):
             before = self.floors.get(served.number, b"")
             self.floors[served.number] = served.join_tokens(before, token)
@@ -488,7 +488,7 @@ class MigrationWorkers:
     def _source(self, name: str, move: Migration, served: Replica, on_ready: Callable[[int], None]) -> Source:
         """What leaves a group: where it stays, for it has other keys too, those with the keyspace's name."""
         prefix = f"{name}:".encode() if served.number in move.retained_sources and name != DEFAULT else b""
-        if served.logged:
+        if served.has_log:
             return LogSource(served, prefix, on_ready)
         if isinstance(served, ExternalGroup):
             return EngineSource(served, move.since, on_ready)
@@ -522,12 +522,12 @@ class MigrationWorkers:
         found = {
             source: driver.progress()
             for source, driver in self.drivers.items()
-            if driver.source.served.follows
+            if driver.source.served.is_replicating
         }
         for move in catalogue.migrations.values():
             for source in move.sources:
                 served = self.directory.replicas.get(source)
-                if source not in found and served is not None and served.drives:
+                if source not in found and served is not None and served.can_migrate:
                     found[source] = MigrationProgress(move.since, drives=False)
         return found
 

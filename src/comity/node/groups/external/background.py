@@ -11,7 +11,7 @@ from comity.protocols.engine.core import EngineCore
 from comity.replica import NEVER
 
 PAGE, PAGE_BYTES = 200, 128 << 10
-SWEEP_NS, HURRY_NS = 2 * SECOND_NS, 20 * MILLISECOND_NS
+SWEEP_NS, FAST_SWEEP_NS = 2 * SECOND_NS, 20 * MILLISECOND_NS
 WATCH_NS = 10 * MILLISECOND_NS
 
 
@@ -26,19 +26,19 @@ class ExpirySweeper:
         self.due_ns = self.context.now_ns + SWEEP_NS
         self._start = VALUES + bytes([core.context.stream("sweep").below(256)])
 
-    def consider(self) -> None:
+    def tick(self) -> None:
         """Scan the next page of rows if it is due."""
         core, start, space = self.core, self._start, self.core.space
         if self.context.now_ns < self.due_ns:
             return
-        if self.served.others or self.served.closed or not self.served.drives:
-            self._rest()
+        if self.served.internal_operations or self.served.closed_reason or not self.served.can_migrate:
+            self._pause()
             return
         self.due_ns = NEVER
         if core.abilities is None or not core.abilities.expiry:
-            core.ask(lambda engine: engine.scan(space, start, end_of(VALUES), PAGE), self._page, self._rest)
+            core.ask(lambda engine: engine.scan(space, start, end_of(VALUES), PAGE), self._page, self._pause)
 
-    def _rest(self, error: EngineError | None = None) -> None:
+    def _pause(self, error: EngineError | None = None) -> None:
         if error is not None and not isinstance(error, Fenced):
             self.core.last_error = str(error)
         self.due_ns = self.context.now_ns + SWEEP_NS
@@ -51,11 +51,11 @@ class ExpirySweeper:
         self._start = rows[-1].place + b"\0" if rows else VALUES
 
         def go_on(_: object = None) -> None:
-            if not self.served.others:
-                self.due_ns = self.context.now_ns + (HURRY_NS if hurries else rest_ns)
+            if not self.served.internal_operations:
+                self.due_ns = self.context.now_ns + (FAST_SWEEP_NS if hurries else rest_ns)
 
         for row in expired:
-            self.served.give(row.place[PLACE_BYTES:], go_on)  # Reading an expired key deletes it.
+            self.served.export_key(row.place[PLACE_BYTES:], go_on)  # Reading an expired key deletes it.
         go_on()
 
 
@@ -68,53 +68,53 @@ class ExternalWatch:
 
     def __init__(self, served: KeyedReplica, core: EngineCore) -> None:
         self.served, self.core, self.context = served, core, served.context
-        self.sure = False
+        self.reliable = False
         """Whether every later change to a key that is read now will cause an invalidation."""
         self.due_ns = NEVER
-        self._asking = False
-        self._news: deque[tuple[int, list[bytes]]] = deque()
+        self._polling = False
+        self._changes: deque[tuple[int, list[bytes]]] = deque()
 
-    def consider(self) -> None:
+    def tick(self) -> None:
         """Send the invalidations that are ready, and poll the feed while any client needs it."""
         core, space = self.core, self.core.space
-        while self._news and self._news[0][0] < self.served.oldest_ns():
-            self.sure = True
-            self._tell(self._news.popleft()[1])
-        if self._asking:
+        while self._changes and self._changes[0][0] < self.served.oldest_ns():
+            self.reliable = True
+            self._invalidate(self._changes.popleft()[1])
+        if self._polling:
             return
         if not (self.context.changes.enabled and core.abilities and core.abilities.watch):
             self._lose()
             self.due_ns = NEVER
         elif self.due_ns == NEVER or self.context.now_ns >= self.due_ns:
-            self._asking, self.due_ns = True, NEVER
+            self._polling, self.due_ns = True, NEVER
             core.ask(lambda engine: engine.changes(space), self._changed, self._failed)
 
     def wrote(self, key: bytes) -> None:
         """Invalidate a key that a local client has written, before that client gets its reply."""
-        if self.sure:
-            self._tell([key])
+        if self.reliable:
+            self._invalidate([key])
 
     def _changed(self, places: list[bytes] | None) -> None:
-        self._asking, self.due_ns = False, self.context.now_ns + WATCH_NS
+        self._polling, self.due_ns = False, self.context.now_ns + WATCH_NS
         if places is None:
             self._lose()
         else:
             keys = [place[PLACE_BYTES:] for place in places if place.startswith(VALUES)]
-            self._news.append((self.context.now_ns, keys + self.core.expiring))
+            self._changes.append((self.context.now_ns, keys + self.core.expiring))
             self.core.expiring = []
 
     def _failed(self, error: EngineError) -> None:
-        self._asking, self.due_ns = False, self.context.now_ns + SECOND_NS
+        self._polling, self.due_ns = False, self.context.now_ns + SECOND_NS
         self._lose()
 
     def _lose(self) -> None:
-        self._news.clear()
+        self._changes.clear()
         self.core.expiring.clear()
-        if self.sure:
-            self.sure = False
+        if self.reliable:
+            self.reliable = False
             self.context.changes.invalidate_all()
 
-    def _tell(self, keys: list[bytes]) -> None:
+    def _invalidate(self, keys: list[bytes]) -> None:
         if keys:
             self.context.changes.locked += keys
             self.context.changes.publish()

@@ -73,7 +73,7 @@ class ExternalGroup(KeyedReplica):
 
         return on_result
 
-    def go_by(self, version: int, *, leaving: bool) -> None:
+    def set_catalogue_version(self, version: int, *, leaving: bool) -> None:
         """Use the catalogue version as the fencing epoch of later backend calls."""
         self.core.space, self.core.marking = Space(self.core.space.name, version), leaving
 
@@ -98,15 +98,15 @@ class ExternalGroup(KeyedReplica):
             answer = LEFT
         self.clients.deliver([listing.run], [answer])
 
-    def _told(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
+    def _on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
         if part.writes:
             self.watcher.wrote(part.key)
-        super()._told(request, part, outcome)
+        super()._on_outcome(request, part, outcome)
 
     def _refusal(self, outcome: Refused, *, late: bool = False) -> bytes:
         return LEFT if outcome is FENCED else refusal_of(outcome)
 
-    def _hand_over(self, owner: KeyedRequest, answers: list[bytes]) -> None:
+    def _reply(self, owner: KeyedRequest, answers: list[bytes]) -> None:
         """Deliver the replies. Trailing commands that were fenced are rerouted to the new owner of their
         keys.
         """
@@ -121,7 +121,7 @@ class ExternalGroup(KeyedReplica):
         if answers:
             self.clients.deliver([run], answers)
 
-    def weight(self, key: bytes) -> int:
+    def key_size(self, key: bytes) -> int:
         """Return the last observed size of a large value, or 0 for any other key."""
         return self.core.sizes.get(key, 0)
 
@@ -130,17 +130,17 @@ class ExternalGroup(KeyedReplica):
         return None, False
 
     @property
-    def tells(self) -> bool:
+    def observes_changes(self) -> bool:
         """Whether the backend's change feed is working."""
-        return self.watcher.sure
+        return self.watcher.reliable
 
     # -- timers
 
-    def push(self, now_ns: int) -> None:
+    def send_pending(self, now_ns: int) -> None:
         """Also run the expiry sweep and poll the backend's change feed."""
-        super().push(now_ns)
-        self.sweeper.consider()
-        self.watcher.consider()
+        super().send_pending(now_ns)
+        self.sweeper.tick()
+        self.watcher.tick()
 
     def deadline_ns(self) -> int:
         return min(super().deadline_ns(), self.sweeper.due_ns, self.watcher.due_ns)

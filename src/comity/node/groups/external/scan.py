@@ -18,7 +18,7 @@ from comity.store.registers import type_of
 from comity.store.scan import MAX_EXACT_COUNT, SPREAD
 
 PAGE = 1000
-MOST_BYTES = 16 << 20
+MAX_REPLY_BYTES = 16 << 20
 HASHES = 1 << 64
 TOO_MANY = resp.error("ERR the external backend has too many keys to list at once: use SCAN")
 
@@ -58,9 +58,9 @@ class ExternalScan:
             reply = replies.error(error.text)
             self.context.work(lambda: None, lambda: self.done(self, reply))
             return
-        self._ask(VALUES + self.start.to_bytes(8, "big"))
+        self._request_page(VALUES + self.start.to_bytes(8, "big"))
 
-    def _ask(self, start: bytes) -> None:
+    def _request_page(self, start: bytes) -> None:
         space, most = self.core.space, min(max(self.most, 10), PAGE) + 1
         self.core.ask(
             lambda engine: engine.scan(space, start, end_of(VALUES), most), self._page, self._failed
@@ -72,13 +72,13 @@ class ExternalScan:
 
     def _page(self, rows: list[Row]) -> None:
         try:
-            answer = self._look(rows)
+            answer = self._process_page(rows)
         except CommandError as error:  # A key may be longer than any that a client can write.
             answer = replies.error(error.text)
         if answer is not None:
             self.done(self, answer)
 
-    def _look(self, rows: list[Row]) -> bytes | None:
+    def _process_page(self, rows: list[Row]) -> bytes | None:
         """Process a page. Return the reply, or None if another page was requested."""
         for row in rows:
             place, key = int.from_bytes(row.place[1:PLACE_BYTES], "big"), row.place[PLACE_BYTES:]
@@ -92,13 +92,13 @@ class ExternalScan:
                     self.found.append(resp.bulk(key))
                     self.size += len(key) + 64
         late = self.context.now_ns - self.run.arrived_ns > self.context.bounds.request_deadline_ns
-        if rows and (late or self.size > MOST_BYTES):
+        if rows and (late or self.size > MAX_REPLY_BYTES):
             return TOO_MANY
         if rows:
-            self._ask(rows[-1].place + b"\0")
+            self._request_page(rows[-1].place + b"\0")
         elif self.name == "randomkey" and self.start and not self.count:
             self.start = 0
-            self._ask(VALUES)
+            self._request_page(VALUES)
         else:
             return self._answer(0)
         return None

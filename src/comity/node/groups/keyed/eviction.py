@@ -14,7 +14,7 @@ from collections.abc import Collection
 
 from comity.node.groups.internal_requests import submit_one_batch
 from comity.node.groups.keyed.replica import KeyedReplica
-from comity.node.groups.log.eviction import CHOSEN
+from comity.node.groups.log.eviction import EVICT_ONE_IN
 from comity.node.groups.memory_budget import MemoryBudget
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.store.access_tracker import MIN_GENERATION_KEYS, AccessTracker
@@ -58,7 +58,7 @@ class LeaderlessEviction:
     def poll(self, now_ns: int, reachable: Collection[int]) -> int:
         """Take the next step, if there is one. Returns the nanoseconds until the next call."""
         replica, budget = self.replica, self.budget
-        if budget is None or replica.closed or replica.arriving:
+        if budget is None or replica.closed_reason or replica.is_standby:
             return PAUSE_NS
         if self._deleting:
             return STEP_NS
@@ -114,7 +114,7 @@ class LeaderlessEviction:
     def _evict(self, budget: MemoryBudget, weights: dict[bytes, int]) -> None:
         """Delete the keys of one step that the policy ranks lowest."""
         replica = self.replica
-        if self._owed_bytes <= 0 or replica.refusal() is not None:
+        if self._owed_bytes <= 0 or replica.rejection() is not None:
             return
         keys = list(weights)
         if (uses := replica.uses) is not None:
@@ -123,7 +123,7 @@ class LeaderlessEviction:
             keys.sort(key=lambda key: rank(key, replica.machine.written_at(CLIENT + key)))
         victims: list[bytes] = []
         owed_bytes = self._owed_bytes
-        for key in keys[: -(-len(keys) // CHOSEN)]:
+        for key in keys[: -(-len(keys) // EVICT_ONE_IN)]:
             if owed_bytes <= 0:
                 break
             victims.append(key)

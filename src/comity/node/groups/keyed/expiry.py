@@ -235,4 +235,4 @@ class Reclaimer:
 
     def _write(self, key: bytes, payload: Reclaim | Marker, then: Callable[[Outcome], None]) -> None:
         level = self.served.guarantees.levels[0]
-        self.served.ask(KeyOperation(key=key, payload=payload, writes=True, level=level), then)
+        self.served.execute_internal(KeyOperation(key=key, payload=payload, writes=True, level=level), then)

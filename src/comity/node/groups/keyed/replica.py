@@ -16,9 +16,9 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import CommandGroup
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import PAST, RUN_COMMANDS
+from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE
 from comity.node.groups.disk_jobs import StorageJobs
-from comity.node.groups.idempotency import BY_A_NODE
+from comity.node.groups.idempotency import NODE_CLIENT_PREFIX
 from comity.node.groups.keyed.expiry import Reclaimer
 from comity.node.groups.keyed.listings import Listings
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, ReplyMerger
@@ -53,20 +53,20 @@ from comity.store.limits import FORMAT_1_REQUEST_BYTES
 from comity.store.registers import padded_length
 from comity.store.semantics import KEY_TOO_LONG, Semantics
 
-RUNS = 32
+BATCH_BUDGET_DIVISOR = 32
 """One batch may produce at most `bounds.register_bytes` divided by this number, unless it is a single
 command.
 """
 
-SMALL_RUNS = 8192
+SMALL_BATCH_DIVISOR = 8192
 """A batch smaller than `bounds.register_bytes` divided by this number starts even if the memory budget is
 used up.
 """
 
-LOOK_AGAIN_NS = 5_000_000
+CAPACITY_POLL_NS = 5_000_000
 """The polling interval for batches that wait for memory or WAL capacity, which other groups may free."""
 
-MOST_MARKS, MARKED_NS = 100, 1_000_000_000
+MAX_TRACE_MARKS, MAX_MARK_AGE_NS = 100, 1_000_000_000
 """The maximum number and age of the trace marks that wait for the next WAL record."""
 
 IN_ORDER = frozenset({SEQUENTIAL, CAUSAL, SESSION})
@@ -82,7 +82,7 @@ NOT_READ = (
     b"-TRYAGAIN too many large replies are pending on this node: nothing was done; request fewer "
     b"keys at a time\r\n"
 )
-NOT_TOLD = (
+REPLY_DROPPED = (
     b"-INDETERMINATE the command was executed, but its reply was dropped because too many large "
     b"replies are pending on this node\r\n"
 )
@@ -91,7 +91,7 @@ NOT_TOLD = (
 class KeyedReplica(KeyedReplicaBase):
     """Connects this node's clients to the core and the store of one leaderless group."""
 
-    choosy = True
+    validates_commands = True
     uses: AccessTracker | None = None
     """Recent accesses to keys, while an LRU or LFU eviction policy needs them."""
 
@@ -114,26 +114,26 @@ class KeyedReplica(KeyedReplicaBase):
         self.machine = machine
         self.semantics = semantics
         self.bounds = self.context.bounds
-        self.run_bytes = self.bounds.register_bytes // RUNS
+        self.run_bytes = self.bounds.register_bytes // BATCH_BUDGET_DIVISOR
         """The limit on the estimated size of the values and replies of one batch."""
         self.large_bytes = self.run_bytes
         """The size above which a reply is counted in `kept_bytes`."""
-        self.small_bytes = self.bounds.register_bytes // SMALL_RUNS
+        self.small_bytes = self.bounds.register_bytes // SMALL_BATCH_DIVISOR
         self.runs: dict[int, KeyedRequest] = {}
         """The unanswered requests, oldest first."""
-        self.others = 0
+        self.internal_operations = 0
         """The number of operations in flight that the node started for its own purposes."""
-        self.behind = 0
+        self.queued_operations = 0
         """The number of operations that wait for an earlier operation of the same request."""
         self.held: dict[int, KeyedRequest] = {}
         """The requests that have not started because of the memory budget, WAL backlog or an
         unchecked clock.
         """
-        self.look_ns = NEVER
+        self.poll_ns = NEVER
         """The next time to check whether the held requests can start."""
         self.waiting_bytes = 0
         """The total size of the unanswered commands."""
-        self.marks: deque[tuple[int, SpanContext]] = deque(maxlen=MOST_MARKS)
+        self.marks: deque[tuple[int, SpanContext]] = deque(maxlen=MAX_TRACE_MARKS)
         """The spans that the next WAL record belongs to, each with the time at which it was noted."""
         self.kept_bytes = 0
         """The total size of the large replies that wait for the rest of their request."""
@@ -142,32 +142,32 @@ class KeyedReplica(KeyedReplicaBase):
 
     # -- commands
 
-    def suits(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
+    def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
         """Validate a command and account for its size. Return `OVERLOADED` if it needs a new batch."""
         keys = keys_of(route.command, args)
         if run.looked and (
-            len(run.looked) >= RUN_COMMANDS or scan.LISTING_OR_COUNTING & {route.name, run.route.name}
+            len(run.looked) >= MAX_BATCH_COMMANDS or scan.LISTING_OR_COUNTING & {route.name, run.route.name}
         ):
             return OVERLOADED
         if route.name not in scan.LISTING_OR_COUNTING:
-            error = self._unsuited(route, args, keys, run)
+            error = self._unsupported_error(route, args, keys, run)
             if error is not None:
                 return error
-            makes = self._makes(route, args, keys)
+            makes = self._estimate_bytes(route, args, keys)
             if run.looked and run.makes + makes > self.run_bytes:
                 return OVERLOADED
             run.makes += makes
         run.looked.append((route, args, keys))
         return None
 
-    def _unsuited(
+    def _unsupported_error(
         self, route: CommandInfo, args: list[bytes], keys: Sequence[bytes], run: CommandGroup
     ) -> bytes | None:
         """Return the error reply if this keyspace does not support the command, else None."""
         if route.name == "mset" and len(args) % 2 == 0:
             return wrong_arity(route.command)
         error = self.semantics.too_large(args, keys, self._holds)
-        if error and not (run.connection.importing and self._takes_over(error, args)):
+        if error and not (run.connection.importing and self._may_import(error, args)):
             return error
         if "basic" in route.command.flags and len(args) <= 3:
             return None
@@ -179,10 +179,12 @@ class KeyedReplica(KeyedReplicaBase):
                 reason = "it would not be atomic on several keys; send one command per key"
             elif route.name == "mget":
                 most = self.bounds.waiting_bytes
-                return None if self._makes(route, args, keys) <= most else resp.error(TOO_MUCH % most)
+                return (
+                    None if self._estimate_bytes(route, args, keys) <= most else resp.error(TOO_MUCH % most)
+                )
         if reason is None:
             return None
-        if route.name == "client" and args[2].startswith(BY_A_NODE):
+        if route.name == "client" and args[2].startswith(NODE_CLIENT_PREFIX):
             return INDETERMINATE  # A log may have executed it before the keys were migrated here.
         if route.name == "client":
             reason = "CLIENT ONCE needs a log; use a raft, chain or primary-backup keyspace"
@@ -195,7 +197,7 @@ class KeyedReplica(KeyedReplicaBase):
         cell = self.machine.get(CLIENT + key)
         return cell is not None and self._exists(cell)
 
-    def _takes_over(self, error: bytes, args: list[bytes]) -> bool:
+    def _may_import(self, error: bytes, args: list[bytes]) -> bool:
         """Return whether a migration or restore may import data that exceeds today's limits.
 
         Cluster version 1 stored keys of any length, and gossip strings up to the size of a request.
@@ -205,7 +207,7 @@ class KeyedReplica(KeyedReplicaBase):
         string = self.semantics.kind == "lattice" and args[0] == b"SET"
         return string and len(args[2]) <= FORMAT_1_REQUEST_BYTES
 
-    def _makes(self, route: CommandInfo, args: list[bytes], keys: Sequence[bytes]) -> int:
+    def _estimate_bytes(self, route: CommandInfo, args: list[bytes], keys: Sequence[bytes]) -> int:
         """Estimate the peak size of the values and replies that a command produces.
 
         The estimate includes the local size of each key, because a short command may rewrite or return the
@@ -213,11 +215,11 @@ class KeyedReplica(KeyedReplicaBase):
         """
         size = padded_length(args)
         for key in keys:
-            size += self.weight(key)
+            size += self.key_size(key)
         # Large keys are processed one after another. Only MGET keeps a large reply for each.
         return size if len(keys) == 1 or route.name == "mget" else min(size, self.bounds.register_bytes)
 
-    def weight(self, key: bytes) -> int:
+    def key_size(self, key: bytes) -> int:
         """Return the size of the key's cell on this replica."""
         return len(self.machine.get(CLIENT + key) or b"")
 
@@ -240,7 +242,7 @@ class KeyedReplica(KeyedReplicaBase):
             self._start(owner)
         else:
             self.held[owner.number] = owner
-        self.moment = PAST  # Any request may fill the queue, so make admission check again.
+        self.admission_epoch = STALE  # Any request may fill the queue, so make admission check again.
         self.context.stirred[self.key] = None
 
     def _may_begin(self, run: CommandGroup) -> bool:
@@ -286,12 +288,12 @@ class KeyedReplica(KeyedReplicaBase):
             waiting = owner.busy.get(place)
             if waiting is not None:
                 waiting.append(part)
-                self.behind += 1
+                self.queued_operations += 1
                 return
             owner.busy[place] = deque()
-        self._ask(part)
+        self._execute(part)
 
-    def _ask(self, part: KeyedSubRequest) -> None:
+    def _execute(self, part: KeyedSubRequest) -> None:
         owner = part.owner
         operation = KeyOperation(
             key=part.key,
@@ -303,8 +305,8 @@ class KeyedReplica(KeyedReplicaBase):
             write_quorum=owner.quorums[1],
         )
         request = self.context.request()
-        self.asked[request] = partial(self._told, request, part)
-        owner.asked[request] = part
+        self.core_callbacks[request] = partial(self._on_outcome, request, part)
+        owner.in_flight[request] = part
         if owner.run.trace is not None:
             self._trace(part, owner.run.trace.mark)
         self.core.execute(self.context.now_ns, request, operation)
@@ -339,33 +341,33 @@ class KeyedReplica(KeyedReplicaBase):
             return False
         return True
 
-    def link_up(self, peer: int) -> None:
+    def on_link_up(self, peer: int) -> None:
         """Tell a reconnected peer, which may have missed it, that the keyspace uses TTLs."""
         self.reclaimer.link_up(peer)
 
-    def adopt(self, view: View) -> None:
+    def apply_view(self, view: View) -> None:
         """Apply a view, and rescan for expired keys, because responsibility for them may have changed."""
         if view.epoch > self.core.current.epoch:
             self.reclaimer.rescan()
-        super().adopt(view)
+        super().apply_view(view)
 
     def _floor(self) -> bytes:
         """Return one session token that covers all the data migrated into the group."""
         token = b""
-        for each in self.floor:
+        for each in self.min_read_tokens:
             token = self.join_tokens(token, each)
         return token
 
-    def ask(self, operation: KeyOperation, then: Callable[[Outcome], None]) -> int:
+    def execute_internal(self, operation: KeyOperation, then: Callable[[Outcome], None]) -> int:
         """Run an operation on the node's own behalf, and return its request ID."""
         request = self.context.request()
-        self.others += 1
+        self.internal_operations += 1
 
         def answered(outcome: Outcome) -> None:
-            self.others -= 1
+            self.internal_operations -= 1
             then(outcome)
 
-        self.asked[request] = answered
+        self.core_callbacks[request] = answered
         self.core.execute(self.context.now_ns, request, operation)
         self.context.stirred[self.key] = None
         return request
@@ -382,19 +384,21 @@ class KeyedReplica(KeyedReplicaBase):
             level=run.level,
             token=tokens.get(self.number) or self._floor(),
         )
-        return self.ask(operation, then)
+        return self.execute_internal(operation, then)
 
     def abandon(self, request: int) -> None:
         """Stop waiting for an operation that `execute_internal` started, if it is still in flight."""
-        if self.asked.pop(request, None) is not None:
-            self.others -= 1
+        if self.core_callbacks.pop(request, None) is not None:
+            self.internal_operations -= 1
             self.core.abandon(self.context.now_ns, request)
 
     def error_of(self, outcome: Outcome) -> bytes:
         """Return the error reply for an operation that did not succeed."""
         return self._refusal(outcome) if isinstance(outcome, Refused) else INDETERMINATE
 
-    def give(self, key: bytes, then: Callable[[Outcome], None], token: bytes = b"", quorum: int = 0) -> None:
+    def export_key(
+        self, key: bytes, then: Callable[[Outcome], None], token: bytes = b"", quorum: int = 0
+    ) -> None:
         """Read a key at the strongest level, in the form of the commands that recreate it in
         another group.
         """
@@ -406,12 +410,12 @@ class KeyedReplica(KeyedReplicaBase):
             token=token or self._floor(),
             read_quorum=quorum,
         )
-        self.ask(operation, then)
+        self.execute_internal(operation, then)
 
-    def _told(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
+    def _on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
         """Handle the core's answer to a client's operation."""
         owner = part.owner
-        del owner.asked[request]
+        del owner.in_flight[request]
         if part.trace is not None:
             self.context.spans.end(part.trace)
         if isinstance(outcome, Answered):
@@ -436,8 +440,8 @@ class KeyedReplica(KeyedReplicaBase):
             place = b"" if owner.in_order else part.key
             waiting = owner.busy.get(place)
             if waiting:
-                self.behind -= 1
-                self._ask(waiting.popleft())
+                self.queued_operations -= 1
+                self._execute(waiting.popleft())
                 self.context.stirred[self.key] = None
             else:
                 owner.busy.pop(place, None)
@@ -466,7 +470,7 @@ class KeyedReplica(KeyedReplicaBase):
         """
         owner = part.owner
         if self.kept_bytes + len(answer) > self.bounds.waiting_bytes:
-            return NOT_TOLD if part.writes else NOT_READ
+            return REPLY_DROPPED if part.writes else NOT_READ
         owner.kept += len(answer)
         self.kept_bytes += len(answer)
         return answer
@@ -481,9 +485,9 @@ class KeyedReplica(KeyedReplicaBase):
             self.context.making_bytes -= run.makes + run.size
             if self.held:
                 self.context.stirred[self.key] = None
-        self._hand_over(owner, answers)
+        self._reply(owner, answers)
 
-    def _hand_over(self, owner: KeyedRequest, answers: list[bytes]) -> None:
+    def _reply(self, owner: KeyedRequest, answers: list[bytes]) -> None:
         self.clients.deliver([owner.run], answers)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
@@ -492,24 +496,24 @@ class KeyedReplica(KeyedReplicaBase):
     def oldest_ns(self) -> int:
         return next(iter(self.runs.values())).run.arrived_ns if self.runs else NEVER
 
-    def refusal(self) -> bytes | None:
+    def rejection(self) -> bytes | None:
         """Reject commands while too many operations or bytes are pending."""
-        many = len(self.asked) + self.behind >= self.bounds.commands_waiting
+        many = len(self.core_callbacks) + self.queued_operations >= self.bounds.commands_waiting
         return OVERLOADED if many or self.waiting_bytes >= self.bounds.waiting_bytes else None
 
     # -- the event loop
 
-    def push(self, now_ns: int) -> None:
+    def send_pending(self, now_ns: int) -> None:
         """Advance key listings and expiry, and start the held requests for which there is capacity now."""
         if self.key_listings.walks:
             self.key_listings.wake()
         if self.reclaimer.due_ns <= now_ns:
             self.reclaimer.wake()
-        self.look_ns = NEVER
+        self.poll_ns = NEVER
         while self.held:
             owner = next(iter(self.held.values()))
             if not self._may_begin(owner.run):
-                self.look_ns = now_ns + LOOK_AGAIN_NS
+                self.poll_ns = now_ns + CAPACITY_POLL_NS
                 return
             del self.held[owner.number]
             self._start(owner)
@@ -523,13 +527,13 @@ class KeyedReplica(KeyedReplicaBase):
             return ()
         while self.marks:
             since_ns, mark = self.marks.popleft()
-            if self.context.now_ns - since_ns < MARKED_NS:
+            if self.context.now_ns - since_ns < MAX_MARK_AGE_NS:
                 self.context.spans.write(mark, self.name)
         self.jobs.applied(len(record[1]))
         return (Record(*record),)
 
     def deadline_ns(self) -> int:
-        deadline = min(self.core.deadline_ns, self.look_ns, self.reclaimer.due_ns)
+        deadline = min(self.core.deadline_ns, self.poll_ns, self.reclaimer.due_ns)
         if self.key_listings.walks:
             deadline = min(deadline, self.key_listings.due_ns)
         if self.runs:
@@ -542,9 +546,9 @@ class KeyedReplica(KeyedReplicaBase):
             self.core.wake(now_ns)
         limit = now_ns - self.bounds.request_deadline_ns
         while self.oldest_ns() <= limit:
-            self._give_up(next(iter(self.runs.values())), now_ns)
+            self._time_out(next(iter(self.runs.values())), now_ns)
 
-    def _give_up(self, owner: KeyedRequest, now_ns: int) -> None:
+    def _time_out(self, owner: KeyedRequest, now_ns: int) -> None:
         """Time out a request. Operations that never started are rejected; the core decides about
         the others.
         """
@@ -552,10 +556,10 @@ class KeyedReplica(KeyedReplicaBase):
             self._deliver(owner, [OVERLOADED] * owner.missing)
             return
         behind = [part for waiting in owner.busy.values() for part in waiting]
-        asked, owner.asked, owner.busy = owner.asked, {}, {}
-        self.behind -= len(behind)
+        asked, owner.in_flight, owner.busy = owner.in_flight, {}, {}
+        self.queued_operations -= len(behind)
         for request, part in asked.items():
-            del self.asked[request]
+            del self.core_callbacks[request]
             outcome = self.core.abandon(now_ns, request)
             self._answer(
                 part, self._refusal(outcome, late=True) if isinstance(outcome, Refused) else INDETERMINATE
@@ -563,7 +567,7 @@ class KeyedReplica(KeyedReplicaBase):
         for part in behind:
             self._answer(part, NO_QUORUM)
 
-    def recall(self) -> None:
+    def requeue_unsent(self) -> None:
         """Requeue the held requests, because their keys may have a new owner."""
         held, self.held = self.held, {}
         for owner in held.values():
@@ -571,9 +575,9 @@ class KeyedReplica(KeyedReplicaBase):
             self.waiting_bytes -= owner.run.size
         self.clients.put_back([owner.run for owner in held.values()])
 
-    def give_up(self) -> None:
+    def fail_pending(self) -> None:
         for owner in list(self.runs.values()):
-            self._give_up(owner, self.context.now_ns)
+            self._time_out(owner, self.context.now_ns)
         self.key_listings.give_up()
 
     # -- compaction
@@ -588,7 +592,7 @@ class KeyedReplica(KeyedReplicaBase):
     # -- introspection
 
     @property
-    def drives(self) -> bool:
+    def can_migrate(self) -> bool:
         """Whether this node is in the current view. Any such replica may run a migration."""
         return self.context.node in self.core.current.nodes
 
@@ -617,21 +621,21 @@ class KeyedReplica(KeyedReplicaBase):
             "epoch": view.epoch,
             "nodes": list(view.nodes),
             "settled": self.core.settled,
-            "waiting_commands": len(self.asked) + self.behind,
+            "waiting_commands": len(self.core_callbacks) + self.queued_operations,
             "store": self.machine.stats(),
         }
 
     def check(self) -> None:
         self.core.check()
-        assert self.behind >= 0, "more operations went on than waited"
+        assert self.queued_operations >= 0, "more operations went on than waited"
         assert self.waiting_bytes == sum(owner.run.size for owner in self.runs.values()), (
             f"{self.waiting_bytes} bytes wait, and those of runs are others"
         )
         kept = sum(owner.kept for owner in self.runs.values())
         assert self.kept_bytes == kept, f"{self.kept_bytes} bytes of answers are counted, {kept} are kept"
-        assert len(self.asked) - self.others == sum(len(owner.asked) for owner in self.runs.values()), (
-            "operations are under way that belong to no run, or are no more"
-        )
+        assert len(self.core_callbacks) - self.internal_operations == sum(
+            len(owner.in_flight) for owner in self.runs.values()
+        ), "operations are under way that belong to no run, or are no more"
 
 
 def refusal_of(outcome: Refused) -> bytes:

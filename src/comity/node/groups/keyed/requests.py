@@ -29,7 +29,7 @@ class KeyedRequest(msgspec.Struct, eq=False):
     """For each key with an operation in flight, the operations queued behind it. With `in_order` there is one
     queue, under b"".
     """
-    asked: dict[int, KeyedSubRequest] = {}
+    in_flight: dict[int, KeyedSubRequest] = {}
     """The operations in flight, by request ID."""
 
 

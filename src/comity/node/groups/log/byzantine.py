@@ -60,18 +60,18 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
 
     # -- ordinary clients
 
-    def refusal(self) -> bytes | None:
+    def rejection(self) -> bytes | None:
         """Reject commands unless this node is a replica. A proxy would be one more node that clients must
         trust.
         """
         if self.core.votes:
-            return super().refusal()
+            return super().rejection()
         there = ", ".join(replica.redis for replica in self.core.newest.replicas.values())
         return resp.error(
             f"CLUSTERDOWN this node is not a replica of '{self.name}': nothing was done; use {there}"
         )
 
-    def unwritable(self) -> bytes | None:
+    def write_rejection(self) -> bytes | None:
         """Reject unsigned writes, unless the charter marks this replica as open."""
         if self.core.votes and self.core.charter.replicas[self.context.node].open:
             return None
@@ -80,7 +80,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
             "comity.Client(trust='quorum'), or comity serve --gateway --charter"
         )
 
-    def overfull(self) -> bytes | None:
+    def oom_rejection(self) -> bytes | None:
         """Return None: the metadata group sets `maxmemory`, and it has no authority over this keyspace."""
         return None
 
@@ -104,17 +104,17 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
 
     @property
     def groups(self) -> Sequence[GroupHandle]:
-        """The replica itself, or nothing if this node does not vote, so that key listings skip the keyspace."""
+        """The replica, or nothing if this node does not vote, so that key listings skip the keyspace."""
         return (self,) if self.core.votes else ()
 
     # -- the event loop
 
-    def push(self, now_ns: int) -> None:
+    def send_pending(self, now_ns: int) -> None:
         """Pass pending requests to the core. If keys have expired, request a block to advance the log's
         clock.
         """
         self.writes.push(now_ns, self.context.node)
-        self.reads.ask(now_ns)
+        self.reads.start_round(now_ns)
         self.orders.check()
         if now_ns >= self._told_time_ns + SECOND_NS and not self.core.pool:
             self._told_time_ns = now_ns
@@ -136,7 +136,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
             self.jobs.flush_soon()
         return more
 
-    def carry_out(self, entry: Committed) -> None:
+    def apply_entry(self, entry: Committed) -> None:
         """Apply a block."""
         stamp_ms, batches, orders = contents_of(entry.payload)
         for answer in self.machine.apply_block(entry.index, entry.term, stamp_ms, batches):

@@ -19,11 +19,11 @@ from comity.store.layout import HASH_BYTES, Cell
 from comity.store.write_back_cache import weight_of
 
 SAMPLE = 64
-AT_ONCE = 16
+MAX_SAMPLES = 16
 """The maximum number of samples for one eviction command."""
-CHOSEN = 4
+EVICT_ONE_IN = 4
 """One in this many keys of a sample is evicted."""
-OVERFULL = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
+OUT_OF_MEMORY = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 
 
 class Eviction:
@@ -37,7 +37,7 @@ class Eviction:
         """None where the keyspace has no limit."""
         self.policy = "noeviction"
         self._draws = 0
-        self._under_way = False
+        self._in_flight = False
 
     def configure(self, budget: MemoryBudget | None) -> None:
         """Apply this budget from now on, or none."""
@@ -63,29 +63,29 @@ class Eviction:
         """The bytes that this log has to evict; zero or less if it has none to evict."""
         return 0 if self.budget is None or self.policy == "noeviction" else self.budget.excess(self)
 
-    def refusal(self) -> bytes | None:
+    def rejection(self) -> bytes | None:
         """Return the OOM error if the shard is full and eviction cannot free memory, else None."""
         if self.budget is None:
             return None
         if self.policy == "noeviction":
-            return OVERFULL if self.budget.is_full(self) else None
+            return OUT_OF_MEMORY if self.budget.is_full(self) else None
         context = self.machine.context
         mortal = context.expiry.count if self.policy.startswith("volatile") else context.keys
-        return OVERFULL if not mortal and self.excess() > 0 else None
+        return OUT_OF_MEMORY if not mortal and self.excess() > 0 else None
 
     # -- choosing victims
 
-    def consider(self) -> None:
+    def tick(self) -> None:
         """Propose an eviction if the shard is over its budget. Only the leader calls this."""
-        if self._under_way or self.log.sealed or (excess := self.excess()) <= 0:
+        if self._in_flight or self.log.frozen or (excess := self.excess()) <= 0:
             return
         if self.machine.access_tracker is not None:
             self.machine.access_tracker.generation_keys = max(
                 MIN_GENERATION_KEYS, self.machine.context.keys // 4
             )
         words = [NAME]
-        for _ in range(AT_ONCE):
-            for key, cell in self._chosen():
+        for _ in range(MAX_SAMPLES):
+            for key, cell in self._sample_victims():
                 words += (key, b"%d" % cell[1])
                 excess -= weight_of(key, cell[0])
                 if excess <= 0:
@@ -93,10 +93,10 @@ class Eviction:
             if excess <= 0:
                 break
         if len(words) > 1:
-            self._under_way = True
+            self._in_flight = True
             submit(self.log, [words], self._done)
 
-    def _chosen(self) -> list[tuple[bytes, Cell]]:
+    def _sample_victims(self) -> list[tuple[bytes, Cell]]:
         """Sample keys from a pseudo-random position in hash order, and return those that the policy ranks
         lowest.
         """
@@ -114,8 +114,8 @@ class Eviction:
         elif uses is not None:
             rank = uses.lru_rank if self.policy.endswith("lru") else uses.lfu_rank
             found.sort(key=lambda each: rank(each[0], each[1][1]))
-        return found[: -(-len(found) // CHOSEN)]
+        return found[: -(-len(found) // EVICT_ONE_IN)]
 
     def _done(self, replies: list[bytes]) -> None:
-        self._under_way = False
+        self._in_flight = False
         self.context.stirred[self.log.key] = None  # More may have to be evicted.

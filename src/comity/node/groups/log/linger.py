@@ -9,10 +9,10 @@ from __future__ import annotations
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
 
-PATIENCE = 4
+LATENCY_DIVISOR = 4
 """A batch lingers for the latency of the previous batch divided by this number."""
-LEAST_NS, MOST_NS = MILLISECOND_NS // 10, 5 * MILLISECOND_NS
-LONGEST_PAUSE = 64
+MIN_LINGER_NS, MAX_LINGER_NS = MILLISECOND_NS // 10, 5 * MILLISECOND_NS
+MAX_BACKOFF = 64
 
 
 class BatchLinger:
@@ -46,13 +46,15 @@ class BatchLinger:
             self._pauses -= 1
             return
         self.enough = waiting + (self._answered + 3) // 4
-        self.until_ns = now_ns + min(max((now_ns - arrived_ns) // PATIENCE, LEAST_NS), MOST_NS)
+        self.until_ns = now_ns + min(
+            max((now_ns - arrived_ns) // LATENCY_DIVISOR, MIN_LINGER_NS), MAX_LINGER_NS
+        )
 
-    def holds(self, waiting: int) -> bool:
+    def is_lingering(self, waiting: int) -> bool:
         """Return whether a batch with `waiting` commands should keep lingering."""
         return self.until_ns != NEVER and waiting < self.enough
 
-    def consider(self, now_ns: int, waiting: int) -> None:
+    def tick(self, now_ns: int, waiting: int) -> None:
         """Stop lingering if enough commands have arrived or the time is up."""
         if self.until_ns == NEVER:
             return
@@ -60,4 +62,4 @@ class BatchLinger:
             self.until_ns, self._pause = NEVER, 0
         elif now_ns >= self.until_ns:
             self.until_ns = NEVER
-            self._pauses = self._pause = min(2 * self._pause + 1, LONGEST_PAUSE)
+            self._pauses = self._pause = min(2 * self._pause + 1, MAX_BACKOFF)

@@ -12,7 +12,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import READ
 from comity.node.clients.connection import APPLIED, CommandGroup
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
-from comity.node.groups.base import PAST
+from comity.node.groups.base import STALE
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.runtime.config import MILLISECOND_NS
@@ -20,7 +20,7 @@ from comity.node.runtime.errors import OVERLOADED
 from comity.node.storage.health import DiskHealth
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, Outcome, ReadAt
 
-ASK_AGAIN_NS = 1000 * MILLISECOND_NS
+ROUND_TIMEOUT_NS = 1000 * MILLISECOND_NS
 REFUSED_WAIT_NS = 10 * MILLISECOND_NS
 
 
@@ -28,8 +28,8 @@ class ReadIndexRound(msgspec.Struct):
     """A pending ReadIndex request, and the reads that share it."""
 
     request: int
-    asked_ns: int
-    asked_ms: int
+    started_ns: int
+    started_ms: int
     """The Unix time of the request. The reads must not see keys that had expired by then."""
     runs: list[CommandGroup]
 
@@ -46,16 +46,16 @@ class ReadPipeline:
         """The linearizable reads that wait for the next round."""
         self.round: ReadIndexRound | None = None
         """The round in flight. There is at most one."""
-        self.at: list[tuple[int, int, list[CommandGroup]]] = []
+        self.awaiting_apply: list[tuple[int, int, list[CommandGroup]]] = []
         """The reads that wait for the log to be applied, as (index, expiry cutoff in Unix ms, reads)."""
-        self.gathering = BatchLinger()
+        self.linger = BatchLinger()
         self.blocked_ns = 0
         """The earliest time for the next round, after the core has rejected one."""
 
     @property
     def any(self) -> bool:
         """Whether any read is unanswered."""
-        return bool(self.waiting or self.round or self.at)
+        return bool(self.waiting or self.round or self.awaiting_apply)
 
     def take(self, run: CommandGroup) -> None:
         """Execute one connection's reads now, or queue them until the state is recent enough."""
@@ -71,17 +71,17 @@ class ReadPipeline:
             connection.reading = run if run.route.kind == READ else None
             self.waiting.append(run)
             if len(self.waiting) >= self.context.bounds.commands_waiting:
-                log.moment = PAST  # Make admission notice that the queue is full.
-        elif log.floor and (floor := self._floor()):
+                log.admission_epoch = STALE  # Make admission notice that the queue is full.
+        elif log.min_read_tokens and (floor := self._floor()):
             connection.begin(READ, log.number, run.count)
-            self.at.append((floor, 0, [run]))
+            self.awaiting_apply.append((floor, 0, [run]))
         elif (
             run.level != APPLIED
             and (run.level != EVENTUAL or connection.watches)
             and (seen := int.from_bytes(connection.tokens.get(log.number, b""), "big")) > log.machine.applied
         ):
             connection.begin(READ, log.number, run.count)
-            self.at.append((seen, 0, [run]))
+            self.awaiting_apply.append((seen, 0, [run]))
         else:
             connection.served = log.number
             replies = log.machine.read(run.commands, connection.protocol, max_bytes=READ_BYTES_PER_TURN)
@@ -90,20 +90,20 @@ class ReadPipeline:
 
     def _floor(self) -> int:
         """Return the index that a migration requires to be applied before any read, or 0 once it is."""
-        floor = int.from_bytes(max(self.log.floor), "big")
+        floor = int.from_bytes(max(self.log.min_read_tokens), "big")
         if floor > self.log.machine.applied:
             return floor
-        self.log.floor = ()
+        self.log.min_read_tokens = ()
         return 0
 
     @property
     def held(self) -> bool:
         """Whether new reads must wait, because a round is in flight or the linger time is running."""
-        return self.round is not None or self.gathering.holds(len(self.waiting))
+        return self.round is not None or self.linger.is_lingering(len(self.waiting))
 
-    def ask(self, now_ns: int) -> None:
+    def start_round(self, now_ns: int) -> None:
         """Start a ReadIndex round for the waiting reads, if one may start now."""
-        self.gathering.consider(now_ns, len(self.waiting))
+        self.linger.tick(now_ns, len(self.waiting))
         if not self.waiting or self.held or now_ns < self.blocked_ns:
             return
         runs, self.waiting = self.waiting, []
@@ -112,11 +112,11 @@ class ReadPipeline:
         context = self.context
         request = context.request()
         self.round = ReadIndexRound(request, now_ns, context.wall_ms, runs)
-        self.log.asked[request] = self._answered
+        self.log.core_callbacks[request] = self._on_read_index
         context.metrics.read_rounds += 1
         self.log.core.read(now_ns, request)
 
-    def _answered(self, outcome: Outcome) -> None:
+    def _on_read_index(self, outcome: Outcome) -> None:
         """Handle the core's answer to the round in flight."""
         found, self.round = self.round, None
         assert found is not None
@@ -127,13 +127,13 @@ class ReadPipeline:
             return
         if self.context.spans.open:
             for trace in [run.trace for run in found.runs if run.connection.trace and run.trace]:
-                self.context.spans.note("read index", trace.mark, found.asked_ns, keyspace=self.log.name)
-        if self._has_room() and self._may_be_carried_out(outcome.index, found.asked_ms):
-            self._carry_out(found.runs)
+                self.context.spans.note("read index", trace.mark, found.started_ns, keyspace=self.log.name)
+        if self._has_budget() and self._is_readable(outcome.index, found.started_ms):
+            self._execute(found.runs)
         else:
-            self.at.append((outcome.index, found.asked_ms, found.runs))
+            self.awaiting_apply.append((outcome.index, found.started_ms, found.runs))
 
-    def _may_be_carried_out(self, index: int, asked_ms: int) -> bool:
+    def _is_readable(self, index: int, asked_ms: int) -> bool:
         """Return whether reads with this read index and expiry cutoff can run now.
 
         The index must be applied. The leader also waits until the log's clock has expired the keys that were
@@ -141,14 +141,14 @@ class ReadPipeline:
         """
         log = self.log
         machine = log.machine
-        if index > machine.applied or log.installing or log.sealed:
+        if index > machine.applied or log.installing or log.frozen:
             return False
-        if machine.stamp_ms >= asked_ms or not log.leads or self.disk.stuck:
+        if machine.stamp_ms >= asked_ms or not log.is_leader or self.disk.stuck:
             return True
         due = machine.next_expiry_ms()
         return due is None or due > asked_ms
 
-    def _has_room(self) -> bool:
+    def _has_budget(self) -> bool:
         """Return whether this turn's budget for read replies is not used up. If it is, schedule
         another turn.
         """
@@ -157,15 +157,15 @@ class ReadPipeline:
         self.context.stirred[self.log.key] = None
         return False
 
-    def _carry_out(self, runs: list[CommandGroup]) -> None:
+    def _execute(self, runs: list[CommandGroup]) -> None:
         machine = self.log.machine
-        if self.log.locking:
-            blocked = [run for run in runs if any(self.log.blocks(args) for args in run.commands)]
+        if self.log.has_locks:
+            blocked = [run for run in runs if any(self.log.is_blocked(args) for args in run.commands)]
             self.clients.put_back(blocked)
             runs = [run for run in runs if not run.done]
             if not runs:
                 return
-        self.gathering.answered(self.context.now_ns, runs[0].arrived_ns, len(runs), len(self.waiting))
+        self.linger.answered(self.context.now_ns, runs[0].arrived_ns, len(runs), len(self.waiting))
         for protocol in (2, 3):
             chosen = [run for run in runs if run.connection.protocol == protocol and run.route.kind == READ]
             if not chosen:
@@ -203,27 +203,27 @@ class ReadPipeline:
 
     def release(self) -> None:
         """Execute the reads whose index has been applied."""
-        at, self.at = self.at, []
+        at, self.awaiting_apply = self.awaiting_apply, []
         for index, asked_ms, runs in at:
-            if self._has_room() and self._may_be_carried_out(index, asked_ms):
-                self._carry_out(runs)
+            if self._has_budget() and self._is_readable(index, asked_ms):
+                self._execute(runs)
             else:
-                self.at.append((index, asked_ms, runs))
+                self.awaiting_apply.append((index, asked_ms, runs))
 
-    def recall(self) -> None:
+    def requeue_unsent(self) -> None:
         """Requeue all unanswered reads, because their keys may have a new owner."""
-        runs = [run for _, _, runs in self.at for run in runs]
+        runs = [run for _, _, runs in self.awaiting_apply for run in runs]
         if self.round is not None:
-            runs += self._give_up_round()
+            runs += self._abandon_round()
         runs += self.waiting
-        self.waiting, self.at = [], []
+        self.waiting, self.awaiting_apply = [], []
         self.clients.put_back(runs)
 
     def history_replaced(self) -> None:
         """Start over with the reads that wait for an index, because a snapshot has replaced the log's
         history.
         """
-        at, self.at = self.at, []
+        at, self.awaiting_apply = self.awaiting_apply, []
         self.waiting = [run for _, _, runs in at for run in runs] + self.waiting
 
     # -- timers
@@ -231,27 +231,27 @@ class ReadPipeline:
     def deadline_ns(self) -> int:
         """Return the time at which a round must be started or retried."""
         if self.round is not None:
-            return self.round.asked_ns + ASK_AGAIN_NS
+            return self.round.started_ns + ROUND_TIMEOUT_NS
         return max(self.blocked_ns, self.context.now_ns) if self.waiting and not self.held else NEVER
 
     def oldest_ns(self) -> int:
         """Return the arrival time of the oldest unanswered read, or `NEVER` if there is none."""
-        oldest = [runs[0].arrived_ns for _, _, runs in self.at]
+        oldest = [runs[0].arrived_ns for _, _, runs in self.awaiting_apply]
         if self.round is not None:
             oldest.append(self.round.runs[0].arrived_ns)
         if self.waiting:
             oldest.append(self.waiting[0].arrived_ns)
         return min(oldest, default=NEVER)
 
-    def ask_again(self, now_ns: int) -> None:
+    def retry_round(self, now_ns: int) -> None:
         """Abandon a round that has been unanswered for too long, and queue its reads for a new one."""
-        if self.round is not None and self.round.asked_ns <= now_ns - ASK_AGAIN_NS:
-            self.waiting = self._give_up_round() + self.waiting
+        if self.round is not None and self.round.started_ns <= now_ns - ROUND_TIMEOUT_NS:
+            self.waiting = self._abandon_round() + self.waiting
 
-    def _give_up_round(self) -> list[CommandGroup]:
+    def _abandon_round(self) -> list[CommandGroup]:
         found, self.round = self.round, None
         assert found is not None
-        del self.log.asked[found.request]
+        del self.log.core_callbacks[found.request]
         return found.runs
 
     def expire(self, limit_ns: int, refusal: bytes) -> None:
@@ -262,8 +262,10 @@ class ReadPipeline:
             return [run for run in runs if not run.done]
 
         self.waiting = fresh(self.waiting)
-        self.at = [(index, asked_ms, kept) for index, asked_ms, runs in self.at if (kept := fresh(runs))]
+        self.awaiting_apply = [
+            (index, asked_ms, kept) for index, asked_ms, runs in self.awaiting_apply if (kept := fresh(runs))
+        ]
         if self.round is not None:
             self.round.runs = fresh(self.round.runs)
             if not self.round.runs:
-                self._give_up_round()
+                self._abandon_round()

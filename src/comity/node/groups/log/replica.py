@@ -49,10 +49,10 @@ from comity.store.state_machine import StateMachine
 
 COMMAND_BYTES = 128
 """The cost of executing one command, in bytes of the per-turn apply budget."""
-LAGS_BYTES = 16 << 10
-SETTLE_NS = 100 * MILLISECOND_NS
+LAG_THRESHOLD_BYTES = 16 << 10
+UNDECIDED_CHECK_NS = 100 * MILLISECOND_NS
 """The interval between the leader's checks for undecided cross-shard transactions."""
-PUT_OFF_TURNS = 2
+MAX_DEFERRED_TURNS = 2
 """The maximum number of consecutive turns in which applying is deferred."""
 
 
@@ -81,25 +81,25 @@ class LogReplica(LogReplicaBase):
         self.core = core
         self.machine = machine
         self.entries = EntryTracer(self)
-        self.followed = self.entries.followed
+        self.traced_entries = self.entries.traced
         self.writes = WritePipeline(self, clients, self.entries, self.combines_batches)
         self.reads = ReadPipeline(self, clients, jobs.disk)
         self.clients = clients
         self.eviction = Eviction(self)
         self.committed: deque[Committed] = deque()
         self.committed_bytes = 0
-        self._turns_put_off = 0
-        self._rests = False
-        self._settled_ns = 0
+        self._deferred_turns = 0
+        self._throttled = False
+        self._undecided_checked_ns = 0
         self._faults = 0
 
     # -- commands
 
     @property
-    def locking(self) -> bool:  # type: ignore[override]
+    def has_locks(self) -> bool:  # type: ignore[override]
         return bool(self.machine.context.txns)
 
-    def blocks(self, args: list[bytes]) -> bool:
+    def is_blocked(self, args: list[bytes]) -> bool:
         return is_blocked(self.machine.context.txns, args)
 
     def take(self, run: CommandGroup) -> None:
@@ -110,13 +110,13 @@ class LogReplica(LogReplicaBase):
         if not carrier.held:  # Otherwise the event that they wait for schedules a turn.
             self.context.stirred[self.key] = None
 
-    def joins(self, connection: Connection, kind: int) -> bool:
+    def can_pipeline(self, connection: Connection, kind: int) -> bool:
         """Allow writes to follow writes, and reads to follow reads whose ReadIndex round has not started."""
         if kind == READ:
             return connection.reading is not None
-        return connection.mode == LOG and not self.writes.recalled
+        return connection.mode == LOG and not self.writes.draining
 
-    def refusal(self) -> bytes | None:
+    def rejection(self) -> bytes | None:
         """Reject commands if this node is not a member of the group, or if its queues are full."""
         node, members = self.context.node, self.core.members
         if not members.votes(node) and node not in members.learners:
@@ -134,36 +134,36 @@ class LogReplica(LogReplicaBase):
         return None
 
     @property
-    def sealed(self) -> bool:
+    def frozen(self) -> bool:
         """Whether the log was frozen for a migration by a catalogue version that this node has not seen."""
         return self.machine.frozen_version > self.context.version
 
-    def watch(self, serves: bool) -> None:
+    def set_notifications(self, serves: bool) -> None:
         self.machine.watch(self.context.changes if serves else UNWATCHED)
 
-    def recall(self) -> None:
-        self.writes.recall()
-        self.reads.recall()
+    def requeue_unsent(self) -> None:
+        self.writes.requeue_unsent()
+        self.reads.requeue_unsent()
         self.context.stirred[self.key] = None
 
-    def overfull(self) -> bytes | None:
-        return self.eviction.refusal()
+    def oom_rejection(self) -> bytes | None:
+        return self.eviction.rejection()
 
     def size(self) -> int:
         return self.eviction.size
 
-    def weight(self, key: bytes) -> int:
+    def key_size(self, key: bytes) -> int:
         """Return the size of a key as MEMORY USAGE reports it, or 0 if the key does not exist."""
         (told,) = self.machine.read([[b"MEMORY", b"USAGE", key]], 2)
         return int(told[1:-2]) if told[:1] == b":" else 0
 
-    def seen_by(self, connection: Connection) -> None:
+    def advance_session(self, connection: Connection) -> None:
         seen = connection.tokens.get(self.number, b"")
         connection.tokens[self.number] = max(seen, self.machine.applied.to_bytes(8, "big"))
 
     # -- the event loop
 
-    def push(self, now_ns: int) -> None:
+    def send_pending(self, now_ns: int) -> None:
         """Handle a change of leader, evict if necessary, and send the pending batches and ReadIndex
         request.
         """
@@ -171,9 +171,9 @@ class LogReplica(LogReplicaBase):
         if leader != self.leader:
             self._leader_changed(leader)
         if self.eviction.budget is not None and leader == self.context.node:
-            self.eviction.consider()
+            self.eviction.tick()
         self.writes.push(now_ns, leader)
-        self.reads.ask(now_ns)
+        self.reads.start_round(now_ns)
 
     def _leader_changed(self, leader: int) -> None:
         if leader:
@@ -194,18 +194,18 @@ class LogReplica(LogReplicaBase):
         self.committed.extend(entries)
         for entry in entries:
             self.committed_bytes += len(entry.payload)
-        if self.followed:
+        if self.traced_entries:
             self.entries.committed(entries[-1].index)
 
     @property
     def lags(self) -> bool:  # type: ignore[override]
-        return self.installing or self.committed_bytes > LAGS_BYTES
+        return self.installing or self.committed_bytes > LAG_THRESHOLD_BYTES
 
-    def put_off(self) -> bool:
+    def defer_apply(self) -> bool:
         """Defer applying a large backlog, but for at most `MAX_DEFERRED_TURNS` turns in a row."""
-        if self.committed_bytes < self.bounds.apply_later_bytes or self._turns_put_off >= PUT_OFF_TURNS:
+        if self.committed_bytes < self.bounds.apply_later_bytes or self._deferred_turns >= MAX_DEFERRED_TURNS:
             return False
-        self._turns_put_off += 1
+        self._deferred_turns += 1
         return True
 
     def apply(self, now_ns: int, most: int) -> bool:
@@ -214,16 +214,16 @@ class LogReplica(LogReplicaBase):
         Return whether more can be applied without waiting for a flush. A replica that no client uses yet
         applies in the background, at a throttled rate.
         """
-        self._rests = False
-        if self.installing or not (self.committed or self.reads.at):
+        self._throttled = False
+        if self.installing or not (self.committed or self.reads.awaiting_apply):
             return False
-        unneeded = self.arriving and self.oldest_ns() == NEVER
-        self._rests = unneeded and not self.context.leisure.take(now_ns)
-        if self._rests:
+        unneeded = self.is_standby and self.oldest_ns() == NEVER
+        self._throttled = unneeded and not self.context.leisure.take(now_ns)
+        if self._throttled:
             return False
         machine = self.machine
         jobs = self.jobs
-        self._turns_put_off = 0
+        self._deferred_turns = 0
         changes, tails = machine.changes, self.context.tails
         size = 0
         while self.committed and size < most and not jobs.full:
@@ -233,7 +233,7 @@ class LogReplica(LogReplicaBase):
             if tails.wanted:
                 tails.keep(self.number, machine.applied_term, entry)
             if entry.kind == EntryKind.COMMAND:
-                self.carry_out(entry)
+                self.apply_entry(entry)
                 if changes.enabled:
                     changes.publish()
                 size += machine.generated_bytes + machine.visited_bytes + COMMAND_BYTES * machine.executed
@@ -245,12 +245,12 @@ class LogReplica(LogReplicaBase):
             else:
                 machine.advance(entry.index, entry.term)
                 jobs.applied(0)
-        if self.followed:
+        if self.traced_entries:
             self.entries.applied(machine.applied)
         if machine.faults > self._faults:
             self._faults = machine.faults
             self.context.note("command failed", group=self.name, fault=machine.fault)
-        if self.reads.at:
+        if self.reads.awaiting_apply:
             self.reads.release()
         ledger = machine.context.txns
         if ledger.released:
@@ -260,7 +260,7 @@ class LogReplica(LogReplicaBase):
             self.clients.held.release()
         return bool(self.committed) and not jobs.full
 
-    def carry_out(self, entry: Committed) -> None:
+    def apply_entry(self, entry: Committed) -> None:
         """Apply an entry that contains batches, and answer this node's commands in it."""
         for answer in self.machine.apply(entry.index, entry.term, entry.payload):
             self.writes.answer(answer.sequence, answer.replies)
@@ -269,10 +269,10 @@ class LogReplica(LogReplicaBase):
         """Queue a storage job that reads or stages a snapshot chunk."""
         self.jobs.snapshot(self, request)
 
-    def journaled(self, records: Sequence[Record]) -> None:
+    def on_wal_write(self, records: Sequence[Record]) -> None:
         self.entries.written(records)
 
-    def installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
+    def on_snapshot_installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
         """Resume after a snapshot has replaced the state. The replies to the batches in it are lost."""
         self.installing = False
         kept = () if replaces else (entry for entry in self.committed if entry.index > index)
@@ -288,22 +288,22 @@ class LogReplica(LogReplicaBase):
         self.context.tails.drop(self.number)
         self.context.changes.invalidate_all()
         self.peers.members_changed()
-        if self.reads.at:
+        if self.reads.awaiting_apply:
             self.reads.release()
 
     # -- timers
 
     def deadline_ns(self) -> int:
         writes, reads = self.writes, self.reads
-        deadline = min(self.core.deadline_ns, writes.gathering.until_ns, reads.gathering.until_ns)
-        if self._rests:
+        deadline = min(self.core.deadline_ns, writes.linger.until_ns, reads.linger.until_ns)
+        if self._throttled:
             deadline = min(deadline, self.context.leisure.until_ns)
         if writes.pending or writes.waiting or reads.any:
             oldest_ns = self.oldest_ns() + self.bounds.request_deadline_ns
             deadline = min(deadline, oldest_ns, reads.deadline_ns(), writes.deadline_ns())
         if self.leader == self.context.node:
             if self.machine.context.txns.has_pending:
-                deadline = min(deadline, self._settled_ns + SETTLE_NS)
+                deadline = min(deadline, self._undecided_checked_ns + UNDECIDED_CHECK_NS)
             due = self.machine.next_expiry_ms()
             if due is not None and writes.tick_index <= self.machine.applied:
                 wait_ns = max(due - self.context.wall_ms, 1) * MILLISECOND_NS
@@ -317,17 +317,17 @@ class LogReplica(LogReplicaBase):
         """Run the core's timer, look for undecided transactions, retry reads and time out requests."""
         if self.core.deadline_ns <= now_ns:
             self.core.wake(now_ns)
-        if now_ns >= self._settled_ns + SETTLE_NS:
-            self._settled_ns = now_ns
+        if now_ns >= self._undecided_checked_ns + UNDECIDED_CHECK_NS:
+            self._undecided_checked_ns = now_ns
             if self.leader == self.context.node and self.machine.context.txns.has_pending:
                 self.context.undecided[self.number] = None
                 self.context.timers.invalidate(TimerId.TRANSACTIONS)
-        self.reads.ask_again(now_ns)
+        self.reads.retry_round(now_ns)
         limit_ns = now_ns - self.bounds.request_deadline_ns
         if self.oldest_ns() <= limit_ns:
             self._expire(limit_ns)
 
-    def give_up(self) -> None:
+    def fail_pending(self) -> None:
         self._expire(self.context.now_ns)
 
     def _expire(self, limit_ns: int) -> None:
@@ -351,30 +351,30 @@ class LogReplica(LogReplicaBase):
         self.context.stirred[self.key] = None
         return True
 
-    def link_up(self, peer: int) -> None:
+    def on_link_up(self, peer: int) -> None:
         """Resend the batches in flight if the connection to the leader was re-established."""
         if peer == self.leader:
-            self.writes.send_again()
+            self.writes.resend_all()
             self.context.stirred[self.key] = None
 
     def administer(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
 
         def told(outcome: Outcome) -> None:
-            self.administering -= 1
+            self.admin_operations -= 1
             done(outcome)
 
-        self.administering += 1
+        self.admin_operations += 1
         request = self.context.request()
-        self.asked[request] = told
+        self.core_callbacks[request] = told
         self.core.administer(self.context.now_ns, request, operation)
         self.context.stirred[self.key] = None
 
-    def hand_over(self) -> None:
-        if self.leads and self.can_hand_over:
+    def transfer_leadership(self) -> None:
+        if self.is_leader and self.can_transfer_leadership:
             self.administer(TransferLeadership(), _ignore)
 
     @property
-    def follows(self) -> bool:
+    def is_replicating(self) -> bool:
         """Whether this node is still a voter or a learner of the group."""
         return self.context.node in self.core.members.everyone()
 
@@ -394,7 +394,7 @@ class LogReplica(LogReplicaBase):
         """Return the core's hard state and compaction point as WAL records."""
         return self.core.checkpoint()
 
-    def copied(self, most_bytes: int) -> Sequence[Record]:
+    def retained_records(self, most_bytes: int) -> Sequence[Record]:
         """Return the core's log entries, unless they are too large or a snapshot is about to replace them."""
         entries = self.core.entries  # A core that predates this method may keep its log under the name.
         return entries(most_bytes) if callable(entries) and not self.installing else ()
@@ -402,7 +402,7 @@ class LogReplica(LogReplicaBase):
     # -- introspection
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.core.leader == self.context.node
 
     @property
@@ -424,7 +424,7 @@ class LogReplica(LogReplicaBase):
 
     @property
     def view(self) -> View | None:
-        return getattr(self.core, "current", None) if self.viewed else None
+        return getattr(self.core, "current", None) if self.uses_views else None
 
     def count_keys(self, most: int = MAX_EXACT_COUNT) -> tuple[int | None, bool]:
         return self.machine.stats()["keys"], True

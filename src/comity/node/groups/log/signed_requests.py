@@ -22,7 +22,7 @@ from comity.store.batches import Batch
 
 KEPT_BYTES, ANSWER_BYTES = 64 << 20, 1024
 """The size limit of the reply cache, and the overhead that is counted for each entry."""
-MOST_UNCHECKED = 4 * BLOCK_REQUESTS
+MAX_UNVERIFIED = 4 * BLOCK_REQUESTS
 FORGED = b"-NOPERM this order is not signed by a client of the charter in force: see comity charter show\r\n"
 
 
@@ -56,7 +56,7 @@ class SignedRequests:
     def take(self, run: CommandGroup, request: Request) -> None:
         """Queue a client's signed request for verification, or reject it if the queue is full."""
         size = sum([len(each.payload) for _, each in self.unchecked])
-        if len(self.unchecked) >= MOST_UNCHECKED or size > KEPT_BYTES:
+        if len(self.unchecked) >= MAX_UNVERIFIED or size > KEPT_BYTES:
             self.clients.deliver_error([run], OVERLOADED)
             return
         self.unchecked.append((run, request))

@@ -12,7 +12,7 @@ from comity.node.runtime.messages import Traced
 from comity.node.runtime.spans import ActiveSpan, SpanContext, read_mark
 from comity.replica import Record
 
-MOST = 100
+MAX_TRACED_ENTRIES = 100
 """The maximum number of entries that one log traces at a time."""
 
 
@@ -30,14 +30,14 @@ class EntryTracer:
     def __init__(self, log: LogReplicaBase) -> None:
         self.log = log
         self.spans = log.context.spans
-        self.followed: dict[int, Entry] = {}
+        self.traced: dict[int, Entry] = {}
         """The traced entries, by log index."""
 
     def begin(self, index: int, requests: Sequence[SpanContext]) -> None:
         """Start the span of an entry that this node proposed, and tell the other replicas to trace it too."""
         context, log = self.log.context, self.log
         step = self.spans.join("entry", requests, keyspace=log.name, index=index)
-        self._follow(index, Entry(step.mark, step))
+        self._track(index, Entry(step.mark, step))
         self.spans.write(step.mark, log.name)
         told = messages.encode(Traced(index, step.mark.write()))
         members = log.core.members
@@ -50,25 +50,25 @@ class EntryTracer:
         traced = messages.decode(Traced, body)
         found = read_mark(traced.mark)
         if found is not None and traced.index > self.log.machine.applied:
-            self._follow(traced.index, Entry(found[0]))
+            self._track(traced.index, Entry(found[0]))
 
-    def _follow(self, index: int, entry: Entry) -> None:
-        self.followed[index] = entry
-        if len(self.followed) > MOST:
-            oldest = self.followed.pop(next(iter(self.followed)))
+    def _track(self, index: int, entry: Entry) -> None:
+        self.traced[index] = entry
+        if len(self.traced) > MAX_TRACED_ENTRIES:
+            oldest = self.traced.pop(next(iter(self.traced)))
             if oldest.own is not None:
                 self.spans.end(oldest.own)
 
     def written(self, records: Sequence[Record]) -> None:
         """Start a WAL write span for each traced entry among the records that another node proposed."""
         for record in records:
-            entry = self.followed.get(record.index)
+            entry = self.traced.get(record.index)
             if entry is not None and entry.own is None:
                 self.spans.write(entry.mark, self.log.name)
 
     def committed(self, index: int) -> None:
         """Record the commit time of the entries up to `index`."""
-        for number, entry in self.followed.items():
+        for number, entry in self.traced.items():
             if number <= index and not entry.committed_ns:
                 entry.committed_ns = self.log.context.now_ns
                 if entry.own is not None:
@@ -76,7 +76,7 @@ class EntryTracer:
 
     def applied(self, index: int) -> None:
         """Record the apply span of the entries up to `index`, and stop tracing them."""
-        for number in [number for number in self.followed if number <= index]:
-            entry = self.followed.pop(number)
+        for number in [number for number in self.traced if number <= index]:
+            entry = self.traced.pop(number)
             began_ns = entry.committed_ns or self.log.context.now_ns
             self.spans.note("apply", entry.mark, began_ns, keyspace=self.log.name)

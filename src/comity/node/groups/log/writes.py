@@ -14,7 +14,7 @@ import msgspec
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import CommandGroup
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import PAST
+from comity.node.groups.base import STALE
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.tracing import EntryTracer
@@ -66,7 +66,7 @@ class InflightBatch(msgspec.Struct, eq=False):
     payload: bytes
     sent: bool = False
     """Whether the batch has been proposed or forwarded to the current leader."""
-    exposed: bool = False
+    maybe_logged: bool = False
     """Whether the batch may be in some replica's log, so that a timeout leaves its outcome unknown."""
     refused: bool = False
     """Whether the local core rejected the last proposal that contained the batch."""
@@ -100,7 +100,7 @@ class WritePipeline:
         self.clients = clients
         self.builders = {2: BatchBuilder(2), 3: BatchBuilder(3)}
         """The open batch for each RESP version. All replies to one batch use the same version."""
-        self.sealed: deque[BatchBuilder] = deque()
+        self.closed: deque[BatchBuilder] = deque()
         """The closed batches that have no sequence number yet, oldest first."""
         self.waiting = 0
         """The number of commands in the open and the closed batches."""
@@ -115,11 +115,11 @@ class WritePipeline:
         """See `Batch.refusals`."""
         self.resend_ns = NEVER
         self.resend_wait_ns = self.bounds.resend_ns
-        self.recalled = False
+        self.draining = False
         """Whether batches from before a possible change of key ownership are still in flight. New commands
         must not be pipelined behind them.
         """
-        self.gathering = BatchLinger()
+        self.linger = BatchLinger()
         self.tick_index = 0
         """The index of the last entry accepted from this leader. No entry is proposed just to advance the
         log's clock until this one is applied.
@@ -135,24 +135,24 @@ class WritePipeline:
         bounds = self.bounds
         builder = self.builders[connection.protocol]
         if builder.size + run.size > bounds.batch_bytes:
-            builder = self._spread(run, builder)
+            builder = self._split(run, builder)
         else:
             builder.commands += run.commands
             builder.runs.append(run)
             builder.size += run.size
         if len(builder.commands) >= bounds.batch_commands or builder.size >= bounds.batch_bytes:
-            self.seal(builder)
+            self.close_batch(builder)
         if self.waiting >= bounds.commands_waiting:
-            self.log.moment = PAST  # Make admission notice that the queue is full.
+            self.log.admission_epoch = STALE  # Make admission notice that the queue is full.
 
-    def _spread(self, run: CommandGroup, builder: BatchBuilder) -> BatchBuilder:
+    def _split(self, run: CommandGroup, builder: BatchBuilder) -> BatchBuilder:
         """Split a large command group over as many batches as it needs, and return the last, open one."""
         connection = run.connection
         part: CommandGroup | None = None
         for command in run.commands:
             size = sum(map(len, command))
             if builder.commands and builder.size + size > self.bounds.batch_bytes:
-                self.seal(builder)
+                self.close_batch(builder)
                 builder, part = self.builders[connection.protocol], None
             if part is None:
                 part = msgspec.structs.replace(run, commands=[], count=0)
@@ -163,18 +163,18 @@ class WritePipeline:
             builder.size += size
         return builder
 
-    def seal(self, builder: BatchBuilder) -> None:
+    def close_batch(self, builder: BatchBuilder) -> None:
         """Close a batch that has commands, and open a new one for its RESP version."""
         if builder.commands:
-            self.sealed.append(builder)
+            self.closed.append(builder)
             self.builders[builder.protocol] = BatchBuilder(builder.protocol)
-            self.log.moment = PAST
+            self.log.admission_epoch = STALE
 
     @property
     def waiting_bytes(self) -> int:
         """The size of the commands whose batches have no sequence number yet."""
         gathered = self.builders[2].size + self.builders[3].size
-        return gathered + sum([builder.size for builder in self.sealed]) if self.sealed else gathered
+        return gathered + sum([builder.size for builder in self.closed]) if self.closed else gathered
 
     def expiry_due(self) -> bool:
         """Return whether this node leads, and a key has expired by the wall clock but not by the
@@ -191,8 +191,8 @@ class WritePipeline:
         """Close the batches that are ready. Propose them if this node leads, else forward them to
         the leader.
         """
-        self.gathering.consider(now_ns, self.waiting)
-        if self.pending or self.sealed or self.waiting:
+        self.linger.tick(now_ns, self.waiting)
+        if self.pending or self.closed or self.waiting:
             self._close_batches(leader)
         if leader == self.context.node and self.context.barred is not None:
             self.context.barred[self.log.key] = None
@@ -206,9 +206,9 @@ class WritePipeline:
         self.tick_index = 0  # That entry may have been lost with the leader.
         self.resend_wait_ns = self.bounds.resend_ns
         self.resend_ns = NEVER
-        self.send_again()
+        self.resend_all()
 
-    def send_again(self) -> None:
+    def resend_all(self) -> None:
         """Mark all batches in flight as unsent, because earlier messages may have been lost."""
         for pending in self.pending.values():
             pending.sent = False
@@ -219,26 +219,26 @@ class WritePipeline:
 
         It waits only while it is small, and either another batch is in flight or the linger time is running.
         """
-        if self.sealed or self.waiting >= self.bounds.batch_ahead_commands:
+        if self.closed or self.waiting >= self.bounds.batch_ahead_commands:
             return False
         for pending in self.pending.values():
             if pending.awaited:
                 return True
-        return self.gathering.holds(self.waiting)
+        return self.linger.is_lingering(self.waiting)
 
     def _close_batches(self, leader: int) -> None:
         limit = self.bounds.batches_in_flight
         while len(self.pending) < limit:
-            if not self.sealed:
+            if not self.closed:
                 if self.held:
                     return
                 for builder in self.builders.values():
-                    self.seal(builder)
-                if not self.sealed:
+                    self.close_batch(builder)
+                if not self.closed:
                     return
             if not leader:
                 return
-            builder = self.sealed.popleft()
+            builder = self.closed.popleft()
             builder.version = self.context.version
             self.waiting -= len(builder.commands)
             self.sequence += 1
@@ -320,7 +320,7 @@ class WritePipeline:
         """Propose the batches as one log entry."""
         stamp = self.context.wall_ms  # The state machine ignores a stamp that is behind the log's time.
         request = self.context.request()
-        self.log.asked[request] = partial(self._proposed, own, origins)
+        self.log.core_callbacks[request] = partial(self._proposed, own, origins)
         self.log.core.propose(now_ns, request, encode_proposal(stamp, batches, self.context.format))
 
     def _forward(self, leader: int, now_ns: int) -> None:
@@ -335,7 +335,7 @@ class WritePipeline:
         if not unsent:
             return
         for pending in unsent:
-            pending.sent = pending.exposed = True
+            pending.sent = pending.maybe_logged = True
             trace = pending.trace.mark.write() if pending.trace is not None else ""
             forward = messages.encode(messages.Forward([pending.payload], trace))
             self.context.send(leader, self.log.number, messages.KIND_FORWARD, forward)
@@ -383,7 +383,7 @@ class WritePipeline:
             self.resend_ns = min(self.resend_ns, self.context.now_ns + 5 * MILLISECOND_NS)
             return
         for pending in own:
-            pending.exposed = True
+            pending.maybe_logged = True
             if pending.refused:
                 pending.refused = False
                 self.context.stirred[self.log.key] = None  # The batches behind it may be proposed now.
@@ -408,7 +408,7 @@ class WritePipeline:
         if pending is None:
             return
         self.answered = max(self.answered, sequence)
-        self.recalled = self.recalled and bool(self.pending)
+        self.draining = self.draining and bool(self.pending)
         self.resend_wait_ns = self.bounds.resend_ns
         self.resend_ns = self.context.now_ns + self.resend_wait_ns if self.pending else NEVER
         runs = pending.builder.runs
@@ -416,14 +416,14 @@ class WritePipeline:
         if pending.trace is None and now_ns - runs[0].arrived_ns >= self.clients.onlookers.least_ns:
             self.clients.traced.slow(runs[0])
             self._trace(pending)
-        self.gathering.answered(now_ns, runs[0].arrived_ns, count, self.waiting)
+        self.linger.answered(now_ns, runs[0].arrived_ns, count, self.waiting)
         if self.waiting and not self.held:
             self.context.stirred[self.log.key] = None
         if pending.trace is not None:
             self.context.spans.end(pending.trace)
         if replies is LOCKED:
             self.refusals = self.log.machine.refusals(self.context.node)
-            self.recall()  # Requeue the later commands too, to preserve their order.
+            self.requeue_unsent()  # Requeue the later commands too, to preserve their order.
         if replies is FROZEN or replies is LOCKED:
             self.clients.put_back(runs, first=True)
         elif replies is None or len(replies) != len(pending.builder.commands):
@@ -431,14 +431,14 @@ class WritePipeline:
         else:
             self.clients.deliver(runs, replies)
 
-    def recall(self) -> None:
+    def requeue_unsent(self) -> None:
         """Requeue the commands whose batches have no sequence number yet."""
-        builders = (*self.sealed, *self.builders.values())
+        builders = (*self.closed, *self.builders.values())
         runs = [run for builder in builders for run in builder.runs]
-        self.sealed.clear()
+        self.closed.clear()
         self.builders = {protocol: BatchBuilder(protocol) for protocol in self.builders}
         self.waiting = 0
-        self.recalled = bool(self.pending)
+        self.draining = bool(self.pending)
         self.clients.put_back(runs)
 
     def installed(self, last: int, replaces: bool) -> None:
@@ -450,7 +450,7 @@ class WritePipeline:
         if replaces:
             # The next batch cannot follow one that was applied only in the discarded history.
             self.answered = last
-            self._renumber()
+            self._relink()
 
     # -- timers
 
@@ -462,7 +462,7 @@ class WritePipeline:
                 if not run.done:
                     oldest = min(oldest, run.arrived_ns)
                     break
-        for builder in (*self.sealed, *self.builders.values()):
+        for builder in (*self.closed, *self.builders.values()):
             if builder.runs:
                 oldest = min(oldest, builder.runs[0].arrived_ns)
         return oldest
@@ -488,7 +488,7 @@ class WritePipeline:
         reduced = False
         for pending in self.pending.values():
             builder = pending.builder
-            if pending.exposed or pending.sent:
+            if pending.maybe_logged or pending.sent:
                 late = [run for run in builder.runs if run.arrived_ns <= limit and not run.done]
                 self.clients.deliver_error(late, INDETERMINATE)
             else:
@@ -503,10 +503,10 @@ class WritePipeline:
             if pending.trace is not None:
                 self.context.spans.end(pending.trace, "timed out")
         if abandoned or reduced:
-            self._renumber()
+            self._relink()
         self._expire_waiting(limit)
 
-    def _renumber(self) -> None:
+    def _relink(self) -> None:
         """Re-encode the batches in flight, so that none names an abandoned batch as its predecessor."""
         after = self.answered
         self.resend_wait_ns = self.bounds.resend_ns
@@ -516,16 +516,16 @@ class WritePipeline:
             after = pending.sequence
 
     def _expire_waiting(self, limit: int) -> None:
-        for builder in (*self.sealed, *self.builders.values()):
+        for builder in (*self.closed, *self.builders.values()):
             late = builder.remove_late(limit)
             self.waiting -= sum(run.count for run in late)
             self.clients.deliver_error(late, NO_QUORUM)
-        self.sealed = deque(builder for builder in self.sealed if builder.commands)
+        self.closed = deque(builder for builder in self.closed if builder.commands)
 
     def check(self) -> None:
         """Check the invariants of the batch queues."""
         assert len(self.pending) <= self.bounds.batches_in_flight, "more batches in flight than allowed"
         assert list(self.pending) == sorted(self.pending), "pending batches are out of order"
-        assert self.waiting == sum(len(b.commands) for b in (*self.sealed, *self.builders.values())), (
+        assert self.waiting == sum(len(b.commands) for b in (*self.closed, *self.builders.values())), (
             f"waiting counts {self.waiting} commands"
         )
