@@ -63,15 +63,15 @@ class CatchUp:
 
         If the peer was removed from the group (`gone`), it gets no decisions after its removal.
         """
-        ledger, send = self.block_store, self.effects().send
+        block_store, send = self.block_store, self.effects().send
         last, then_ns = self._sent.get(peer, (-1, 0))
         if height <= last and now_ns - then_ns < self.options.retry_ns // 2:
             return
         room, last = self.options.chunk_bytes, height
-        if height > ledger.base.height:
-            for last in range(height, min(height + MAX_DECISIONS_PER_BATCH, ledger.last + 1)):
-                decision = ledger.at(last)
-                before = ledger.at(last - 1) if last - 1 > ledger.base.height else ledger.base
+        if height > block_store.base.height:
+            for last in range(height, min(height + MAX_DECISIONS_PER_BATCH, block_store.last + 1)):
+                decision = block_store.at(last)
+                before = block_store.at(last - 1) if last - 1 > block_store.base.height else block_store.base
                 if gone and peer not in before.charter.replicas:
                     return
                 send.append(Send(peer, decision.certificate))

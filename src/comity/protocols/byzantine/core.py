@@ -527,13 +527,15 @@ class ByzantineCore(Core):
 
     def check(self) -> None:
         """Raise `InvariantBroken` if the height, the block store and the applied index are inconsistent."""
-        height, ledger = self.height, self.block_store
-        if not height.number - 1 == ledger.last == ledger.base.height + len(ledger.decisions):
+        height, block_store = self.height, self.block_store
+        if not height.number - 1 == block_store.last == block_store.base.height + len(block_store.decisions):
             raise InvariantBroken(
-                f"height {height.number} is being decided, but the block store ends at {ledger.last}"
+                f"height {height.number} is being decided, but the block store ends at {block_store.last}"
             )
-        if self.delivered < ledger.base.height:
-            raise InvariantBroken(f"decisions up to {ledger.base.height} are gone, {self.delivered} applied")
+        if self.delivered < block_store.base.height:
+            raise InvariantBroken(
+                f"decisions up to {block_store.base.height} are gone, {self.delivered} applied"
+            )
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's status, including equivocation proofs that anyone can verify."""

@@ -73,55 +73,59 @@ class StateTransferServer:
 
     def on_request(self, now_ns: int, peer: NodeId, message: SnapshotWanted) -> None:
         """Register a peer's snapshot request, or send it the offer if its checkpoint is ready."""
-        loan = self.transfers.get(peer)
-        if loan is None or (loan.wanted.attempt != message.attempt and self._is_over(now_ns, loan)):
+        transfer = self.transfers.get(peer)
+        if transfer is None or (
+            transfer.wanted.attempt != message.attempt and self._is_over(now_ns, transfer)
+        ):
             self.transfers[peer] = PeerTransfer(message, now_ns, now_ns)
             return
-        loan.last_contact_ns = now_ns
-        if loan.checkpoint is not None and loan.checkpoint.offer is not None:
-            self.effects().send_durable.append(Send(peer, loan.checkpoint.offer))
+        transfer.last_contact_ns = now_ns
+        if transfer.checkpoint is not None and transfer.checkpoint.offer is not None:
+            self.effects().send_durable.append(Send(peer, transfer.checkpoint.offer))
 
-    def _is_over(self, now_ns: int, loan: PeerTransfer) -> bool:
-        taken = loan.checkpoint
+    def _is_over(self, now_ns: int, transfer: PeerTransfer) -> bool:
+        taken = transfer.checkpoint
         if taken is None:
             return True
         least_ns = max(
             MIN_CHECKPOINT_INTERVAL * self.options.retry_ns, CHECKPOINT_COOLDOWN_FACTOR * taken.took_ns
         )
-        return taken.offer is not None and not loan.reading and now_ns - loan.began_ns >= least_ns
+        return taken.offer is not None and not transfer.reading and now_ns - transfer.began_ns >= least_ns
 
     def on_applied(self, now_ns: int, height: int, charter: Charter, *, idle: bool) -> None:
         """Take a checkpoint at the just-applied `height` if a waiting request's stride matches, or
         if `idle`.
         """
-        for loan in self.transfers.values():
-            if loan.checkpoint is None and (idle or not height % loan.wanted.stride):
+        for transfer in self.transfers.values():
+            if transfer.checkpoint is None and (idle or not height % transfer.wanted.stride):
                 if height not in self.checkpoints:
                     self.checkpoints[height] = Checkpoint(height, charter, now_ns)
                     self.opening = height
                     self.effects().snapshot.append(SnapshotRead(SELF, height, b""))
-                loan.checkpoint = self.checkpoints[height]
+                transfer.checkpoint = self.checkpoints[height]
 
     def fetch(self, now_ns: int, peer: NodeId, message: SnapshotFetch) -> None:
         """Read the requested chunk for `peer`, unless a read for it is already in progress."""
-        loan, taken = self.transfers.get(peer), self.checkpoints.get(message.height)
-        if loan and taken and not loan.reading and message.number < len(taken.cursors):
-            loan.last_contact_ns, loan.reading, loan.checkpoint = now_ns, True, taken
+        transfer, taken = self.transfers.get(peer), self.checkpoints.get(message.height)
+        if transfer and taken and not transfer.reading and message.number < len(taken.cursors):
+            transfer.last_contact_ns, transfer.reading, transfer.checkpoint = now_ns, True, taken
             self.effects().snapshot.append(SnapshotRead(peer, taken.height, taken.cursors[message.number]))
 
     def on_chunk_read(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
         """Send a chunk that the host has read, or hash it for the checkpoint's offer."""
         if (request.peer, request.snapshot) == (SELF, self.opening):
             self.opening = 0
-        if loan := self.transfers.get(request.peer):
-            loan.reading = False
+        if transfer := self.transfers.get(request.peer):
+            transfer.reading = False
         taken = self.checkpoints.get(request.snapshot)
         if taken is None:
             return
         if chunk is None:
             del self.checkpoints[taken.height]
             self.transfers = {
-                peer: loan for peer, loan in self.transfers.items() if loan.checkpoint is not taken
+                peer: transfer
+                for peer, transfer in self.transfers.items()
+                if transfer.checkpoint is not taken
             }
             return
         piece = SnapshotPiece(chunk.cursor, chunk.next_cursor, chunk.data)
@@ -144,11 +148,11 @@ class StateTransferServer:
         """Discard inactive transfers, and the finished checkpoints that no transfer uses."""
         since_ns = now_ns - CHECKPOINT_LIFETIME * self.options.retry_ns
         self.transfers = {
-            peer: loan for peer, loan in self.transfers.items() if loan.last_contact_ns > since_ns
+            peer: transfer for peer, transfer in self.transfers.items() if transfer.last_contact_ns > since_ns
         }
-        lent = [loan.checkpoint for loan in self.transfers.values()]
+        in_use = [transfer.checkpoint for transfer in self.transfers.values()]
         self.checkpoints = {
-            at: each for at, each in self.checkpoints.items() if each in lent or not each.offer
+            at: each for at, each in self.checkpoints.items() if each in in_use or not each.offer
         }
 
 

@@ -451,24 +451,24 @@ class ChainCore(LoggedCore):
 
     def send_query(self, now_ns: int) -> None:
         """Send one version query for all waiting reads, unless one is already in flight."""
-        questions = self.queries
+        queries = self.queries
         if (
-            questions.waiting
-            and not questions.inflight
+            queries.waiting
+            and not queries.inflight
             and (not self.chain.position.is_tail or self.knows_commit())
         ):
-            questions.start_query(now_ns, everyone=not self.has_lease(now_ns))
+            queries.start_query(now_ns, everyone=not self.has_lease(now_ns))
             self.complete_reads(now_ns)
 
     def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
         """Record a peer's confirmation of the epoch. The tail's reply also carries the commit index."""
-        questions = self.queries
-        if not questions.inflight or message.number != questions.number or sender not in questions.answers:
+        queries = self.queries
+        if not queries.inflight or message.number != queries.number or sender not in queries.answers:
             return
         if not set(message.counted) <= set(self.chain.view.joining):
             self.drop(sender, message, "counts who does not join")
             return
-        questions.on_reply(sender, message)
+        queries.on_reply(sender, message)
         if sender == self.chain.position.tail:
             self.learn_commit(message.index)
         self.complete_reads(now_ns)
@@ -576,7 +576,7 @@ class ChainCore(LoggedCore):
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's role, view, log positions and read counters for status reports."""
-        chain, log, questions = self.chain, self.log, self.queries
+        chain, log, queries = self.chain, self.log, self.queries
         return {
             "role": chain.position.role.name.lower(),
             "term": chain.epoch,
@@ -587,9 +587,9 @@ class ChainCore(LoggedCore):
             "caught_up": list(self.reported),
             "matched": log.matched,
             "dirty": log.last - log.commit,
-            "reads_clean": questions.clean,
-            "reads_dirty": questions.dirty,
-            "reads_waiting": len(questions.inflight) + len(questions.waiting),
+            "reads_clean": queries.clean,
+            "reads_dirty": queries.dirty,
+            "reads_waiting": len(queries.inflight) + len(queries.waiting),
             "members": {"voters": list(self.members.voters), "learners": list(self.members.learners)},
             **super().status(),
         }

@@ -174,15 +174,15 @@ class PaxosCore(RegisterCore):
     @property
     def busy(self) -> bool:
         """Whether `take` has work to do or effects to return."""
-        mail, move = self.outbox, self.reconfigurer.move
+        outbox, move = self.outbox, self.reconfigurer.move
         return bool(
             self.disk.dirty
             or self.proposers.ready
             or self.reads.fresh
-            or mail.local_responses
-            or mail.broadcasts
-            or mail.requests
-            or mail.responses
+            or outbox.local_responses
+            or outbox.broadcasts
+            or outbox.requests
+            or outbox.responses
             or self.effects
             or (
                 move is not None
@@ -287,14 +287,14 @@ class PaxosCore(RegisterCore):
 
     def on_asks(self, sender: NodeId, message: Asks) -> None:
         """Handle a batch of requests from a proposer."""
-        mail = self.outbox
+        outbox = self.outbox
         if message.sent_ns:
-            mail.echo_ns.setdefault(sender, message.sent_ns)
+            outbox.echo_ns.setdefault(sender, message.sent_ns)
         for item in message.items:
             if self.disk.cells.full:
                 self.report.count("put_off")  # The proposer will retry the remaining requests.
                 break
-            mail.handle_request(sender, item)
+            outbox.handle_request(sender, item)
 
     def compare_epochs(self, epoch: int) -> int:
         """Return a negative number, zero or a positive number for an older, the current or a newer epoch.
@@ -315,20 +315,20 @@ class PaxosCore(RegisterCore):
         """Adopt a newer view from the metadata group, and persist it, because its epoch is a
         fencing token.
         """
-        electorate = self.quorums
-        if view.epoch <= electorate.view.epoch:
+        quorums = self.quorums
+        if view.epoch <= quorums.view.epoch:
             return
         self.report.remember("view", now_ns, view.epoch, view.nodes, view.outgoing)
-        electorate.adopt(view)
+        quorums.adopt(view)
         self.disk.put(VIEW, encode(view))
-        self.common.rtt.table.keep(electorate.peers)
+        self.common.rtt.table.keep(quorums.peers)
         self.common.rtt.invalidate()
         self.outbox.drop()
         self.reconfigurer.move = None
         if self.is_joining(view):
             self.reconfigurer.enter()
         self.wipe(now_ns, self.reconfigurer.wiper)
-        if self.node not in electorate.voters:
+        if self.node not in quorums.voters:
             self.leave()
         for collection in list(self.collector.collections.values()):
             self.collector.end(now_ns, collection)

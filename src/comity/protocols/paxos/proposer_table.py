@@ -52,7 +52,7 @@ class ProposerTable:
         self,
         common: SharedState,
         acceptors: AcceptorTable,
-        mail: Outbox,
+        outbox: Outbox,
         collector: TombstoneCollector,
         mover: Reconfigurer,
         semantics: RegisterSemantics,
@@ -66,7 +66,7 @@ class ProposerTable:
         self.rtt = common.rtt
         self.report = common.report
         self.acceptors = acceptors
-        self.outbox = mail
+        self.outbox = outbox
         self.collector = collector
         self.reconfigurer = mover
         self.semantics = semantics

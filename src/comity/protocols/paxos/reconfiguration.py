@@ -43,14 +43,14 @@ class KeyMigration(Timed):
 
 
 class Reconfigurer:
-    """Carries out a replica's part of a view change: wiping stale registers and migrating current ones."""
+    """A replica's part of a view change: wiping stale registers and migrating current ones."""
 
-    def __init__(self, common: SharedState, mail: Outbox) -> None:
+    def __init__(self, common: SharedState, outbox: Outbox) -> None:
         self.common = common
         self.options = common.options
         self.disk = common.disk
         self.quorums = common.quorums
-        self.outbox = mail
+        self.outbox = outbox
         self.settled = common.load_int(SETTLED)
         """The highest epoch into which all registers of this replica have moved."""
         self.moved = 0

@@ -92,9 +92,9 @@ def until_quorum(
 class QuorumRtt:
     """The estimated time for a quorum to respond, cached until a turn brings a new sample."""
 
-    def __init__(self, options: PaxosOptions, electorate: QuorumConfig) -> None:
+    def __init__(self, options: PaxosOptions, quorums: QuorumConfig) -> None:
         self.options = options
-        self.quorums = electorate
+        self.quorums = quorums
         self.table = RttTable()
         self.has_new_sample = False
         """Whether this turn has added an RTT sample."""

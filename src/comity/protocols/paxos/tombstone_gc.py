@@ -57,11 +57,11 @@ class SweepTimer(Timed):
 class TombstoneCollector:
     """Collects the tombstones that this replica wrote or found in a sweep."""
 
-    def __init__(self, common: SharedState, acceptors: AcceptorTable, mail: Outbox) -> None:
+    def __init__(self, common: SharedState, acceptors: AcceptorTable, outbox: Outbox) -> None:
         self.common = common
         self.options = common.options
         self.acceptors = acceptors
-        self.outbox = mail
+        self.outbox = outbox
         self.random = common.context.stream("paxos.sweep")
         self.tombstones: dict[bytes, int] = {}
         """The queued keys and their earliest collection times, roughly in time order."""

@@ -38,21 +38,21 @@ LEADER = Role.LEADER
 TRANSITIONS: dict[Role, dict[Role, str]] = {
     FOLLOWER: {
         FOLLOWER: "another leader or term",
-        PRE_CANDIDATE: "no leader is heard",
-        CANDIDATE: "the leader hands over, or there is no pre-vote",
+        PRE_CANDIDATE: "the election timer expired",
+        CANDIDATE: "a leadership transfer, or pre-vote is off",
     },
     PRE_CANDIDATE: {
-        PRE_CANDIDATE: "nobody has won",
-        CANDIDATE: "an election could be won",
-        FOLLOWER: "a leader, a later term, or no chance",
+        PRE_CANDIDATE: "the campaign timed out",
+        CANDIDATE: "a majority of pre-votes",
+        FOLLOWER: "a leader, a higher term, or a lost vote",
     },
     CANDIDATE: {
-        PRE_CANDIDATE: "nobody has won",
-        CANDIDATE: "nobody has won, and there is no pre-vote",
+        PRE_CANDIDATE: "the campaign timed out",
+        CANDIDATE: "the election timed out, and pre-vote is off",
         LEADER: "a majority of votes",
-        FOLLOWER: "a leader, a later term, or no chance",
+        FOLLOWER: "a leader, a higher term, or a lost vote",
     },
-    LEADER: {FOLLOWER: "a later term, or no majority answers"},
+    LEADER: {FOLLOWER: "a higher term, or no quorum"},
 }
 """The legal role changes, as {from: {to: cause}} (figure 4, plus pre-vote from thesis 9.6)."""
 
@@ -270,7 +270,7 @@ class Elections:
         """Follow `leader` (0 if unknown) in `term`. If the term is new, record `vote` as our vote in it."""
         origin = self.role
         if term < self.term or (leader and origin is LEADER and term == self.term):
-            raise self.history.broken(f"{origin.name} of term {self.term} told to follow {leader} in {term}")
+            raise self.history.broken(f"{origin.name} of term {self.term} cannot follow {leader} in {term}")
         self.become(now_ns, FOLLOWER, leader)
         if term > self.term:
             self.enter_term(term, vote)

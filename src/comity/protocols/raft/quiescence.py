@@ -160,5 +160,5 @@ class Quiescence:
         if self.quiesced != (timer_ns == NEVER):
             return f"quiet {self.quiesced}, but the timer is due at {timer_ns}"
         if self.quiesced and (not elections.leader or log.commit < log.last):
-            return f"quiet under {elections.leader or 'nobody'}, with {log.commit} of {log.last} committed"
+            return f"quiesced under leader {elections.leader}, with {log.commit} of {log.last} committed"
         return ""

@@ -179,7 +179,7 @@ class CommitProtocol:
             floor = self.floor
             name = (self.node, self.incarnation, floor)
             self._floor_sent = {
-                participant: told for participant, told in self._floor_sent.items() if told < floor
+                participant: sent for participant, sent in self._floor_sent.items() if sent < floor
             }
             for participant in self._floor_sent:
                 self._floor_sent[participant] = floor
