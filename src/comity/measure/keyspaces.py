@@ -215,11 +215,11 @@ def run(plan: Plan, seed: int) -> Run:
     probes.writes_one_time_keys = True
     cluster.pass_time(1_000)
     side = plan.cut(seed)
-    mend = cluster.network.partition(side)
+    heal = cluster.network.partition(side)
     starts[PARTITION] = cluster.world.now_ns
     cluster.pass_time(plan.partition_ms)
     probes.writing = False
-    mend()
+    heal()
     starts[AFTER] = cluster.world.now_ns
     converged_ms = _converge(cluster, probes, plan, starts[AFTER])
     lost, unreadable = _count_lost(cluster, probes, plan)

@@ -405,7 +405,7 @@ class Simulation:
         for (level, _), recorder in self.cluster.levels.items():
             analysis = analyse(recorder.history(), "register", models=LEVELS[level], limits=limits)
             if analysis.status is Status.VIOLATION:
-                broken = [model for model, told in analysis.models.items() if told is Status.VIOLATION]
+                broken = [model for model, status in analysis.models.items() if status is Status.VIOLATION]
                 detail = f"the history of {level} is not {', '.join(broken)}: {analysis.explanation}"
                 raise ViolationFound("level", detail, guilt=_witness_of(analysis.verdicts))
         return sum(1 for verdict in report.verdicts if verdict.status is Status.UNKNOWN)

@@ -197,11 +197,11 @@ class _ClassicScenario(_Scenario):
                 case classic.Outcome(committed):
                     words = "committed" if committed else "aborted"
 
-                    def told(node: int = target, committed: bool = committed) -> None:
+                    def on_outcome(node: int = target, committed: bool = committed) -> None:
                         self.participants[node].on_outcome(committed)
                         self.unlock(node)
 
-                    self.send(source, target, "outcome", words, told)
+                    self.send(source, target, "outcome", words, on_outcome)
                 case classic.Inquiry():
 
                     def asked(node: int = target) -> None:

@@ -34,7 +34,7 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
         new_connection=lambda _: 1,
         new_process=lambda: next(numbers),
         send_bytes=lambda *_: None,
-        forget=lambda _: None,
+        forget_connection=lambda _: None,
     )
     node.host.client_input.disconnected = None
     client = SimulatedClient(cluster, Client(number=1, node=1))

@@ -63,7 +63,8 @@ def test_the_same_seed_gives_the_same_run_and_another_one_another(contender: Con
 def test_the_hash_seed_changes_nothing() -> None:
     code = (
         "from comity.measure.detectors import *\n"
-        "print([World(c, s, 8, 30 * 10**9, 1).go() for c in CONTENDERS for s in (LOSS, SLOW)])"
+        "print([DetectorCluster(c, s, 8, 30 * 10**9, 1).simulate()"
+        " for c in CONTENDERS for s in (LOSS, SLOW)])"
     )
     outputs = [
         subprocess.run(

@@ -176,7 +176,7 @@ class Membership:
         if self.metadata.joined > view.epoch:
             return f"joined in {self.metadata.joined}, but the view is {view.epoch}"
         if self.must_reset():
-            return "it was out of a view, and goes on as if it had not been"
+            return "this replica was removed and readmitted but has not reset its state"
         if self.peers and list(self.peers) != [node for node in view.everyone() if node != self.node]:
             return f"peers {list(self.peers)} are not those of the view"
         return ""

@@ -216,7 +216,7 @@ class LocalStore:
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
         if self.tombstones and self.collect_deadline_ns == NEVER:
-            return "nobody looks at the tombstones"
+            return "there are tombstones, but no collection is scheduled"
         return ""
 
     def find_storage_violation(self) -> str:
@@ -232,9 +232,9 @@ class LocalStore:
             if self.node in holders:
                 forest.toggle(holders, position, copy.digest(key))
                 if copy.removed != (key in self.tombstones):
-                    return f"the tombstone of {key!r} is not in the books"
+                    return f"the tombstone of {key!r} disagrees with the tombstone index"
             elif holders and key not in self.strays:
                 return f"{key!r} belongs elsewhere and is not among the strays"
         if self.forest.content() != forest.content():
-            return "the trees are not those of the cells"
+            return "the Merkle trees do not match the stored keys"
         return ""

@@ -27,7 +27,7 @@ def page(recording: Recording, window: Window | None = None, title: str = "") ->
         "frames": [
             {
                 "nodes": [each.source, each.target],
-                "told": drawing.describe(each),
+                "description": drawing.describe(each),
                 "messages": each.messages or [(each.words, {})],
             }
             for each in drawing.frames

@@ -453,11 +453,11 @@ class Nemesis:
 
     def _banish(self, fault: Fault) -> Callable[[], None]:
         """Isolate a node, and make the controller consider it dead at once."""
-        trust, mend = self._suspect(fault), self._isolate(fault)
+        trust, reconnect = self._suspect(fault), self._isolate(fault)
 
         def undo() -> None:
             trust()
-            mend()
+            reconnect()
 
         return undo
 

@@ -130,9 +130,9 @@ class BackendLink:
         answered = mode in ("", "slow")
 
         def arrive() -> None:
-            told = execute_call(self.engine, call)
+            result = execute_call(self.engine, call)
             if answered:
-                world.after(response_ns, deliver, *told)
+                world.after(response_ns, deliver, *result)
 
         if mode != "lost":
             world.after(request_ns, arrive)

@@ -412,9 +412,9 @@ class Process:
             work()
             assert self.host is not None
             self.world.after(MICROSECOND_NS, self.stimulus, self.life, self.host.worked, number)
-        for errand in turn.errands:
+        for call in turn.errands:
             faulty = bool(self.case.faults) and not self.environment.healed
-            self.environment.backend_link.send(errand, partial(self.stimulus, self.life), faulty=faulty)
+            self.environment.backend_link.send(call, partial(self.stimulus, self.life), faulty=faulty)
         if turn.links is not None:
             self.environment.network.set_peers(self.number, list(turn.links))
 

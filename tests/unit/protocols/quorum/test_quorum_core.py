@@ -229,7 +229,7 @@ def test_a_late_end_of_a_round_vouches_for_no_other() -> None:
     replica.receive(began + 5, 2, Compare(1, 77, 1, [1], [0]))
     first_name = replica.anti_entropy.inbound_rounds[2][2] - 1
     replica.receive(began + 6, 2, Agreed(1, 77, first_name))
-    assert 2 not in replica.rounds.synced_ns
+    assert 2 not in replica.anti_entropy.synced_ns
 
 
 def test_siblings_are_kept_until_a_write_has_seen_them() -> None:
