@@ -93,7 +93,7 @@ def list_cells(words, cells):
         return replies.error(error.text)
     while True:
         asked = PageRequest(1, 1, 1, walk.position, walk.count, walk.pattern)
-        page = read_page(SimpleNamespace(look=cells.walk), asked, describe)
+        page = read_page(SimpleNamespace(peek_walk=cells.walk), asked, describe)
         if reply := walk.take(*merge_pages([page], 0)):
             return reply
 
