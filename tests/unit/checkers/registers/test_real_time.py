@@ -181,7 +181,7 @@ def test_the_command_tells_regular_safe_and_how_stale(tmp_path: Path) -> None:
     told_ = json.loads(output)
     assert (code, told_["models"]) == (0, {"regular": "valid", "safe": "valid"})
     assert (told_["strongest"], told_["staleness"]) == (["regular"], {"at_least": 2, "at_most": 2})
-    assert "staleness: k = 2: " in run()[1]
+    assert "staleness: k = 2 (at best, " in run()[1]
 
 
 def test_after_a_deadline_nothing_is_claimed() -> None:
