@@ -1,4 +1,4 @@
-"""Lamport's logical clock and his total order.
+"""Lamport's logical clock and the total order it defines.
 
 Leslie Lamport, "Time, Clocks, and the Ordering of Events in a Distributed System", CACM 1978.
 """

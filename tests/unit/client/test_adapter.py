@@ -149,7 +149,7 @@ def modules_that_may_use_redis_py():
     for path in sorted(SOURCE.rglob("*.py")):
         source = path.read_text()
         uses = re.search(
-            r"^\s*(import|from) (redis\b|comity\.client|comity\.console\.port)", source, re.MULTILINE
+            r"^\s*(import|from) (redis\b|comity\.client|comity\.ops\.redis_connection)", source, re.MULTILINE
         )
         if (uses or path.parent.name == "client") and path != Path(adapter.__file__):
             yield path, source
@@ -157,7 +157,7 @@ def modules_that_may_use_redis_py():
 
 def test_no_module_outside_adapter_reaches_into_redis_py():
     found = {path.name: list(reaches_into_others(source)) for path, source in modules_that_may_use_redis_py()}
-    assert {"connections.py", "port.py"} <= found.keys()
+    assert {"connections.py", "redis_connection.py"} <= found.keys()
     assert {name: names for name, names in found.items() if names} == {}
 
 

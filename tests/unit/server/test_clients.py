@@ -54,7 +54,7 @@ class Port:
         self.told: list[tuple[Any, ...]] = []
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits(**bounds)),
-            clients=SimpleNamespace(
+            client_input=SimpleNamespace(
                 connected=lambda *_: None, writable=lambda number, ok: self.told.append((number, ok))
             ),
         )

@@ -79,7 +79,7 @@ def test_what_does_not_fit_takes_room_from_the_reserve_until_that_is_used_up(
     class Some:
         """A reserve of two helpings."""
 
-        def give(self, wanted: int) -> bool:
+        def shrink(self, wanted: int) -> bool:
             given.append(wanted)
             disk.room = 8 if len(given) < 3 else 0
             return len(given) < 3
