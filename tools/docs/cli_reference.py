@@ -24,8 +24,8 @@ from comity.cli.options import AsJson, Url
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "cli.md"
 MARKER = "<!-- make docs: everything below is made from the command line -->\n"
 COMMON = {
-    "--url": (get_args(Url)[1].send_decisions, ""),
-    "--json": (get_args(AsJson)[1].send_decisions, False),
+    "--url": (get_args(Url)[1].help, ""),
+    "--json": (get_args(AsJson)[1].help, False),
 }
 """Options that the page describes once, with their usual help and default."""
 
@@ -56,14 +56,14 @@ def _section(heading: str, section: Mapping[str, tuple[str, str]], root: Any) ->
 def _command(name: str, command: Any) -> Iterator[str]:
     """The heading, description, examples and options of a command."""
     yield from (f"### `comity {name}`", "")
-    for paragraph in inspect.cleandoc(command.send_decisions).split("\n\n"):
+    for paragraph in inspect.cleandoc(command.help).split("\n\n"):
         if paragraph.startswith("\b\n"):
             literal = re.sub(r"\AExamples?:\n", "", paragraph.removeprefix("\b\n"))
             yield from ("```text", textwrap.dedent(literal), "```", "")
         else:
             yield from (paragraph, "")
     shown = [each for each in command.params if each.name != "help" and not getattr(each, "hidden", False)]
-    common = [each for each in shown if COMMON.get(each.opts[0]) == (each.send_decisions or "", each.default)]
+    common = [each for each in shown if COMMON.get(each.opts[0]) == (each.help or "", each.default)]
     if rows := [_row(each) for each in shown if each not in common]:
         yield from ("| Option | Default | Description |", "|---|---|---|", *rows, "")
     if common:
@@ -79,7 +79,7 @@ def _row(parameter: Any) -> str:
         default = "on"
     unsaid = default is None or default is False or default == "" or parameter.show_default is False
     shown = "" if unsaid else f"`{default}`"
-    text = " ".join((parameter.send_decisions or "").split()).replace("|", "\\|")
+    text = " ".join((parameter.help or "").split()).replace("|", "\\|")
     if parameter.envvar:
         text += f" Environment variable: `{parameter.envvar}`."
     return f"| {', '.join(f'`{name}`' for name in names)} | {shown} | {text} |"

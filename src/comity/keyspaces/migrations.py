@@ -74,7 +74,7 @@ def with_desired_state(catalogue: Catalogue, name: str, wanted: DesiredState) ->
     if not wanted.drop and name not in known and len(known) >= MAX_KEYSPACES:
         raise KeyspaceError(f"the cluster has reached the limit of {MAX_KEYSPACES} keyspaces; drop one first")
     wishes = {**catalogue.desired, name: wanted}
-    return replace(catalogue, wishes=wishes, troubles=_without(catalogue.errors, name))
+    return replace(catalogue, desired=wishes, errors=_without(catalogue.errors, name))
 
 
 def abort(catalogue: Catalogue, name: str, error: str) -> Catalogue:
@@ -86,13 +86,13 @@ def abort(catalogue: Catalogue, name: str, error: str) -> Catalogue:
     if move is not None:
         catalogue = without_groups(catalogue, move.targets)
         if catalogue.desired.get(name, move.desired) != move.desired:
-            return replace(catalogue, moves=_without(catalogue.migrations, name))
+            return replace(catalogue, migrations=_without(catalogue.migrations, name))
     troubles = {**_without(catalogue.errors, name), name: error}
     return replace(
         catalogue,
-        wishes=_without(catalogue.desired, name),
-        moves=_without(catalogue.migrations, name),
-        troubles=dict(list(troubles.items())[-MAX_KEYSPACES:]),
+        desired=_without(catalogue.desired, name),
+        migrations=_without(catalogue.migrations, name),
+        errors=dict(list(troubles.items())[-MAX_KEYSPACES:]),
     )
 
 
@@ -213,13 +213,13 @@ def _with_groups(
 
 def with_migration(catalogue: Catalogue, name: str, move: Migration) -> Catalogue:
     """Return the catalogue with a keyspace's migration added or replaced."""
-    return replace(catalogue, moves={**catalogue.migrations, name: move})
+    return replace(catalogue, migrations={**catalogue.migrations, name: move})
 
 
 def assign_workers(catalogue: Catalogue, name: str, workers: dict[int, tuple[int, int]]) -> Catalogue:
     """Assign workers to source groups of a migration."""
     move = catalogue.migrations[name]
-    return with_migration(catalogue, name, replace(move, drivers={**move.workers, **workers}))
+    return with_migration(catalogue, name, replace(move, workers={**move.workers, **workers}))
 
 
 def restart(catalogue: Catalogue, name: str, members: Members) -> Catalogue:
@@ -229,8 +229,8 @@ def restart(catalogue: Catalogue, name: str, members: Members) -> Catalogue:
     return begin(
         replace(
             catalogue,
-            moves=_without(catalogue.migrations, name),
-            wishes={name: move.desired, **catalogue.desired},
+            migrations=_without(catalogue.migrations, name),
+            desired={name: move.desired, **catalogue.desired},
         ),
         name,
         members,
@@ -284,13 +284,13 @@ def cut_over(catalogue: Catalogue, name: str, floors: Mapping[int, tuple[bytes, 
         with_allowed_nodes(catalogue, name, () if move.after is None else move.desired.allowed_nodes),
         keyspaces=keyspaces,
         shards=shards,
-        asked=asked,
-        kept=(
+        requested_shards=asked,
+        dropped_with_keys=(
             *(other for other in catalogue.dropped_with_keys if other != name),
             *([name] if move.desired.keep_keys else []),
         ),
-        moves={**catalogue.migrations, name: over},
-        wishes=_without(catalogue.desired, name) if done else catalogue.desired,
+        migrations={**catalogue.migrations, name: over},
+        desired=_without(catalogue.desired, name) if done else catalogue.desired,
         settings=without_settings(catalogue, name) if move.after is None else catalogue.settings,
     )
 
@@ -299,14 +299,14 @@ def finish(catalogue: Catalogue, name: str) -> Catalogue:
     """Remove a completed migration and the source groups that no longer store any keys."""
     move = catalogue.migrations[name]
     catalogue = without_groups(catalogue, set(move.sources) - set(move.retained_sources))
-    return replace(catalogue, moves=_without(catalogue.migrations, name))
+    return replace(catalogue, migrations=_without(catalogue.migrations, name))
 
 
 def drop_keeping_keys(catalogue: Catalogue, name: str) -> Catalogue:
     """Drop a log-replicated keyspace but leave its keys in place, as keys of `default`."""
     return replace(
         catalogue,
-        kept=(*catalogue.dropped_with_keys, name),
-        wishes=_without(catalogue.desired, name),
+        dropped_with_keys=(*catalogue.dropped_with_keys, name),
+        desired=_without(catalogue.desired, name),
         settings=without_settings(catalogue, name),
     )
