@@ -139,7 +139,7 @@ def test_node_that_first_met_the_empty_directory_takes_the_name_in_the_catalogue
     assert late.introduced(2, "", 9, "empty", SUPPORTED) == ""
     cluster.run(2000)
     assert "comity rebuild" in late.rejected[2]
-    late.frame(2, [])
+    cluster.hosts[3].peer_input.frame(2, [])
     assert 2 not in late.heard_ns
     cluster.start(2)
     assert (2, 3) not in cluster.cut
