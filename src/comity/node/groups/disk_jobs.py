@@ -162,8 +162,8 @@ class StorageJobs:
         """Try to make the engine writable again. This runs on the event loop, so there are no concurrent
         reads.
         """
-        for served in self.replicas.values():
-            served.machine.close()  # Snapshots in progress have to restart.
+        for group in self.replicas.values():
+            group.machine.close()  # Snapshots in progress have to restart.
         try:
             self.engine.recover()
         except EngineError as error:
@@ -274,7 +274,7 @@ class StorageJobs:
             self._flush(sync=True)
 
     def _dirty_bytes(self) -> int:
-        return sum(served.machine.dirty_bytes() for served in self.replicas.values())
+        return sum(group.machine.dirty_bytes() for group in self.replicas.values())
 
     def deadline_ns(self) -> int:
         """Return the time at which a flush, a retry or a low-priority snapshot read is due."""
@@ -288,12 +288,12 @@ class StorageJobs:
         self._due_ns = NEVER
         self._flushing_bytes, self._applied_bytes, self._measured_at_bytes = self._applied_bytes, 0, 0
         flushes = []
-        for served in self.replicas.values():
-            if served.installing:
+        for group in self.replicas.values():
+            if group.installing:
                 continue
-            job = served.machine.begin_flush(self.context.format)
+            job = group.machine.begin_flush(self.context.format)
             if job is not None:
-                flushes.append((served, job))
+                flushes.append((group, job))
         logged = self.journal.bytes_written
         erasures: list[_Work] = []
         if sync and self._erasures and not self.replicas[0].installing:
@@ -310,9 +310,9 @@ class StorageJobs:
             self._flushing = False
             self._flushing_bytes = 0
             self.applied()  # More may have been applied during the flush.
-            for served, job in flushes:
-                served.machine.end_flush(job)
-                self.context.stirred[served.key] = None  # It may have waited for this to apply more.
+            for group, job in flushes:
+                group.machine.end_flush(job)
+                self.context.stirred[group.key] = None  # It may have waited for this to apply more.
             if sync:
                 self._journal_at_sync = logged
                 self._waiting.extend(erasures)
@@ -323,8 +323,8 @@ class StorageJobs:
 
     def _synced(self) -> None:
         """Let each replica compact its log, now that the flushed state is durable."""
-        for served in self.replicas.values():
-            served.compact(self.context.now_ns)
+        for group in self.replicas.values():
+            group.compact(self.context.now_ns)
 
     def finish(self) -> bool:
         """Sync the applied state for a graceful shutdown.
@@ -344,17 +344,17 @@ class StorageJobs:
 
     # -- snapshots
 
-    def snapshot(self, served: LogReplicaBase, request: SnapshotRead | SnapshotWrite) -> None:
+    def snapshot(self, group: LogReplicaBase, request: SnapshotRead | SnapshotWrite) -> None:
         """Queue a job that reads or stages a snapshot chunk for a core."""
         if isinstance(request, SnapshotRead):
-            self._read_chunk(served, request)
+            self._read_chunk(group, request)
         else:
-            self._stage_chunk(served, request)
+            self._stage_chunk(group, request)
 
-    def _read_chunk(self, served: LogReplicaBase, request: SnapshotRead) -> None:
+    def _read_chunk(self, group: LogReplicaBase, request: SnapshotRead) -> None:
         """Read a snapshot chunk for a replica that is too far behind to catch up from the log."""
         found: list[SnapshotChunk | None] = [None]
-        machine = served.machine
+        machine = group.machine
 
         def run() -> None:
             data = machine.snapshot_chunk(
@@ -371,10 +371,10 @@ class StorageJobs:
                 )
 
         def then() -> None:
-            served.core.snapshot_chunk(self.context.now_ns, request, found[0])
-            self.context.stirred[served.key] = None
+            group.core.snapshot_chunk(self.context.now_ns, request, found[0])
+            self.context.stirred[group.key] = None
 
-        hurried = request.pressing or not request.cursor or served.core.members.votes(request.peer)
+        hurried = request.pressing or not request.cursor or group.core.members.votes(request.peer)
         (self._waiting if hurried else self._low_priority).append(_Work("snapshot-read", run, then))
 
     def _start_low_priority(self) -> None:
@@ -391,15 +391,15 @@ class StorageJobs:
 
         self.add(work.kind, work.run, then)
 
-    def _stage_chunk(self, served: LogReplicaBase, request: SnapshotWrite) -> None:
+    def _stage_chunk(self, group: LogReplicaBase, request: SnapshotWrite) -> None:
         """Stage a received snapshot chunk. The last chunk installs the snapshot."""
         chunk = request.chunk
-        machine = served.machine
+        machine = group.machine
         last = not chunk.next_cursor
         refusals: list[str] = []
         staged = False
         if last:
-            served.installing = True
+            group.installing = True
 
         def run() -> None:
             nonlocal staged
@@ -417,14 +417,14 @@ class StorageJobs:
 
         def then() -> None:
             if refusals:
-                self.context.note("snapshot refused", group=served.name, reason=refusals[0])
-                served.installing = False
-                served.core.snapshot_refused(self.context.now_ns)
+                self.context.note("snapshot refused", group=group.name, reason=refusals[0])
+                group.installing = False
+                group.core.snapshot_refused(self.context.now_ns)
             elif last:
-                served.on_snapshot_installed(chunk.index, self.context.now_ns, request.replaces)
+                group.on_snapshot_installed(chunk.index, self.context.now_ns, request.replaces)
             else:
-                served.core.snapshot_staged(self.context.now_ns)
-            self.context.stirred[served.key] = None
+                group.core.snapshot_staged(self.context.now_ns)
+            self.context.stirred[group.key] = None
 
         self.add("snapshot-install" if last else "snapshot-stage", run, then)
 

@@ -124,27 +124,27 @@ class ReplicaFactory:
         members = Members(voters=voters, known=self.directory.default.core.members.known)
         protocol = self.protocols[keyspace.replication]
         surroundings = self._core_context(keyspace.name, members, view)
-        served: Replica
+        group: Replica
         if isinstance(protocol, Protocol):
-            served = self._build_log(number, protocol, keyspace.options, surroundings, keyspace.ordered)
+            group = self._build_log(number, protocol, keyspace.options, surroundings, keyspace.ordered)
         else:
-            served = self._build_keyed(number, protocol, keyspace.options, surroundings, keyspace.space)
-        self.directory.add_replica(served)
-        self.on_replica_created(served)
-        served.core.start(self.context.now_ns)
-        self.context.stirred[served.key] = None
-        return served
+            group = self._build_keyed(number, protocol, keyspace.options, surroundings, keyspace.space)
+        self.directory.add_replica(group)
+        self.on_replica_created(group)
+        group.core.start(self.context.now_ns)
+        self.context.stirred[group.key] = None
+        return group
 
-    def serve_locally(self, served: Replica) -> None:
+    def serve_locally(self, group: Replica) -> None:
         """Route this node's clients to the local replica. A previous proxy finishes its requests in
         flight.
         """
-        remote = self.directory.remotes.pop(served.number, None)
-        self.directory.by_name[served.name.encode()] = served
-        served.is_standby = False
+        remote = self.directory.remotes.pop(group.number, None)
+        self.directory.by_name[group.name.encode()] = group
+        group.is_standby = False
         if remote is not None and not remote.idle:
             remote.retire()
-            self.directory.retired_proxies[served.number] = remote
+            self.directory.retired_proxies[group.number] = remote
 
     def serve_by_proxy(self, keyspace: GroupSpec) -> None:
         """Route this node's clients to a proxy for the group."""
@@ -189,15 +189,15 @@ class ReplicaFactory:
         """Remove a group's replica and proxies, fail their pending commands, and erase its stored data."""
         directory = self.directory
         replica = directory.replicas.pop(number, None)
-        for served in (
+        for group in (
             directory.remotes.pop(number, None),
             directory.retired_proxies.pop(number, None),
             replica,
         ):
-            if served is not None:
-                if directory.by_name.get(served.name.encode()) is served:
-                    del directory.by_name[served.name.encode()]
-                served.fail_pending()
+            if group is not None:
+                if directory.by_name.get(group.name.encode()) is group:
+                    del directory.by_name[group.name.encode()]
+                group.fail_pending()
         if replica is not None:
             self.context.tails.drop(number)
             self.jobs.erase(replica.machine.erase, partial(self.journal.forget, number))

@@ -130,8 +130,8 @@ class Peers:
             self.since_ns[peer] = self.context.now_ns
             self.context.note("peer linked", peer=peer)
             self._count_voters()
-        for served in self.directory.replicas.values():
-            served.on_link_up(peer)
+        for group in self.directory.replicas.values():
+            group.on_link_up(peer)
         self.listener.on_link_up(peer)
 
     def introduced(
@@ -174,7 +174,7 @@ class Peers:
 
         The metadata group is not trusted there, so the catalogue must not be able to disconnect such a peer.
         """
-        return any(served.core.members.member(peer) for served in self.directory.chartered.values())
+        return any(group.core.members.member(peer) for group in self.directory.chartered.values())
 
     def _record_directory(self, peer: NodeId, directory: str) -> None:
         """Durably record a member's data directory at first contact."""
@@ -268,12 +268,12 @@ class Peers:
             self.context.metrics.peers_lost += 1
             self.context.note("peer lost", peer=peer, address=self.links.get(peer, ""), process_gone=refused)
             self._count_voters()
-        for served in self.directory.active_groups():
-            served.on_peer_lost(peer, refused)
+        for group in self.directory.active_groups():
+            group.on_peer_lost(peer, refused)
         if refused:
-            for served in self.directory.replicas.values():
-                served.core.peer_lost(self.context.now_ns, peer)
-                self.scheduler.on_input(served)
+            for group in self.directory.replicas.values():
+                group.core.peer_lost(self.context.now_ns, peer)
+                self.scheduler.on_input(group)
 
     def _count_voters(self) -> None:
         """Update `quorum`, and log an event when it changes."""
@@ -292,8 +292,8 @@ class Peers:
     def members_changed(self) -> None:
         """Recompute the peers to connect to, after the membership of a group may have changed."""
         links: dict[int, str] = dict(self._introduced)
-        for served in (*self.directory.logs(), *self.directory.chartered.values()):
-            for member in served.known_members():  # An address in a charter takes precedence.
+        for group in (*self.directory.logs(), *self.directory.chartered.values()):
+            for member in group.known_members():  # An address in a charter takes precedence.
                 if member.node != self.context.node and member.peer:
                     links[member.node] = member.peer
         for member in self.config.members:
@@ -312,8 +312,8 @@ class Peers:
 
     def member(self, node: NodeId) -> Member | None:
         """Return the addresses of a node, or None if they are not known."""
-        for served in self.directory.logs():
-            for found in served.known_members():
+        for group in self.directory.logs():
+            for found in group.known_members():
                 if found.node == node:
                     return found
         return next((member for member in self.config.members if member.node == node), None)
@@ -345,31 +345,31 @@ class Peers:
 
         Raises `msgspec.DecodeError` if the message is malformed.
         """
-        served = self.directory.replicas.get(number)
+        group = self.directory.replicas.get(number)
         room = len(self.early) < MAX_EARLY_MESSAGES and len(body) < EARLY_BYTES
-        if served is None and number > self.newest > 0 and room:
+        if group is None and number > self.newest > 0 and room:
             self.early.append((peer, number, bytes(body)))
             return True
-        if served is None or (served.keyed and self.jobs.behind):
+        if group is None or (group.keyed and self.jobs.behind):
             # Dropping is backpressure while the disk is behind. The sender retries.
             return False
-        message = served.protocol.codec.decode(body)
+        message = group.protocol.codec.decode(body)
         if not number and self.members and peer not in self.members:
             self._notify_removed(peer)
         try:
-            served.core.receive(self.context.now_ns, peer, message)
+            group.core.receive(self.context.now_ns, peer, message)
         except Contradiction as error:
             self.contradicted = str(error)
-            self.context.note("peer message refused", peer=peer, group=served.name, error=error.what)
+            self.context.note("peer message refused", peer=peer, group=group.name, error=error.what)
             self.context.fail(
                 f"node {peer} contradicts entries that this node has committed in keyspace "
-                f"{served.keyspace_name} ({error.what}). The other members may have lost their "
+                f"{group.keyspace_name} ({error.what}). The other members may have lost their "
                 "data. This node has kept its entries: copy its data directory, then see `comity "
                 "recover` to keep them, or `comity rebuild` to discard them"
             )
             return False
         finally:
-            self.scheduler.on_input(served)
+            self.scheduler.on_input(group)
         return True
 
     def _notify_removed(self, peer: NodeId) -> None:

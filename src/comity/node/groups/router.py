@@ -78,11 +78,11 @@ class KeyRouter:
         assert replica.has_log
         return replica
 
-    def add_replica(self, served: Replica) -> None:
+    def add_replica(self, group: Replica) -> None:
         """Register a local replica, and make it the handle for its name."""
-        self.replicas[served.number] = served
-        self.by_name[served.name.encode()] = served
-        if not served.number:
+        self.replicas[group.number] = group
+        self.by_name[group.name.encode()] = group
+        if not group.number:
             self.default_owner = self.default
 
     def set_owners(
@@ -103,7 +103,7 @@ class KeyRouter:
     def keep_only_chartered(self) -> None:
         """Forget all replicas except those of Byzantine keyspaces."""
         self.replicas.clear()
-        self.replicas.update({served.number: served for served in self.chartered.values()})
+        self.replicas.update({group.number: group for group in self.chartered.values()})
 
     def hand_over(self) -> None:
         """Transfer the leadership of every group that this node leads, where that is possible."""
@@ -129,7 +129,7 @@ class KeyRouter:
     def handles_of(self, number: int) -> list[Replica | RemoteGroup]:
         """Return the replica and the proxies that this node has for one group."""
         found = (self.replicas.get(number), self.remotes.get(number), self.retired_proxies.get(number))
-        return [served for served in found if served is not None]
+        return [group for group in found if group is not None]
 
     def serving(self, number: int) -> GroupHandle:
         """Return the handle that serves a group for this node's clients, or the `unknown` placeholder."""
@@ -168,7 +168,7 @@ class KeyRouter:
                 else self.default_owner.shard_for(b"")
             )
         if route.ranged:
-            return self.common_group([served for served, _, _ in self.split_range(args[1], args[2])])
+            return self.common_group([group for group, _, _ in self.split_range(args[1], args[2])])
         return self.common_group([self.route_key(key) for key in keys_of(route.command, args)])
 
     def key_size(self, key: bytes) -> int:
@@ -223,7 +223,7 @@ class KeyRouter:
 
         If `found` is empty, return the first shard of `default`.
         """
-        different = {served.number: served for served in found}
+        different = {group.number: group for group in found}
         if self.migrating.number in different:
             return self.migrating
         if len(different) > 1:

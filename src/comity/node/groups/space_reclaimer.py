@@ -83,7 +83,7 @@ class Reclaimer:
         self._measure()
         live = sum(usage.size for usage in self._usage.values())
         # Registers do not store their size, so it is unknown after a restart.
-        known = all(served.has_log for served in self.jobs.replicas.values())
+        known = all(group.has_log for group in self.jobs.replicas.values())
         if known and tables.table_bytes(*layout.ALL_GROUPS) > 2 * live + WAL_BYTES:
             self._sweep()
 
@@ -125,9 +125,9 @@ class Reclaimer:
     def _shorten_wal(self, full: bool) -> None:
         jobs, journal = self.jobs, self.jobs.journal
         most = 0 if full else COPY_BYTES
-        for served in jobs.replicas.values():
-            self._truncate(served, most)
-        copies = {number: served.retained_records(most) for number, served in jobs.replicas.items()}
+        for group in jobs.replicas.values():
+            self._truncate(group, most)
+        copies = {number: group.retained_records(most) for number, group in jobs.replicas.items()}
         copied = sum(len(record.data) for records in copies.values() for record in records)
 
         def compacted(number: int) -> int:
@@ -143,21 +143,21 @@ class Reclaimer:
         if self._passes and jobs.unsynced_bytes:
             jobs.sync()
 
-    def _truncate(self, served: Replica, most: int) -> None:
+    def _truncate(self, group: Replica, most: int) -> None:
         """Drop the applied entries of a log that is too large to copy, unless a live follower needs them."""
-        core, context = served.core, self.jobs.context
-        if isinstance(core, LoggedCore) and not served.installing and core.log.size_bytes > most:
-            core.compact_unneeded(context.now_ns, served.machine.durable)
-            context.stirred[served.key] = None
+        core, context = group.core, self.jobs.context
+        if isinstance(core, LoggedCore) and not group.installing and core.log.size_bytes > most:
+            core.compact_unneeded(context.now_ns, group.machine.durable)
+            context.stirred[group.key] = None
 
     # -- the tables
 
     def _measure(self) -> None:
         before, self._usage = self._usage, {}
-        for number, served in self.jobs.replicas.items():
-            size = served.machine.context.weight if served.has_log else served.machine.growth
+        for number, group in self.jobs.replicas.items():
+            size = group.machine.context.weight if group.has_log else group.machine.growth
             peak = max(size, before[number].peak if number in before else 0)
-            self._usage[number] = _Usage(size, peak, served.has_log)
+            self._usage[number] = _Usage(size, peak, group.has_log)
 
     def _sweep(self) -> None:
         self._swept = True

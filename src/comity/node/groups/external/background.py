@@ -21,8 +21,8 @@ class ExpirySweeper:
     It speeds up while at least a tenth of a page has expired. Each node starts at a random position.
     """
 
-    def __init__(self, served: KeyedReplica, core: EngineCore) -> None:
-        self.served, self.core, self.context = served, core, served.context
+    def __init__(self, group: KeyedReplica, core: EngineCore) -> None:
+        self.group, self.core, self.context = group, core, group.context
         self.due_ns = self.context.now_ns + SWEEP_NS
         self._start = VALUES + bytes([core.context.stream("sweep").below(256)])
 
@@ -31,7 +31,7 @@ class ExpirySweeper:
         core, start, space = self.core, self._start, self.core.space
         if self.context.now_ns < self.due_ns:
             return
-        if self.served.internal_operations or self.served.closed_reason or not self.served.can_migrate:
+        if self.group.internal_operations or self.group.closed_reason or not self.group.can_migrate:
             self._pause()
             return
         self.due_ns = NEVER
@@ -51,11 +51,11 @@ class ExpirySweeper:
         self._start = rows[-1].place + b"\0" if rows else VALUES
 
         def go_on(_: object = None) -> None:
-            if not self.served.internal_operations:
+            if not self.group.internal_operations:
                 self.due_ns = self.context.now_ns + (FAST_SWEEP_NS if hurries else rest_ns)
 
         for row in expired:
-            self.served.export_key(row.place[PLACE_BYTES:], go_on)  # Reading an expired key deletes it.
+            self.group.export_key(row.place[PLACE_BYTES:], go_on)  # Reading an expired key deletes it.
         go_on()
 
 
@@ -66,8 +66,8 @@ class ExternalWatch:
     flight at that time have been answered.
     """
 
-    def __init__(self, served: KeyedReplica, core: EngineCore) -> None:
-        self.served, self.core, self.context = served, core, served.context
+    def __init__(self, group: KeyedReplica, core: EngineCore) -> None:
+        self.group, self.core, self.context = group, core, group.context
         self.reliable = False
         """Whether every later change to a key that is read now will cause an invalidation."""
         self.due_ns = NEVER
@@ -77,7 +77,7 @@ class ExternalWatch:
     def tick(self) -> None:
         """Send the invalidations that are ready, and poll the feed while any client needs it."""
         core, space = self.core, self.core.space
-        while self._changes and self._changes[0][0] < self.served.oldest_ns():
+        while self._changes and self._changes[0][0] < self.group.oldest_ns():
             self.reliable = True
             self._invalidate(self._changes.popleft()[1])
         if self._polling:

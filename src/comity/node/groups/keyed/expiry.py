@@ -45,17 +45,17 @@ WINDOW_BYTES = 8 << 20
 class Reclaimer:
     """Reclaims the expired data of one replica. It has no timer and inspects no write until a TTL is used."""
 
-    def __init__(self, served: KeyedReplica) -> None:
-        self.served = served
-        self.context = served.context
-        self.index = DeadlineIndex(served.machine, self._deadline)
+    def __init__(self, group: KeyedReplica) -> None:
+        self.group = group
+        self.context = group.context
+        self.index = DeadlineIndex(group.machine, self._deadline)
         self.due_ns = 0
         self.watching = False
         """Whether writes are indexed. It is set when this node coordinates a write with a TTL, a scan finds
         one, or another replica asks for the time."""
-        self._trimming = served.core if isinstance(served.core, TrimmingCore) else None
-        self._stability = served.core if isinstance(served.core, StabilityCore) else None
-        self._atomic = served.protocol.atomic and served.semantics.kind == "register"
+        self._trimming = group.core if isinstance(group.core, TrimmingCore) else None
+        self._stability = group.core if isinstance(group.core, StabilityCore) else None
+        self._atomic = group.protocol.atomic and group.semantics.kind == "register"
         self._clocks: dict[int, int] = {}
         """The replicas' answers to the last question for their time."""
         self._asked_ns = -IDLE_NS
@@ -67,13 +67,13 @@ class Reclaimer:
 
     def _deadline(self, cell: bytes) -> int:
         """The first deadline in a cell, 0 for none. A damaged cell is reported when a client reads it."""
-        served = self.served
+        group = self.group
         try:
             if self._trimming is not None:
-                deadlines = map(served.semantics.first_deadline, self._trimming.values(cell))
+                deadlines = map(group.semantics.first_deadline, self._trimming.values(cell))
                 return min(filter(None, deadlines), default=0)
-            value = cell if self._stability is not None else served.core.client_value(cell)
-            return served.semantics.first_deadline(value) if value else 0
+            value = cell if self._stability is not None else group.core.client_value(cell)
+            return group.semantics.first_deadline(value) if value else 0
         except (ValueError, msgspec.MsgspecError, ReplicaError):
             return 0
 
@@ -101,7 +101,7 @@ class Reclaimer:
 
     def link_up(self, peer: int) -> None:
         """Tell a replica again that the keyspace uses TTLs."""
-        if self.index.first_ms != NEVER and peer in self.served.core.current.nodes:
+        if self.index.first_ms != NEVER and peer in self.group.core.current.nodes:
             self._ask_clock(peer)
 
     # -- clocks
@@ -109,33 +109,33 @@ class Reclaimer:
     def on_clock_request(self, peer: int) -> None:
         """Send this node's time to a replica that has keys with a TTL."""
         reply = messages.encode(messages.ClockReply(self.context.wall_ms))
-        self.context.send(peer, self.served.number, messages.KIND_CLOCK_REPLY, reply)
+        self.context.send(peer, self.group.number, messages.KIND_CLOCK_REPLY, reply)
         if not self.watching:
             self._watch()
-            self.context.stirred[self.served.key] = None
+            self.context.stirred[self.group.key] = None
 
     def on_clock(self, peer: int, reply: messages.ClockReply) -> None:
         """Record a replica's time."""
         self._clocks[peer] = reply.wall_ms
         self.due_ns = min(self.due_ns, self.context.now_ns + BUSY_NS)
-        self.context.stirred[self.served.key] = None
+        self.context.stirred[self.group.key] = None
 
     def _ask_clocks(self) -> None:
         context = self.context
         if context.now_ns - self._asked_ns < IDLE_NS:
             return
         self._asked_ns, self._clocks = context.now_ns, {}
-        for node in self.served.core.current.nodes:
+        for node in self.group.core.current.nodes:
             if node != context.node:
                 self._ask_clock(node)
 
     def _ask_clock(self, peer: int) -> None:
         if self.context.format >= WITH_ENTRY_FORMATS:
-            self.context.send(peer, self.served.number, messages.KIND_CLOCK_REQUEST, b"")
+            self.context.send(peer, self.group.number, messages.KIND_CLOCK_REQUEST, b"")
 
     def _agreed_ms(self) -> int:
         """A time that has passed on this node and on a majority of the replicas, less the margin."""
-        nodes, own_ms = self.served.core.current.nodes, self.context.wall_ms
+        nodes, own_ms = self.group.core.current.nodes, self.context.wall_ms
         times = sorted([own_ms if node == self.context.node else self._clocks.get(node, 0) for node in nodes])
         return min(own_ms, times[(len(times) - 1) // 2]) - MARGIN_MS if times else 0
 
@@ -147,8 +147,8 @@ class Reclaimer:
         before_ms, busy = self._agreed_ms(), False
         index.scan(before_ms)
         # Where nodes hold only some of the keys, the coordinator of a write may never index it.
-        if index.first_ms != NEVER or 0 < self.served.guarantees.replication_factor < len(
-            self.served.core.current.nodes
+        if index.first_ms != NEVER or 0 < self.group.guarantees.replication_factor < len(
+            self.group.core.current.nodes
         ):
             self._watch(announce=index.first_ms != NEVER)
         if index.first_ms <= context.wall_ms - MARGIN_MS and self._may_write():
@@ -161,14 +161,14 @@ class Reclaimer:
 
     def _may_write(self) -> bool:
         """Reclaiming pauses before the upgrade is finalized, during a migration, and while the disk lags."""
-        served, context = self.served, self.context
+        group, context = self.group, self.context
         return (
             (self._atomic or self._trimming is not None or self._stability is not None)
             and context.format >= WITH_ENTRY_FORMATS
             and context.serving
-            and not (context.stopping or context.clock_unchecked or served.jobs.behind)
-            and served.machine.written is None
-            and context.node in served.core.current.nodes
+            and not (context.stopping or context.clock_unchecked or group.jobs.behind)
+            and group.machine.written is None
+            and context.node in group.core.current.nodes
         )
 
     def _stable(self, before_ms: int) -> int:
@@ -185,7 +185,7 @@ class Reclaimer:
             if size >= WINDOW_BYTES or not index.has_due(before_ms):
                 break
             key = index.pop()
-            cell = None if key is None else self.served.machine.peek(CLIENT + key)
+            cell = None if key is None else self.group.machine.peek(CLIENT + key)
             if key is not None and cell is not None:
                 size += len(cell)
                 self._reclaim_key(key, cell, before_ms)
@@ -194,16 +194,16 @@ class Reclaimer:
         return index.has_due(before_ms)
 
     def _reclaim_key(self, key: bytes, cell: bytes, before_ms: int) -> None:
-        deadline_ms, served = self._deadline(cell), self.served
+        deadline_ms, group = self._deadline(cell), self.group
         if not deadline_ms or key in self._running:
             return
         if self._trimming is None:
-            nodes = served.core.current.nodes
+            nodes = group.core.current.nodes
             deadline_ms += (nodes.index(self.context.node) + xxh3_64_intdigest(key)) % len(nodes) * STAGGER_MS
         if deadline_ms > before_ms:
             self.index.add(key, deadline_ms)
         elif self._trimming is not None:
-            registers = served.semantics.meaning
+            registers = group.semantics.meaning
             assert isinstance(registers, Registers)  # No protocol for CRDTs trims its cells.
             remainder = partial(registers.unexpired, before_ms=before_ms)
             self._trimming.trim(self.context.now_ns, key, remainder)
@@ -214,7 +214,7 @@ class Reclaimer:
     def _reclaimed(self, key: bytes, outcome: Outcome) -> None:
         """Check the key again later: the operation may have failed, or left other fields with a TTL."""
         del self._running[key]
-        cell = self.served.machine.peek(CLIENT + key)
+        cell = self.group.machine.peek(CLIENT + key)
         if cell is not None and (deadline_ms := self._deadline(cell)):
             self.index.add(key, max(deadline_ms, self.context.wall_ms - MARGIN_MS + STAGGER_MS))
             self._arm()
@@ -234,5 +234,5 @@ class Reclaimer:
             self._marker = (outcome.token, before_ms)
 
     def _write(self, key: bytes, payload: Reclaim | Marker, then: Callable[[Outcome], None]) -> None:
-        level = self.served.guarantees.levels[0]
-        self.served.execute_internal(KeyOperation(key=key, payload=payload, writes=True, level=level), then)
+        level = self.group.guarantees.levels[0]
+        self.group.execute_internal(KeyOperation(key=key, payload=payload, writes=True, level=level), then)

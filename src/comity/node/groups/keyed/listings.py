@@ -31,11 +31,11 @@ MOST_WALKS = 1024
 class Listings:
     """The walks that this node coordinates in one keyspace, and its answers to those of other nodes."""
 
-    def __init__(self, served: KeyedReplica) -> None:
-        self.served = served
-        self.context = served.context
+    def __init__(self, group: KeyedReplica) -> None:
+        self.group = group
+        self.context = group.context
         self.walks: dict[KeyWalk, None] = {}
-        self._versioned = served.core if isinstance(served.core, VersionedCore) else None
+        self._versioned = group.core if isinstance(group.core, VersionedCore) else None
         self._silent: set[int] = set()
         """The replicas that an `eventual` listing does not wait for until they answer again."""
 
@@ -51,29 +51,29 @@ class Listings:
 
     def begin(self, run: CommandGroup) -> None:
         """Start a command."""
-        served, connection = self.served, run.connection
+        group, connection = self.group, run.connection
         if len(self.walks) >= MOST_WALKS:
-            served.clients.answer(connection, OVERLOADED)
+            group.clients.answer(connection, OVERLOADED)
             return
         try:
             walk = KeyWalk(run, self.context.request())
         except CommandError as error:
-            served.clients.answer(connection, replies.error(error.text))
+            group.clients.answer(connection, replies.error(error.text))
             return
-        connection.begin(LOG, served.number, run.count)
+        connection.begin(LOG, group.number, run.count)
         self.walks[walk] = None
-        self.context.stirred[served.key] = None
-        if served.semantics.kind == "lattice":
+        self.context.stirred[group.key] = None
+        if group.semantics.kind == "lattice":
             walk.due_ns = walk.since_ns + self.context.bounds.request_deadline_ns
-            walk.request = served.catch_up(run, partial(self._caught_up, walk))
+            walk.request = group.catch_up(run, partial(self._caught_up, walk))
 
     def _caught_up(self, walk: KeyWalk, outcome: Outcome) -> None:
         walk.request = 0
         if isinstance(outcome, Answered):
             walk.due_ns = self.context.now_ns
-            self.context.stirred[self.served.key] = None
+            self.context.stirred[self.group.key] = None
         else:
-            self._end(walk, self.served.error_of(outcome))
+            self._end(walk, self.group.error_of(outcome))
 
     def wake(self) -> None:
         """Advance the walks that are due, each by at most one page."""
@@ -90,19 +90,19 @@ class Listings:
             self._fail(walk, NO_QUORUM)
 
     def _fail(self, walk: KeyWalk, error: bytes) -> None:
-        self.served.abandon(walk.request)
+        self.group.abandon(walk.request)
         self._end(walk, error)
 
     def _end(self, walk: KeyWalk, reply: bytes) -> None:
         del self.walks[walk]
-        self.served.clients.deliver([walk.run], [reply])
-        self.served.clients.defer(walk.run.connection)  # A listing is long work: one per turn.
+        self.group.clients.deliver([walk.run], [reply])
+        self.group.clients.defer(walk.run.connection)  # A listing is long work: one per turn.
 
     # -- pages
 
     def _collect(self, walk: KeyWalk) -> None:
         """Ask the replicas that have not sent the current page."""
-        context, view = self.context, self.served.core.current
+        context, view = self.context, self.group.core.current
         retry = bool(walk.number) and walk.epoch == view.epoch
         if not retry:
             walk.number, walk.epoch, walk.pages = context.request(), view.epoch, {}
@@ -121,11 +121,11 @@ class Listings:
             self._silent.update(missing)
         if not self._covered(walk):
             for node in missing:
-                context.send(node, self.served.number, messages.KIND_PAGE_REQUEST, messages.encode(request))
+                context.send(node, self.group.number, messages.KIND_PAGE_REQUEST, messages.encode(request))
         self._merge(walk)
 
     def _peers(self) -> list[int]:
-        view = self.served.core.current
+        view = self.group.core.current
         return sorted({*view.nodes, *view.outgoing} - {self.context.node}) if self.merges else []
 
     def _covered(self, walk: KeyWalk) -> bool:
@@ -147,16 +147,16 @@ class Listings:
 
     def _page(self, request: PageRequest) -> PageReply | None:
         """The local page; None if it does not count in the view of the question."""
-        if request.epoch != self.served.core.current.epoch:
+        if request.epoch != self.group.core.current.epoch:
             return None
         if self._versioned is not None and not self._versioned.listable:
             return None
-        return read_page(self.served.machine, request, self._describe)
+        return read_page(self.group.machine, request, self._describe)
 
     def _describe(self, place: int, key: bytes, cell: bytes) -> ListedKey:
-        value = self.served.core.client_value(cell)
+        value = self.group.core.client_value(cell)
         version = (0, 0) if self._versioned is None else self._versioned.version(cell)
-        type_name, expires_ms = (b"", 0) if value is None else self.served.semantics.describe(value)
+        type_name, expires_ms = (b"", 0) if value is None else self.group.semantics.describe(value)
         return ListedKey(place, key, version, type_name, expires_ms)
 
     def on_request(self, peer: int, request: PageRequest) -> None:
@@ -166,7 +166,7 @@ class Listings:
         except CommandError:
             return  # The pattern is too costly for one of these keys; the coordinator gives up.
         if page is not None:
-            self.context.send(peer, self.served.number, messages.KIND_PAGE_REPLY, messages.encode(page))
+            self.context.send(peer, self.group.number, messages.KIND_PAGE_REPLY, messages.encode(page))
 
     def on_reply(self, peer: int, page: PageReply) -> None:
         """Take a replica's page."""
@@ -174,9 +174,9 @@ class Listings:
         if page.incarnation != self.context.incarnation:
             return
         for walk in self.walks:
-            current = walk.number == page.number > 0 and walk.epoch == self.served.core.current.epoch
+            current = walk.number == page.number > 0 and walk.epoch == self.group.core.current.epoch
             if current and not 0 < page.following <= walk.position:
                 walk.pages[peer] = page
                 self._merge(walk)
-                self.context.stirred[self.served.key] = None
+                self.context.stirred[self.group.key] = None
                 return
