@@ -462,7 +462,7 @@ def test_who_makes_too_much_at_once_is_refused_whole_and_no_other_with_it() -> N
 
 def test_who_asks_for_an_outcome_that_is_forgotten_is_not_told_that_it_was_refused() -> None:
     ledger, name = TxnTable(), (1, 1, 7)
-    group: Any = SimpleNamespace(ledger=ledger, now_ms=0)
+    group: Any = SimpleNamespace(txns=ledger, now_ms=0)
     ledger.end(name, True, [1, 2], 0)
     ledger.outcomes[name] = TxnOutcome([1, 2], True, 0)
     assert two_phase.query_vote(group, two_phase.encode_ask(name, [1, 2])) == two_phase.COMMITTED
