@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def array(*arguments: bytes) -> bytes:
-    """A request as clients send it."""
+    """Encode a request as a RESP array of bulk strings."""
     return b"*%d\r\n" % len(arguments) + b"".join(b"$%d\r\n%b\r\n" % (len(one), one) for one in arguments)
 
 

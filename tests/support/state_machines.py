@@ -1,4 +1,4 @@
-"""Shared by the tests of the state machine: a log, and replicas that apply it."""
+"""An in-memory log, and replicas that apply it, for tests of the state machine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ START_MS = 1_000_000
 
 @dataclass
 class Log:
-    """Entries as a leader would make them; each is (kind, payload)."""
+    """A list of (kind, payload) entries, encoded as a leader would encode them."""
 
     entries: list[tuple[str, bytes]] = field(default_factory=list)
     now_ms: int = START_MS
@@ -44,7 +44,7 @@ class Log:
 
 
 class Replica:
-    """A state machine that follows a log."""
+    """A state machine that applies the entries of a `Log`."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Replica:
         self.machine = StateMachine(7, self.engine, limits, ordered=ordered)
 
     def catch_up(self) -> list[list[Answer]]:
-        """Apply what is missing; the answers of each entry."""
+        """Apply all unapplied entries, and return the replies for each entry."""
         answers = []
         for index in range(self.machine.applied + 1, len(self.log.entries) + 1):
             kind, payload = self.log.entries[index - 1]
@@ -73,7 +73,7 @@ class Replica:
         return answers
 
     def run(self, *commands: list[bytes], protocol: int = 2) -> list[bytes]:
-        """Log commands, apply them, and return their replies."""
+        """Append `commands` to the log as one batch, apply it, and return the replies."""
         self.log.commands(*commands, protocol=protocol)
         replies = self.catch_up()[-1][0].replies
         assert replies is not None
@@ -90,13 +90,13 @@ class Replica:
         self.machine.synced()
 
     def crash(self) -> None:
-        """What the disk holds is all that is left."""
+        """Restart from the engine's synced state, losing everything else."""
         assert isinstance(self.engine, MemoryEngine)
         self.engine = self.engine.crashed()
         self.machine = StateMachine(7, self.engine, self.limits, ordered=self.ordered)
 
     def copy_from(self, other: Replica, chunk_bytes: int = 1 << 20) -> None:
-        """Become what the other has flushed, by snapshot."""
+        """Install a snapshot of the state that `other` has flushed."""
         cursor, snapshot = b"", 0
         while True:
             chunk = other.machine.snapshot_chunk(cursor, snapshot, chunk_bytes)

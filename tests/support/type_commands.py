@@ -1,4 +1,4 @@
-"""Commands on values with elements, mostly right, and wrong in some ways: templates, and words for them."""
+"""Templates for random, mostly valid commands on each data type, and the values of their placeholders."""
 
 from __future__ import annotations
 
@@ -126,14 +126,14 @@ OTHERS = "SET k4 text|DEL k4|GET K|STRLEN K|APPEND K M|INCR K|SADD K M|HSET K M 
 
 
 def templates(kind: str) -> list[str]:
-    """Those of one type."""
+    """Return the command templates for the data type `kind`."""
     found = [template.strip() for template in GRAMMAR[kind].split("|")]
     assert all(template.partition(" ")[0].encode() in TABLE for template in found)
     return found
 
 
 def made(chooser: random.Random, template: str) -> list[bytes]:
-    """A command from a template."""
+    """Return a command with each placeholder in `template` replaced by a random value."""
     return [
         chooser.choice(CHOICES[word]) if word in CHOICES else word.encode() for word in template.split(" ")
     ]

@@ -112,7 +112,7 @@ def corrupt_text(random_: random.Random, f: str, result: Any) -> Any:
 
 
 class Case(NamedTuple):
-    """A data type, its twin's specification, and how to draw operations."""
+    """A data type with its reference specification and its generators of operations and wrong results."""
 
     name: str
     data_type: DataType

@@ -1,9 +1,10 @@
-"""Anomalies that the tests plant in register histories."""
+"""Anomalies that tests inject into register histories."""
 
 from __future__ import annotations
 
 PLANTS: dict[str, list[tuple[int, str, str, int | None, int | None]]] = {
-    # process, f, key, value, result: at the end of a sound history, violating just this model first
+    # Operations as (process, f, key, value, result). Appended to a valid history, they violate the named
+    # model.
     "read-your-writes": [(1, "write", "a", -1, -1), (1, "read", "a", None, None)],
     "monotonic-reads": [
         (1, "write", "a", -1, -1),

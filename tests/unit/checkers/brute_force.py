@@ -1,7 +1,7 @@
-"""The slow, obviously correct twin: every order is tried, straight from the definition.
+"""Brute-force reference checker for linearizability: it tries every order of the operations.
 
-Nothing of the product's search, models or splitting is used: only its history type. A specification is
-one function, (state, f, value) -> (next state, result), that does what the object does.
+It shares only the history type with the real checker. A specification is a function (state, f, value) ->
+(next state, result) that models the object.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ ERROR = freeze({"error": "ERR value is not an integer or out of range"})
 
 
 class Impossible(Exception):
-    """The object answers with an error, changing nothing."""
+    """Raised by a specification when the object returns an error and its state does not change."""
 
 
 def is_linearizable(history: History, initial: Any, specification: Specification) -> bool:
-    """Does some order explain the whole history, one object a key?"""
+    """Return True if the operations on every key have a valid linearization."""
     return all(
         _has_order(initial, [o for o in history.operations if o.key == key], specification, set())
         for key in history.all_keys()
@@ -32,8 +32,11 @@ def is_linearizable(history: History, initial: Any, specification: Specification
 def _has_order(
     state: Any, left: list[Operation], specification: Specification, failed: set[tuple[Any, frozenset[int]]]
 ) -> bool:
-    """Is there an order of `left` from `state` on that has every operation that happened, and any
-    selection of those of unknown outcome? failed: what has been tried before, with all that was left."""
+    """Return True if the operations in `left` can be linearized, starting from `state`.
+
+    The order must include every successful operation and may include any of unknown outcome. `failed` caches
+    the (state, remaining operations) pairs already tried.
+    """
     tried = (state, frozenset(operation.index for operation in left))
     if tried in failed:
         return False
@@ -58,7 +61,7 @@ def _has_order(
 
 
 def expected_result(operation: Operation) -> Any:
-    """What the specification must answer: lower-case writes record nothing of interest."""
+    """Return the result that the specification must give. The results of lower-case writes are ignored."""
     if operation.f in {"write", "put", "append", "delete"}:
         return None
     if operation.f == "cas":
@@ -67,7 +70,7 @@ def expected_result(operation: Operation) -> Any:
 
 
 def register(state: Any, f: str, value: Any) -> tuple[Any, Any]:
-    """read, write, cas."""
+    """Apply a read, write or cas to a register."""
     if f == "read":
         return state, state
     if f == "write":
@@ -77,7 +80,7 @@ def register(state: Any, f: str, value: Any) -> tuple[Any, Any]:
 
 
 def key_value(state: Any, f: str, value: Any) -> tuple[Any, Any]:
-    """The lower-case operations and the string commands, on one key."""
+    """Apply a lower-case operation or a Redis string command to one key."""
     if f == "get":
         return state, state
     if f == "put":
@@ -111,7 +114,7 @@ def key_value(state: Any, f: str, value: Any) -> tuple[Any, Any]:
 
 
 def redis_command(state: Any, name: str, arguments: list[Any]) -> tuple[Any, Any]:
-    """One string command as the Redis documentation describes it."""
+    """Apply one string command as the Redis documentation describes it."""
     exists = state is not None
     if name == "GET":
         return state, state
@@ -142,6 +145,6 @@ def redis_command(state: Any, name: str, arguments: list[Any]) -> tuple[Any, Any
     except ValueError:
         raise Impossible from None
     if exists and str(number) != state:
-        raise Impossible  # such as 07
+        raise Impossible  # Redis rejects non-canonical integers such as 07.
     number += amount if name.startswith("INCR") else -amount
     return str(number), number

@@ -1,4 +1,4 @@
-"""Large histories of sets, queues, stacks and locks, valid because a real object made them."""
+"""Generators of large valid histories of sets, queues, stacks and locks, recorded from real objects."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import Any, Protocol
 from comity.checkers import Event, EventType, History
 
 BLOCKED = object()
-"""What `take_effect` gives for an operation that has to wait."""
+"""Returned by `take_effect` for an operation that must wait."""
 
 
 class Object(Protocol):
-    """An object that does one operation at a time, and an idea of what to ask of it."""
+    """A sequential object that also generates random operations on itself."""
 
     def draw(self, rng: random.Random, process: int) -> tuple[str, Any]: ...
 
@@ -22,7 +22,7 @@ class Object(Protocol):
 
 
 class FirstInFirstOut:
-    """A queue of numbers that are all different; with fewer puts than takes it is often empty."""
+    """A queue of distinct numbers. It is often empty if `puts_share` is below 0.5."""
 
     puts, takes = "enqueue", "dequeue"
 
@@ -55,7 +55,7 @@ class LastInFirstOut(FirstInFirstOut):
 
 
 class WholeSet:
-    """Adds of numbers that are all different, and reads of everything."""
+    """A set that supports adding distinct numbers and reading all elements."""
 
     def __init__(self, reads_share: float = 0.2) -> None:
         self.held: list[int] = []
@@ -76,7 +76,7 @@ class WholeSet:
 
 
 class ElementSet:
-    """Adds, removals and questions, a few elements, nothing that reads them all."""
+    """A set with add, remove and contains on a few elements, and no read of the whole set."""
 
     def __init__(self, elements: int = 200) -> None:
         self.held: set[int] = set()
@@ -96,7 +96,7 @@ class ElementSet:
 
 
 class Lock:
-    """Every process takes the lock and gives it back, by turns; tokens are handed out in order."""
+    """A lock that each process alternately acquires and releases, with increasing fencing tokens."""
 
     def __init__(self, tokens: bool = True) -> None:
         self.holder: int | None = None
@@ -134,16 +134,16 @@ OBJECTS: dict[str, tuple[str, Callable[[], Object]]] = {
     "mutex": ("mutex", lambda: Lock(tokens=False)),
     "mutex with fencing tokens": ("mutex", Lock),
 }
-"""By name: the data type, and an object of it."""
+"""Maps a scenario name to its data type and an object factory."""
 
 
 def concurrent_events(
     made: Object, seed: str, operations: int, processes: int = 10, unknown: float = 0.0
 ) -> list[Event]:
-    """Events of `processes` clients that are nearly always all under way.
+    """Return the events of `processes` clients that nearly always have an operation in flight.
 
-    unknown: how likely an operation ends without an answer, having taken effect or not; the client then
-    goes on under a new name.
+    `unknown` is the probability that an operation gets no response, whether or not it took effect. The client
+    then continues under a new process ID.
     """
     rng = random.Random(seed)
     events: list[Event] = []
@@ -175,7 +175,7 @@ def concurrent_events(
                 done[process] = f, value, result
                 blocked = 0
             elif (blocked := blocked + 1) > 50 * processes and not done:
-                # Whoever has the lock is gone: it stays so.
+                # The lock holder crashed, so the lock is never released.
                 break
         elif done:
             process = rng.choice(list(done))
@@ -193,6 +193,6 @@ def concurrent_events(
 def concurrent_history(
     name: str, seed: str, operations: int, processes: int = 10, unknown: float = 0.0
 ) -> tuple[str, History]:
-    """A history of the object of that name in `OBJECTS`, and its data type."""
+    """Return the data type and a random history of the scenario `name` in `OBJECTS`."""
     data_type, make = OBJECTS[name]
     return data_type, History.of(concurrent_events(make(), seed, operations, processes, unknown))

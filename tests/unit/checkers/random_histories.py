@@ -1,4 +1,4 @@
-"""Random small histories of an object that mostly behaves: faults in a few results, outcomes of all kinds."""
+"""Generator of small random histories with ok, fail and info outcomes, and sometimes wrong results."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from comity.checkers import Event, EventType, History
 
 @dataclass
 class _Open:
-    """An operation under way: what will become of it, and what it got once it has taken effect."""
+    """An operation in flight, with its planned outcome and, once it has taken effect, its result."""
 
     key: int
     f: str
@@ -25,10 +25,10 @@ class _Open:
 
 
 Draw = Callable[[random.Random], tuple[str, Any]]
-"""An operation to do: f and value."""
+"""A function that generates a random operation as (f, value)."""
 
 Corrupt = Callable[[random.Random, str, Any], Any]
-"""A wrong result in place of the right one."""
+"""A function that replaces a correct result with one that is probably wrong."""
 
 
 def random_history(
@@ -43,11 +43,13 @@ def random_history(
     trouble: float = 0.5,
     unknown: float | None = None,
 ) -> History:
-    """Processes take turns at random. An operation takes effect somewhere between its events; one of
-    unknown outcome there, later, or never; a failed one never.
+    """Return a random interleaving of operations by several processes.
 
-    trouble: how likely it is that some results of this history are wrong.
-    unknown: how likely an operation ends with an unknown outcome; None draws that for each history.
+    A successful operation takes effect between its invocation and its response. One of unknown outcome may
+    also take effect later or never, and a failed one never does.
+
+    `corruption` is the probability that the history has corrupted results. `unknown` is the probability that
+    an operation's outcome is unknown; None picks it at random per history.
     """
     states: dict[int, Any] = dict.fromkeys(range(keys), initial)
     wrong = 0.25 if random_.random() < trouble else 0.0
@@ -77,7 +79,7 @@ def random_history(
                 lingering.append(doing)
             if random_.random() < 0.5:
                 events.append(Event(process, EventType.INFO, doing.f, doing.key, doing.value))
-            # The process has crashed; its client goes on under a new name.
+            # The process crashed; its client continues under a new process ID.
             free.append(fresh)
             fresh += 1
         elif doing.fate == "fail":

@@ -1,4 +1,4 @@
-"""One history, every model that applies; the command line and the page that show it."""
+"""Checking a history against all applicable models, through `analyse`, the CLI and the HTML report."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ HOSTILE = "</script><script>alert(1)</script>"
 
 
 def history(*lines: str) -> History:
-    """ "process type f key value": a value of - is none."""
+    """Parse events of the form "process type f key value", where a value of - means None."""
     events = []
     for line in lines:
         process, kind, f, key, value = line.split()
@@ -63,21 +63,21 @@ def run(*arguments: str | Path) -> tuple[int, str]:
     return int(ended.value.code or 0), output.getvalue()
 
 
-def test_a_stale_read_is_sequential_and_not_linearizable() -> None:
+def test_stale_read_is_sequential_but_not_linearizable() -> None:
     analysis = analyse(STALE, "register")
     assert analysis.models["linearizable"] is Status.VIOLATION
     assert analysis.strongest == ["sequential"]
     assert analysis.exit_status == 1
 
 
-def test_what_is_linearizable_needs_no_other_search() -> None:
+def test_linearizable_history_satisfies_all_weaker_models() -> None:
     analysis = analyse(SOUND, "register")
     assert set(analysis.models.values()) == {Status.VALID}
     assert analysis.strongest == ["linearizable"]
     assert analysis.exit_status == 0
 
 
-def test_values_written_twice_leave_the_models_that_need_them_apart_out() -> None:
+def test_duplicate_writes_exclude_models_that_need_unique_values() -> None:
     twice = history("0 invoke write x 1", "0 ok write x 1", "0 invoke write x 1", "0 ok write x 1")
     assert set(analyse(twice, "register").models) == {"linearizable", "sequential"}
     with pytest.raises(UnsuitableHistory, match="causal does not apply"):
@@ -86,7 +86,7 @@ def test_values_written_twice_leave_the_models_that_need_them_apart_out() -> Non
         analyse(twice, "register", models=["casual"])
 
 
-def test_keys_checked_side_by_side_give_the_same_report() -> None:
+def test_parallel_check_finds_the_one_violating_key() -> None:
     lines = []
     for key in range(40):
         lines += [f"0 invoke write k{key} 1", f"0 ok write k{key} 1", f"1 invoke read k{key} -"]
@@ -99,7 +99,7 @@ def test_keys_checked_side_by_side_give_the_same_report() -> None:
     )
 
 
-def test_files_give_one_line_of_json_each_and_the_worst_exit_status(tmp_path: Path) -> None:
+def test_cli_prints_one_json_line_per_file_and_exits_with_worst_status(tmp_path: Path) -> None:
     stale, sound = saved(tmp_path, STALE, "stale.jsonl"), saved(tmp_path, SOUND, "sound.jsonl")
     broken = tmp_path / "broken.jsonl"
     broken.write_text('{"process": 1}')
@@ -116,7 +116,7 @@ def test_files_give_one_line_of_json_each_and_the_worst_exit_status(tmp_path: Pa
     assert json.loads(output.splitlines()[1])["models"]["linearizable"] == "valid"
 
 
-def test_a_model_that_was_asked_for_decides_the_exit_status(tmp_path: Path) -> None:
+def test_requested_model_determines_exit_status(tmp_path: Path) -> None:
     stale = saved(tmp_path, STALE)
     assert run(stale, "--model", "sequential")[0] == 0
     code, output = run(stale, "--model", "linearizable", "--model", "sequential", "--json")
@@ -127,7 +127,7 @@ def test_a_model_that_was_asked_for_decides_the_exit_status(tmp_path: Path) -> N
     assert run(tmp_path / "none")[0] == 2
 
 
-def test_a_limit_that_is_reached_is_unknown_and_exit_status_3(tmp_path: Path) -> None:
+def test_time_limit_gives_unknown_and_exit_status_3(tmp_path: Path) -> None:
     stale = saved(tmp_path, STALE)
     code, output = run(stale, "--model", "sequential", "--seconds", "0", "--json")
     assert (code, json.loads(output)["models"]) == (3, {"sequential": "unknown"})
@@ -136,7 +136,7 @@ def test_a_limit_that_is_reached_is_unknown_and_exit_status_3(tmp_path: Path) ->
     assert "limit" in unknown.established
 
 
-def test_options_say_what_sources_mean(tmp_path: Path) -> None:
+def test_semantics_options_change_the_verdict(tmp_path: Path) -> None:
     nothing = saved(tmp_path, history("1 invoke read x -", "1 ok read x 7"))
     assert run(nothing, "--type", "register")[0] == 1
     assert run(nothing, "--type", "register", "--initial", "7")[0] == 0
@@ -146,14 +146,14 @@ def test_options_say_what_sources_mean(tmp_path: Path) -> None:
     assert analyse(STALE, "register", semantics=Semantics(nil_read="wildcard")).exit_status == 0
 
 
-def test_the_terminal_says_what_holds_and_what_to_do_next(tmp_path: Path) -> None:
+def test_terminal_report_names_strongest_model_and_suggests_html(tmp_path: Path) -> None:
     code, output = run(saved(tmp_path, STALE))
     assert code == 1
     assert "strongest model satisfied: sequential" in output
     assert "--html" in output
 
 
-def test_the_page_holds_everything_and_no_value_can_break_out_of_it(tmp_path: Path) -> None:
+def test_html_report_is_self_contained_and_escapes_values(tmp_path: Path) -> None:
     operations = [
         msgspec.structs.replace(o, key=HOSTILE, value=HOSTILE if o.value else None) for o in STALE.operations
     ]

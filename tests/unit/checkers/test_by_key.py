@@ -1,4 +1,4 @@
-"""A history that is split by key gets the verdicts and the words that it gets in memory."""
+"""Checking a history key by key on disk gives the same verdicts and explanations as checking in memory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LIMITS = Limits(clock_ns=lambda: 0)
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where a small history is many batches and parts."""
+    """Return a history path, with size limits lowered so that a small history has many batches and parts."""
     monkeypatch.setattr(inputs, "SNIFF_BYTES", 100)
     monkeypatch.setattr(inputs, "BATCH_BYTES", 1_000)
     monkeypatch.setattr(by_key, "PART_BYTES", 20_000)
@@ -49,7 +49,7 @@ def alike(file: Path, data_type: str = "register", limits: Limits = LIMITS) -> A
 
 
 def write(file: Path, operations: Iterable[tuple[str, Any, Any]]) -> None:
-    """(f, key, value), one after the other."""
+    """Write a sequential history of (f, key, value) operations to `file`."""
     events = (
         {"process": 0, "type": kind, "f": f, "key": key, "value": value}
         for f, key, value in operations
@@ -72,7 +72,7 @@ def check(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[object, s
         ("kv", key_value, draw_kv),
     ],
 )
-def test_random_histories_are_told_as_in_memory(
+def test_random_histories_match_in_memory_check(
     file: Path, data_type: str, specification: Any, draw: Any
 ) -> None:
     def corrupt(rng: random.Random, *told: Any) -> Any:
@@ -86,13 +86,13 @@ def test_random_histories_are_told_as_in_memory(
 
 
 @pytest.mark.parametrize("name", OBJECTS)
-def test_collections_are_told_as_in_memory(file: Path, name: str) -> None:
+def test_collection_histories_match_in_memory_check(file: Path, name: str) -> None:
     data_type, history = concurrent_history(name, "by key", 30, 3, 0.1)
     write_history(history, file)
     alike(file, data_type)
 
 
-def test_hard_keys_get_more_states_round_by_round(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hard_keys_get_a_larger_state_budget_each_round(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(decision, "FIRST_ROUND_STATES", 1)
     nothing: Any = None
     write_history(
@@ -103,23 +103,23 @@ def test_hard_keys_get_more_states_round_by_round(file: Path, monkeypatch: pytes
     assert alike(file, "cas-register").status is Status.VALID
 
 
-def test_equal_keys_stay_together_and_keys_with_equal_hashes_come_apart(file: Path) -> None:
+def test_equal_keys_are_grouped_and_hash_collisions_are_separated(file: Path) -> None:
     write(file, [("write", 1, 5), ("read", 1.0, 5), *(("write", k, n) for n in range(50) for k in (-1, -2))])
     found = alike(file, limits=Limits(clock_ns=lambda: 0, memory_bytes=120_000))
     assert (found.status, found.keys) == (Status.VALID, 3)
 
 
-def test_keys_inside_values_are_taken_out(file: Path) -> None:
+def test_keys_embedded_in_values_are_extracted(file: Path) -> None:
     write(file, [(f, None, [key, key]) for key in range(20) for f in ("write", "read")])
     assert alike(file).keys == 20
 
 
-def test_an_empty_history_is_untested(file: Path) -> None:
+def test_empty_history_is_untested(file: Path) -> None:
     file.touch()
     assert alike(file).status is Status.UNTESTED
 
 
-def test_of_many_violated_keys_the_first_are_named_and_all_counted(
+def test_report_lists_first_violating_keys_and_counts_all(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(file, [("read", f"k{key}", 1) for key in range(50)])
@@ -129,7 +129,7 @@ def test_of_many_violated_keys_the_first_are_named_and_all_counted(
     assert (found.verdicts, found.statistics["violated_keys"]) == (every[:5], 50)
 
 
-def test_a_key_too_large_is_unknown_and_hides_no_violation(
+def test_oversized_key_is_unknown_and_does_not_hide_other_violations(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     large = [("write", "large", number) for number in range(1_500)]
@@ -162,7 +162,7 @@ TWO_KEYS = [("txn", None, [["w", "a", 1], ["w", "b", 1]])]
         ([], "--address tcp://a:1", "requires --backend dask"),
     ],
 )
-def test_what_cannot_be_judged_by_key_is_refused(
+def test_unsupported_histories_and_options_are_rejected(
     file: Path, capsys: pytest.CaptureFixture[str], operations: Any, words: str, says: str
 ) -> None:
     write(file, operations)
@@ -171,7 +171,7 @@ def test_what_cannot_be_judged_by_key_is_refused(
     assert says in said
 
 
-def test_a_full_disk_is_told_with_what_to_do(
+def test_full_disk_error_suggests_tmpdir(
     file: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(file, [("write", "a", 1)])
@@ -181,7 +181,9 @@ def test_a_full_disk_is_told_with_what_to_do(
     assert "set TMPDIR" in said
 
 
-def test_the_history_is_never_whole_in_memory(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peak_memory_is_far_below_loading_the_whole_history(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(spill, "BUCKETS", 32)
     monkeypatch.setattr(inputs, "BATCH_BYTES", 20_000)
     file.write_text("\n".join(map(json.dumps, histories.registers(random.Random(1), 8_000))))
@@ -197,7 +199,7 @@ def test_the_history_is_never_whole_in_memory(file: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(("depth", "code"), [(100, 1), (101, 2), (900, 2), (100_000, 2)])
-def test_a_value_nested_too_deeply_is_refused_and_one_within_the_limit_is_judged(
+def test_value_nesting_limit_is_enforced(
     file: Path, capsys: pytest.CaptureFixture[str], depth: int, code: int
 ) -> None:
     write(file, [("write", "a", "deep"), ("read", "a", 2)])

@@ -1,5 +1,4 @@
-"""Ten thousand operations by ten clients on sets, queues, stacks and locks: valid as made, and with one
-wrong answer, which is named."""
+"""Large histories of sets, queues, stacks and locks: valid ones pass, and one injected error is located."""
 
 from __future__ import annotations
 
@@ -14,14 +13,14 @@ from comity.checkers import Event, EventType, History, Limits, Report, Status, c
 OPERATIONS = 10_000
 FEW_STATES = 1000
 LIMITS = Limits(clock_ns=lambda: 0, states=FEW_STATES)
-"""No limit but that on what a search may remember."""
+"""Limits only the number of cached search states."""
 
 Plant = Callable[[list[Event]], tuple[list[Event], set[int]]]
-"""Events in; events with one thing wrong out, and the values whose operations it is about."""
+"""A function that injects one error into events. It returns the new events and the values involved."""
 
 
 def answers(events: list[Event], f: str) -> list[int]:
-    """The places of the answers of `f` that say something, in the last quarter of the history."""
+    """Return the indexes of the successful non-nil responses to `f` in the last quarter of the history."""
     return [
         place
         for place in range(len(events) * 3 // 4, len(events))
@@ -56,7 +55,7 @@ def one_comes_out_twice(f: str) -> Plant:
 
 
 def found_empty(f: str) -> Plant:
-    """Somebody is told that there is nothing where a value is inside that is taken much later."""
+    """Return an injector that adds a removal which finds the collection empty although it is not."""
 
     def plant(events: list[Event]) -> tuple[list[Event], set[int]]:
         place = answers(events, f)[0]
@@ -122,7 +121,7 @@ PLANTS: list[tuple[str, Plant]] = [
 
 
 def planted(name: str, plant: Plant, operations: int, unknown: float = 0.0) -> tuple[Report, set[int]]:
-    """The report on a history with one thing wrong, and the values that has to do with."""
+    """Return the report for a history with one injected error, and the values involved in the error."""
     data_type, make = OBJECTS[name]
     events, values = plant(concurrent_events(make(), f"planted in {name}", operations, unknown=unknown))
     return check_history(History.of(events), data_type, LIMITS), values
@@ -143,7 +142,7 @@ def assert_it_is_named(report: Report, values: set[int]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", OBJECTS)
-def test_ten_thousand_operations_of_ten_clients_need_next_to_no_search(name: str) -> None:
+def test_large_valid_history_needs_almost_no_search(name: str) -> None:
     data_type, history = concurrent_history(name, "valid", OPERATIONS)
     report = check_history(history, data_type, LIMITS)
     assert report.valid, report.explanation
@@ -153,8 +152,8 @@ def test_ten_thousand_operations_of_ten_clients_need_next_to_no_search(name: str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in OBJECTS if "mutex" not in name])
-def test_a_hundred_lost_answers_are_no_reason_to_search(name: str) -> None:
-    # (A lock whose holder is gone stays locked: there is no such history of one.)
+def test_many_lost_responses_stay_within_state_limit(name: str) -> None:
+    # Mutexes are excluded: once the holder crashes, the lock stays held and the history ends.
     data_type, history = concurrent_history(name, "answers lost", OPERATIONS // 2, unknown=0.02)
     assert sum(o.outcome.value == "info" for o in history.operations) > 50
     assert check_history(history, data_type, LIMITS).valid
@@ -162,19 +161,19 @@ def test_a_hundred_lost_answers_are_no_reason_to_search(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", range(len(PLANTS)))
-def test_one_wrong_answer_in_a_thousand_is_named(place: int) -> None:
+def test_one_wrong_result_in_1000_is_located(place: int) -> None:
     name, plant = PLANTS[place]
     assert_it_is_named(*planted(name, plant, 1000))
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("place", range(len(PLANTS)))
-def test_one_wrong_answer_in_ten_thousand_is_named(place: int) -> None:
+def test_one_wrong_result_in_10000_is_located(place: int) -> None:
     name, plant = PLANTS[place]
     assert_it_is_named(*planted(name, plant, OPERATIONS))
 
 
-def test_values_that_come_out_of_turn_are_told_in_four_operations() -> None:
+def test_out_of_order_dequeue_has_a_four_operation_witness() -> None:
     report, _ = planted(*PLANTS[0], 1000)
     words = report.explanation
     assert "These 4 operations are enough to show the violation:" in words
@@ -182,8 +181,8 @@ def test_values_that_come_out_of_turn_are_told_in_four_operations() -> None:
     assert len(report.verdicts[0].witness) == 4
 
 
-def test_a_deep_stack_takes_no_longer_than_a_flat_one() -> None:
-    # Everything is pushed before anything is popped: each value lies below the next.
+def test_deep_stack_is_decided_without_search() -> None:
+    # All pushes precede all pops, so the stack reaches the full depth.
     depth, rng = 2000, random.Random("deep")
     events = []
     for f, result in [("push", value) for value in range(1, depth + 1)] + [

@@ -1,4 +1,4 @@
-"""Every data type agrees, on random small histories, with the object itself run in every order."""
+"""Each data type agrees with a brute-force search over a reference model, on small random histories."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from comity.checkers import (
 from comity.checkers.linearizability import sequential
 
 Object = Callable[[Any, Operation], tuple[Any, Any] | None]
-"""(state, operation) -> (next state, what it returns); None where it cannot happen now."""
+"""A reference model: (state, operation) -> (next state, result), or None if the operation is not enabled."""
 
 
 def queue(state: tuple[Any, ...], o: Operation) -> tuple[Any, Any]:
@@ -126,7 +126,7 @@ TYPES: dict[str, tuple[Any, Object, Callable[[random.Random], tuple[str, Any]]]]
 
 
 def random_history(name: str, rng: random.Random) -> History:
-    """Nearly what the object does: operations take effect in some order; a few answers are wrong."""
+    """Return a history recorded from the reference model, with a few results possibly corrupted."""
     initial, behaves, draw = TYPES[name]
     state = initial
     builder = HistoryBuilder()
@@ -165,7 +165,7 @@ def random_history(name: str, rng: random.Random) -> History:
 
 
 def has_order(history: History, initial: Any, behaves: Object, real_time: bool) -> bool:
-    """Every order of what happened, with any of what may have."""
+    """Return True if some order of all successful operations, and any of unknown outcome, is valid."""
     sure = [o for o in history.operations if o.outcome is Outcome.OK]
     maybe = [o for o in history.operations if o.outcome is Outcome.INFO]
     dead: set[tuple[frozenset[int], str]] = set()
@@ -199,7 +199,7 @@ def has_order(history: History, initial: Any, behaves: Object, real_time: bool) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TYPES)
-def test_a_data_type_agrees_with_the_object_run_in_every_order(name: str) -> None:
+def test_data_type_agrees_with_brute_force(name: str) -> None:
     initial, behaves, _ = TYPES[name]
     semantics = Semantics(initial=freeze(initial)) if name == "bank" else Semantics()
     data_type = data_type_named(name, semantics)
@@ -217,7 +217,7 @@ def test_a_data_type_agrees_with_the_object_run_in_every_order(name: str) -> Non
     assert seen == {True, False}
 
 
-def test_an_identifier_given_twice_is_a_violation() -> None:
+def test_duplicate_id_is_a_violation() -> None:
     def ids(*given: int) -> History:
         events = []
         for process, each in enumerate(given):
@@ -231,7 +231,7 @@ def test_an_identifier_given_twice_is_a_violation() -> None:
     assert analyse(ids(1, 2, 1), "unique-ids").exit_status == 1
 
 
-def test_a_fencing_token_must_grow() -> None:
+def test_decreasing_fencing_token_is_a_violation() -> None:
     def locks(*tokens: int) -> History:
         events = []
         for process, token in enumerate(tokens):
@@ -243,7 +243,7 @@ def test_a_fencing_token_must_grow() -> None:
     assert analyse(locks(1, 9, 5), "mutex").models["linearizable"] is Status.VIOLATION
 
 
-def test_an_offset_of_a_log_holds_one_value_and_polls_skip_none() -> None:
+def test_kafka_poll_with_skipped_reordered_or_wrong_entry_is_a_violation() -> None:
     def log(polled: list[Any]) -> History:
         events = []
         for offset, value in enumerate("abc"):
@@ -258,7 +258,7 @@ def test_an_offset_of_a_log_holds_one_value_and_polls_skip_none() -> None:
         assert analyse(log(polled), "kafka").exit_status == 1, polled
 
 
-def test_operations_that_a_type_has_not_are_refused() -> None:
+def test_unsupported_operation_is_rejected() -> None:
     history = History.of([Event(0, EventType.INVOKE, "fly"), Event(0, EventType.OK, "fly")])
     for name in ("queue", "stack", "counter", "set", "mutex", "list", "bank", "kafka", "register"):
         with pytest.raises(UnsuitableHistory, match=r"fly|poll|takes"):

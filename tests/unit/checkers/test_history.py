@@ -28,7 +28,7 @@ def complete(process: int, kind: str, f: str = "write", key: object = "x", value
     return Event(process, EventType(kind), f, key, value)
 
 
-def test_operations_pair_their_events_and_come_by_invocation() -> None:
+def test_events_are_paired_into_operations_in_invocation_order() -> None:
     history = History.of(
         [
             invoke(1),
@@ -52,7 +52,7 @@ def test_operations_pair_their_events_and_come_by_invocation() -> None:
     assert history.all_keys() == ["x"]
 
 
-def test_the_events_come_back_as_they_were() -> None:
+def test_events_round_trip_through_history() -> None:
     events = [
         invoke(1),
         Event(NEMESIS, EventType.INFO, "kill", None, "node 2", 7),
@@ -75,12 +75,12 @@ def test_the_events_come_back_as_they_were() -> None:
         ([invoke(1), complete(1, "info"), invoke(1)], "use a new process ID"),
     ],
 )
-def test_what_is_no_history_is_refused(events: list[Event], reason: str) -> None:
+def test_malformed_event_sequence_is_rejected(events: list[Event], reason: str) -> None:
     with pytest.raises(HistoryError, match=reason):
         History.of(events)
 
 
-def test_a_refused_event_leaves_the_builder_as_it_was() -> None:
+def test_rejected_event_leaves_builder_unchanged() -> None:
     builder = HistoryBuilder()
     builder.add(invoke(1))
     with pytest.raises(HistoryError):
@@ -89,7 +89,7 @@ def test_a_refused_event_leaves_the_builder_as_it_was() -> None:
     assert [o.outcome for o in builder.build().operations] == [Outcome.OK]
 
 
-def test_foreign_histories_may_go_on_under_a_process_of_unknown_outcome() -> None:
+def test_reuse_option_allows_process_to_continue_after_unknown_outcome() -> None:
     builder = HistoryBuilder(reuse=True)
     for event in (invoke(1), complete(1, "info"), invoke(1), complete(1, "ok")):
         builder.add(event)
@@ -106,12 +106,12 @@ def test_frozen_values_are_hashable_and_thaw_to_json() -> None:
 
 
 @pytest.mark.parametrize("value", [b"\xff", object(), [b"\xff"]])
-def test_values_without_a_json_form_are_refused(value: object) -> None:
+def test_values_without_a_json_form_are_rejected(value: object) -> None:
     with pytest.raises(HistoryError):
         freeze(value)
 
 
-def test_a_recorder_makes_the_history_of_its_calls() -> None:
+def test_recorder_builds_history_from_its_calls() -> None:
     written: list[Event] = []
     recorder = Recorder(sink=written.append)
     recorder.invoke(1, "write", "x", 5, time_ns=10)
@@ -128,11 +128,11 @@ def test_a_recorder_makes_the_history_of_its_calls() -> None:
         ("read", None, None, 12, 14),
         ("cas", (5, 6), None, 15, 16),
     ]
-    # The read found nothing and began before the write had returned.
+    # The nil read is valid because it began before the write returned.
     assert check_history(history, "cas-register").valid
 
 
-def test_a_recorder_names_a_new_process_after_an_unknown_outcome() -> None:
+def test_recorder_assigns_new_process_after_unknown_outcome() -> None:
     recorder = Recorder()
     first = recorder.process_of("client a")
     other = recorder.process_of("client b")
@@ -148,12 +148,12 @@ def test_a_recorder_names_a_new_process_after_an_unknown_outcome() -> None:
         recorder.invoke(first, "read", "x")
 
 
-def test_a_recorder_refuses_a_completion_without_an_invocation() -> None:
+def test_recorder_rejects_completion_without_invocation() -> None:
     with pytest.raises(HistoryError, match="without having invoked"):
         Recorder().ok(1, 2)
 
 
-def test_a_recorder_may_be_called_from_many_threads() -> None:
+def test_recorder_is_thread_safe() -> None:
     recorder = Recorder()
 
     def work(client: int) -> None:
@@ -175,7 +175,7 @@ def test_a_recorder_may_be_called_from_many_threads() -> None:
     assert check_history(history, "register").valid
 
 
-def test_a_lost_acknowledged_write_is_a_violation_once_the_final_reads_are_known() -> None:
+def test_final_reads_expose_a_lost_acknowledged_write() -> None:
     recorder = Recorder()
     for key, value in (("x", 1), ("y", 2)):
         recorder.invoke(0, "write", key, value)
@@ -188,7 +188,7 @@ def test_a_lost_acknowledged_write_is_a_violation_once_the_final_reads_are_known
     assert report.verdicts[0].key == "y"
 
 
-def test_a_write_of_unknown_outcome_may_be_missing_at_the_end_or_not() -> None:
+def test_final_read_may_or_may_not_see_write_of_unknown_outcome() -> None:
     recorder = Recorder()
     recorder.invoke(0, "write", "x", 1)
     recorder.info(0)

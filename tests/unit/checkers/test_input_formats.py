@@ -1,4 +1,4 @@
-"""Histories of other tools are read as they are written; what is broken is refused, with its place."""
+"""Reading Jepsen, Knossos, Porcupine and Elle histories, and reporting where a file is malformed."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def read(tmp_path: Path, text: str) -> tuple[str, str | None, History]:
     return reading.format, reading.data_type, reading.history
 
 
-def test_jepsen_logs_are_read_and_an_info_line_keeps_the_value_of_its_invocation(tmp_path: Path) -> None:
+def test_jepsen_log_is_parsed_and_info_event_keeps_invocation_value(tmp_path: Path) -> None:
     name, data_type, history = read(tmp_path, JEPSEN_LOG)
     assert (name, data_type) == ("jepsen-log", "cas-register")
     assert [(o.f, o.value, o.outcome) for o in history.operations] == [
@@ -62,7 +62,7 @@ def test_jepsen_logs_are_read_and_an_info_line_keeps_the_value_of_its_invocation
     assert [event.f for _, event in history.faults] == ["start"]
 
 
-def test_porcupine_files_read_a_missing_key_as_an_empty_text(tmp_path: Path) -> None:
+def test_porcupine_format_treats_missing_key_as_empty_string(tmp_path: Path) -> None:
     path = tmp_path / "kv.txt"
     path.write_text(PORCUPINE)
     reading = open_history(path)
@@ -71,7 +71,7 @@ def test_porcupine_files_read_a_missing_key_as_an_empty_text(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("form", ["vector", "list", "bare"])
-def test_knossos_files_are_vectors_lists_or_bare_maps(tmp_path: Path, form: str) -> None:
+def test_knossos_file_may_be_vector_list_or_bare_maps(tmp_path: Path, form: str) -> None:
     text = KNOSSOS
     if form == "list":
         text = text.replace("[{", "({").replace("}]", "})")
@@ -88,13 +88,13 @@ def test_knossos_files_are_vectors_lists_or_bare_maps(tmp_path: Path, form: str)
     ]
 
 
-def test_elle_transactions_without_process_or_name_are_sessions_of_their_own(tmp_path: Path) -> None:
+def test_elle_transactions_without_process_or_f_are_parsed(tmp_path: Path) -> None:
     name, data_type, history = read(tmp_path, ELLE * 1)
     assert (name, data_type) == ("elle-edn", "list-append")
     assert history.operations[0].result == (("append", 253, 1), ("r", 255, (2, 3)))
 
 
-def test_jepsen_edn_takes_records_namespaces_sets_and_keys_inside_values(tmp_path: Path) -> None:
+def test_jepsen_edn_supports_records_namespaces_sets_and_embedded_keys(tmp_path: Path) -> None:
     name, data_type, history = read(tmp_path, JEPSEN_EDN)
     assert (name, data_type) == ("jepsen-edn", "register")
     assert [(o.key, o.value, o.result) for o in history.operations] == [
@@ -103,7 +103,7 @@ def test_jepsen_edn_takes_records_namespaces_sets_and_keys_inside_values(tmp_pat
     ]
 
 
-def test_gzip_and_json_lines_survive_the_way_there_and_back(tmp_path: Path) -> None:
+def test_json_lines_round_trip_with_and_without_gzip(tmp_path: Path) -> None:
     _, _, history = read(tmp_path, JEPSEN_LOG)
     plain, packed = tmp_path / "h.jsonl", tmp_path / "h.jsonl.gz"
     write_history(history, plain)
@@ -121,7 +121,7 @@ PACKED = gzip.compress(JEPSEN_LOG.encode(), mtime=0)
 @pytest.mark.parametrize(
     "data", [PACKED[:30], PACKED[:10] + b"\xff" * 50, b"plain"], ids=["cut", "damaged", "not packed"]
 )
-def test_a_gzip_file_that_is_unsound_from_its_beginning_is_refused(tmp_path: Path, data: bytes) -> None:
+def test_invalid_gzip_file_is_rejected(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "h.gz").write_bytes(data)
     with pytest.raises(HistoryError, match="not a valid gzip file"):
         open_history(tmp_path / "h.gz")
@@ -141,7 +141,7 @@ def test_a_gzip_file_that_is_unsound_from_its_beginning_is_refused(tmp_path: Pat
         ("[" * 500, 1, "levels deep"),
     ],
 )
-def test_broken_files_are_refused_with_line_and_reason(
+def test_malformed_file_is_rejected_with_line_and_reason(
     tmp_path: Path, text: str, line: int, reason: str
 ) -> None:
     path = tmp_path / "broken"
@@ -171,7 +171,7 @@ def test_edn_values_are_read(text: str, value: object) -> None:
 
 @given(st.binary(max_size=300), st.sampled_from([None, *FORMATS]))
 @settings(max_examples=300, deadline=None)
-def test_whatever_the_bytes_it_is_a_history_or_refused(
+def test_arbitrary_bytes_raise_only_history_error(
     tmp_path_factory: pytest.TempPathFactory, data: bytes, name: str | None
 ) -> None:
     path = tmp_path_factory.getbasetemp() / "fuzz"
@@ -182,6 +182,6 @@ def test_whatever_the_bytes_it_is_a_history_or_refused(
 
 @given(st.text(alphabet='{}[]()#_:;"\\ abc019.-\n,', max_size=80))
 @settings(max_examples=500, deadline=None)
-def test_whatever_the_text_the_edn_reader_ends(text: str) -> None:
+def test_edn_reader_terminates_on_arbitrary_text(text: str) -> None:
     with suppress(HistoryError):
         list(EdnReader().forms(enumerate(text.splitlines(keepends=True), 1)))

@@ -16,13 +16,13 @@ from comity.checkers.inputs.json_lines import encode_event, parse_event
 SOUND = b'{"process":0,"type":"invoke","f":"write","key":"x","value":[1,2],"time":5}\n'
 
 
-def test_the_line_is_the_documented_schema() -> None:
+def test_event_encoding_matches_documented_schema() -> None:
     event = Event(0, EventType.INVOKE, "cas", "x", (1, 2), 5)
     assert encode_event(event) == SOUND.replace(b"write", b"cas")
     assert parse_event(SOUND) == Event(0, EventType.INVOKE, "write", "x", (1, 2), 5)
 
 
-def test_key_value_and_time_may_be_missing_and_further_fields_are_ignored() -> None:
+def test_optional_fields_may_be_missing_and_unknown_fields_are_ignored() -> None:
     assert parse_event(b'{"type":"ok","process":"a","f":"read","index":7}') == Event(
         "a", EventType.OK, "read"
     )
@@ -37,7 +37,7 @@ json_values = st.recursive(
 
 @pytest.mark.slow
 @given(st.integers(0, 9), st.sampled_from(EventType), st.text(max_size=5), json_values, json_values)
-def test_events_come_back_from_their_lines(
+def test_event_round_trips_through_json_line(
     process: int, kind: EventType, f: str, key: object, value: object
 ) -> None:
     event = Event(process, kind, f, freeze(key), freeze(value), 3)
@@ -46,7 +46,7 @@ def test_events_come_back_from_their_lines(
     assert json.loads(line)["value"] == value
 
 
-def test_histories_come_back_from_their_files(tmp_path: Path) -> None:
+def test_history_round_trips_through_file(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     for case in CASES:
         for history in histories(case, 20, "files"):
@@ -68,7 +68,7 @@ def test_histories_come_back_from_their_files(tmp_path: Path) -> None:
         (b"\x00\x01\x02", 0, "unrecognized history format"),
     ],
 )
-def test_broken_input_is_refused_with_file_line_and_reason(
+def test_malformed_input_is_rejected_with_file_line_and_reason(
     tmp_path: Path, text: bytes, line: int, reason: str
 ) -> None:
     path = tmp_path / "broken.jsonl"
@@ -80,8 +80,8 @@ def test_broken_input_is_refused_with_file_line_and_reason(
 
 
 @given(st.integers(0, 2**32))
-def test_no_damaged_byte_is_read_as_something_else_silently(seed: int) -> None:
-    # Whatever the damage, a line is an event, blank, or refused as a HistoryError: nothing else escapes.
+def test_corrupted_line_parses_consistently_or_raises_history_error(seed: int) -> None:
+    # A corrupted line is an event, blank or a HistoryError. No other exception may escape.
     random_ = random.Random(seed)
     damaged = bytearray(SOUND)
     for _ in range(random_.randint(1, 3)):
@@ -93,7 +93,7 @@ def test_no_damaged_byte_is_read_as_something_else_silently(seed: int) -> None:
     assert event is None or parse_event(encode_event(event)) == event
 
 
-def test_a_line_without_end_is_refused_before_it_fills_the_memory(tmp_path: Path) -> None:
+def test_overlong_line_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "long.jsonl"
     path.write_bytes(b'{"f":"' + b"x" * (LINE_LIMIT_BYTES + 10))
     with pytest.raises(HistoryError, match="the line is longer than"):
@@ -106,7 +106,7 @@ def test_an_empty_file_is_an_empty_history(tmp_path: Path) -> None:
     assert len(read_history(path)) == 0
 
 
-def test_an_unknown_format_name_is_refused(tmp_path: Path) -> None:
+def test_unknown_format_name_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     path.write_bytes(SOUND)
     with pytest.raises(HistoryError, match="json-lines"):

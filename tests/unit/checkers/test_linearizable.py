@@ -1,4 +1,4 @@
-"""Single cases of linearizability: what is said about them, limits, and types of one's own."""
+"""Linearizability checker: example histories, explanations, resource limits and custom data types."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from comity.checkers import (
 
 
 def history(*lines: str) -> History:
-    """One event a line: process, type, f, value as JSON or nothing, key after @."""
+    """Parse one event per line: process, type, f, an optional JSON value and an optional @key."""
 
     def events() -> Iterable[Event]:
         for line in lines:
@@ -62,7 +62,7 @@ STALE = history(
 )
 
 
-def test_a_stale_read_is_explained_in_words() -> None:
+def test_stale_read_explanation_shows_witness_and_conflict() -> None:
     report = check_history(STALE, "register")
     assert report.status is Status.VIOLATION
     assert report.exit_status == 1
@@ -88,7 +88,7 @@ def test_a_stale_read_is_explained_in_words() -> None:
     ]
 
 
-def test_a_read_of_a_value_from_nowhere_is_explained_as_that() -> None:
+def test_thin_air_read_is_explained() -> None:
     for name in ("register", "cas-register", "kv"):
         report = check_history(
             history("1 invoke write 1", "1 ok write 1", "2 invoke read", "2 ok read 7"), name
@@ -98,7 +98,7 @@ def test_a_read_of_a_value_from_nowhere_is_explained_as_that() -> None:
         assert "process 2: read → 7 [2..3]" in report.explanation
 
 
-def test_the_report_is_json() -> None:
+def test_report_serializes_to_json() -> None:
     report = check_history(STALE, "register")
     plain = json.loads(json.dumps(report.to_json()))
     assert plain["models"] == {"linearizable": "violation"}
@@ -108,7 +108,7 @@ def test_the_report_is_json() -> None:
     assert (valid["status"], valid["operations"], valid["verdicts"]) == ("valid", 0, [])
 
 
-def test_a_violation_names_the_key_and_only_that_keys_operations() -> None:
+def test_violation_witness_contains_only_the_violating_key() -> None:
     report = check_history(
         history(
             "1 invoke write 1 @a",
@@ -127,9 +127,8 @@ def test_a_violation_names_the_key_and_only_that_keys_operations() -> None:
     assert report.established == "1 of 2 keys are linearizable, 1 are not"
 
 
-def test_later_operations_do_not_hide_in_a_smaller_prefix() -> None:
-    # Read 2 is only wrong once the write that could explain it is known not to have come yet: the
-    # smallest prefix ends where the read returns, whatever follows.
+def test_witness_excludes_operations_after_the_violation() -> None:
+    # The smallest failing prefix ends where the read of 2 returns, whatever follows.
     tail = [line for n in range(50) for line in (f"1 invoke write {n + 10}", f"1 ok write {n + 10}")]
     report = check_history(
         history("1 invoke write 1", "1 ok write 1", "2 invoke read", "2 ok read 2", *tail), Register()
@@ -137,7 +136,7 @@ def test_later_operations_do_not_hide_in_a_smaller_prefix() -> None:
     assert max(o.completed or 0 for o in report.verdicts[0].witness) == 3
 
 
-def test_an_unknown_write_may_happen_long_after_everything_else() -> None:
+def test_write_of_unknown_outcome_may_take_effect_late() -> None:
     assert check_history(
         history(
             "1 invoke write 1",
@@ -151,8 +150,8 @@ def test_an_unknown_write_may_happen_long_after_everything_else() -> None:
     ).valid
 
 
-def test_a_conditional_write_of_unknown_outcome_sees_whether_there_is_a_value() -> None:
-    # b got there only if the append of 7, which nobody ever saw, had made the key first.
+def test_conditional_write_of_unknown_outcome_depends_on_key_existence() -> None:
+    # SET XX can have written b only if the unobserved APPEND created the key first.
     lines = [
         '0 invoke SET ["b", "XX"]',
         '1 invoke SET ["7", "GET"]',
@@ -163,12 +162,12 @@ def test_a_conditional_write_of_unknown_outcome_sees_whether_there_is_a_value() 
     assert not check_history(history(*lines[:2], lines[3]), "kv").valid
 
 
-def test_a_failed_write_did_not_happen() -> None:
+def test_reading_a_failed_write_is_a_violation() -> None:
     lines = ["1 invoke write 1", "1 fail write 1", "2 invoke read", "2 ok read 1"]
     assert check_history(history(*lines), "register").status is Status.VIOLATION
 
 
-def test_five_thousand_unknown_writes_that_nobody_saw_cost_nothing() -> None:
+def test_unobserved_writes_of_unknown_outcome_do_not_enlarge_search() -> None:
     lines = [f"{n} invoke write {n}" for n in range(10, 5010)]
     for n in range(20):
         lines += [f"1 invoke cas [{json.dumps(n + 6000 if n else None)}, {n + 6001}]"]
@@ -183,7 +182,7 @@ def test_five_thousand_unknown_writes_that_nobody_saw_cost_nothing() -> None:
 
 
 def hard_history(operations: int = 60) -> History:
-    """Many concurrent appends, and then a text that no order of them gives, though each letter fits."""
+    """Return a history that is expensive to search: many concurrent appends, then one read of the result."""
     random_ = random.Random(1)
     tails = [random_.choice("abcd") * (process % 3 + 1) for process in range(operations)]
     events = [Event(1000, EventType.INVOKE, "append", "x", "d!d")]
@@ -201,7 +200,7 @@ def hard_history(operations: int = 60) -> History:
         (Limits(memory_bytes=1_000_000, clock_ns=lambda: 0), "memory limit"),
     ],
 )
-def test_a_limit_gives_unknown_and_says_which(limits: Limits, limit: str) -> None:
+def test_resource_limit_gives_unknown_and_is_named(limits: Limits, limit: str) -> None:
     report = check_history(hard_history(), "kv", limits)
     assert report.status is Status.UNKNOWN
     assert report.exit_status == 3
@@ -210,7 +209,7 @@ def test_a_limit_gives_unknown_and_says_which(limits: Limits, limit: str) -> Non
     assert "0 of 1 keys are linearizable, 1 reached a limit" in report.established
 
 
-def test_the_time_limit_is_that_of_the_clock_passed_in() -> None:
+def test_time_limit_uses_injected_clock() -> None:
     now_ns = 0
 
     def clock_ns() -> int:
@@ -224,7 +223,7 @@ def test_the_time_limit_is_that_of_the_clock_passed_in() -> None:
     assert now_ns < 1000
 
 
-def test_a_violation_elsewhere_outweighs_an_unknown() -> None:
+def test_violation_on_one_key_outranks_unknown_on_another() -> None:
     events = [*hard_history().events(), *STALE.events()]
     renamed = [Event(f"{e.process} {e.key}", e.type, e.f, e.key, e.value, e.time) for e in events]
     report = check_history(History.of(renamed), "kv", Limits(states=500, clock_ns=lambda: 0))
@@ -246,20 +245,18 @@ def test_a_violation_elsewhere_outweighs_an_unknown() -> None:
         (["1 invoke read"], "log", "unknown data type 'log'"),
     ],
 )
-def test_what_a_type_cannot_judge_is_refused_never_called_valid(
-    lines: list[str], name: str, reason: str
-) -> None:
+def test_unsupported_operation_or_type_is_rejected(lines: list[str], name: str, reason: str) -> None:
     with pytest.raises(UnsuitableHistory, match=reason):
         check_history(history(*lines), name)
 
 
-def test_a_transaction_over_two_keys_is_refused() -> None:
+def test_transaction_over_two_keys_is_rejected() -> None:
     value = (("r", "x", None), ("w", "y", 1))
     with pytest.raises(UnsuitableHistory, match="must use one key"):
         check_history(History.of([Event(1, EventType.INVOKE, "txn", None, value)]), "kv")
 
 
-def test_missing_keys_may_read_as_empty_text() -> None:
+def test_initial_option_lets_missing_key_read_as_empty_string() -> None:
     lines = [
         "1 invoke get",
         '1 ok get ""',
@@ -273,7 +270,7 @@ def test_missing_keys_may_read_as_empty_text() -> None:
 
 
 class Mutex(DataType):
-    """A type of a user's own, from the two methods that are a must: who holds the lock."""
+    """A custom data type with only the two required methods. The state is the lock holder."""
 
     name = "mutex"
 
@@ -290,7 +287,7 @@ def mutex_report(*lines: str) -> Report:
     return check_history(history(*lines), Mutex())
 
 
-def test_a_type_of_ones_own_needs_two_methods() -> None:
+def test_custom_data_type_needs_only_initial_and_step() -> None:
     assert mutex_report(
         "1 invoke acquire",
         "2 invoke acquire",
@@ -304,7 +301,7 @@ def test_a_type_of_ones_own_needs_two_methods() -> None:
     assert "process 2: acquire" in report.explanation
 
 
-def test_a_process_that_may_hold_the_lock_explains_nobody_else_having_it() -> None:
+def test_unknown_outcome_acquire_is_optional_and_only_holder_can_release() -> None:
     assert mutex_report("1 invoke acquire", "1 info acquire", "2 invoke acquire", "2 ok acquire").valid
     assert not mutex_report(
         "1 invoke acquire", "1 ok acquire", "3 invoke release", "2 invoke acquire", "2 ok acquire"
@@ -312,8 +309,8 @@ def test_a_process_that_may_hold_the_lock_explains_nobody_else_having_it() -> No
 
 
 @pytest.mark.slow
-def test_a_hundred_thousand_operations_are_checked_with_a_handful_of_states() -> None:
-    # Work is counted instead of time: one node an operation would be 100,000 of them.
+def test_history_of_100000_operations_needs_few_search_nodes() -> None:
+    # Count work instead of time. One search node per operation would be 100,000.
     random_ = random.Random(5)
 
     def draw(random_: random.Random) -> tuple[str, Any]:
@@ -337,7 +334,7 @@ def test_a_hundred_thousand_operations_are_checked_with_a_handful_of_states() ->
     assert report.statistics["nodes"] < 50_000
 
 
-def test_outcomes_of_a_history_are_not_mixed_up_by_the_checker() -> None:
+def test_checker_does_not_mutate_outcomes() -> None:
     before = [o.outcome for o in STALE.operations]
     check_history(STALE, "register")
     assert [o.outcome for o in STALE.operations] == before == [Outcome.OK] * 4

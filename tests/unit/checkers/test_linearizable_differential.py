@@ -1,4 +1,4 @@
-"""The checker against the brute-force twin, on thousands of random small histories of every type."""
+"""Differential tests of the linearizability checker against brute force, on small random histories."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ LIMITS = Limits(clock_ns=lambda: 0)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 @pytest.mark.parametrize("part", range(2))
-def test_the_verdict_is_that_of_trying_every_order(case: Case, part: int) -> None:
+def test_verdict_matches_brute_force(case: Case, part: int) -> None:
     counts = {True: 0, False: 0}
     for history in histories(case, HISTORIES, f"part {part}"):
         expected = is_linearizable(history, case.initial, case.specification)
@@ -48,13 +48,13 @@ def test_the_verdict_is_that_of_trying_every_order(case: Case, part: int) -> Non
         if not expected:
             assert report.status is Status.VIOLATION
             assert_witness_holds(case, history, report)
-    # The histories are worth something: both verdicts are common among them.
+    # Guard against a vacuous test: both verdicts must be common.
     assert min(counts.values()) > HISTORIES // 20
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_many_unknown_outcomes_are_used_up_neither_twice_nor_too_late(case: Case) -> None:
+def test_verdict_matches_brute_force_with_many_unknown_outcomes(case: Case) -> None:
     random_ = random.Random(f"{case.name} unknown")
     counts = {True: 0, False: 0}
     for _ in range(HISTORIES // 3):
@@ -75,7 +75,7 @@ def test_many_unknown_outcomes_are_used_up_neither_twice_nor_too_late(case: Case
 
 
 def assert_witness_holds(case: Case, history: History, report: Report) -> None:
-    """The prefix fails, one event less of it does not, and the partial order is one."""
+    """Assert that the witness is a minimal failing prefix and that its partial linearization is valid."""
     verdict = report.verdicts[0]
     assert verdict.smallest
     events = list(history.events())
@@ -93,7 +93,7 @@ def assert_witness_holds(case: Case, history: History, report: Report) -> None:
     assert_is_an_order(case.data_type, verdict.linearization)
     unheard_of = "No operation could have produced" in verdict.explanation
     if not unheard_of:
-        # All that returned before the first one that is stuck has its place.
+        # Every operation that returned before the first stuck one must be in the linearization.
         placed = {o.index for o in verdict.linearization}
         blocked = verdict.stuck[0].completed
         assert blocked is not None
@@ -106,7 +106,7 @@ def assert_witness_holds(case: Case, history: History, report: Report) -> None:
 
 
 @pytest.mark.slow
-def test_an_explanation_that_would_cost_too_much_is_found_with_less(
+def test_explanation_falls_back_when_its_state_budget_runs_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("comity.checkers.linearizability.EXPLANATION_STATES", 4)
@@ -137,13 +137,15 @@ def assert_is_an_order(data_type: DataType, order: tuple[Operation, ...]) -> Non
 
 
 def failed_cas_observes(state: Any, f: str, value: Any) -> tuple[Any, Any]:
-    """For the twin: a failed cas, renamed `differs` and ok, says that the register held something else."""
+    """Specify a register on which a failed cas, renamed `differs`, observes a value other than the expected
+    one.
+    """
     if f == "differs":
         return state, state != value[0]
     return register(state, f, value)
 
 
-def test_a_failed_cas_can_say_that_the_compare_failed() -> None:
+def test_compare_failed_semantics_matches_brute_force() -> None:
     case = CASES[2]
     data_type = CasRegister(failed_cas="compare-failed")
     verdicts = set()
@@ -166,7 +168,7 @@ def test_a_failed_cas_can_say_that_the_compare_failed() -> None:
     assert verdicts == {(True, True), (False, False), (False, True)}
 
 
-def test_a_nil_read_can_say_nothing() -> None:
+def test_wildcard_nil_read_matches_any_value() -> None:
     for history in histories(CASES[1], HISTORIES, "wildcard"):
         said = [o for o in history.operations if not (o.f == "read" and o.result is None)]
         expected = is_linearizable(History(said, [], history.event_count), 0, register)
@@ -174,7 +176,7 @@ def test_a_nil_read_can_say_nothing() -> None:
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_leaving_out_what_nobody_can_have_seen_changes_no_verdict(case: Case) -> None:
+def test_dropping_unobservable_operations_preserves_verdict(case: Case) -> None:
     left_out = 0
     for history in histories(case, HISTORIES // 2, "needless"):
         for key in history.all_keys():
@@ -188,7 +190,7 @@ def test_leaving_out_what_nobody_can_have_seen_changes_no_verdict(case: Case) ->
 
 
 class _KeepsAll(DataType):
-    """Another type without its short cuts: nothing observes, nothing is needless or alike."""
+    """A wrapper that hides a data type's optimization hooks, so that no operation is dropped or merged."""
 
     def __init__(self, inner: DataType) -> None:
         self.name = inner.name
@@ -211,7 +213,7 @@ def draw_different(written: list[int]) -> Draw:
     return draw
 
 
-def test_zones_agree_with_the_search_where_written_values_differ() -> None:
+def test_zones_agree_with_search_when_written_values_are_unique() -> None:
     random_ = random.Random("zones")
     counts = {StopReason.FOUND: 0, StopReason.NONE: 0}
     for _ in range(2 * HISTORIES):
@@ -240,7 +242,7 @@ def test_zones_agree_with_the_search_where_written_values_differ() -> None:
     assert min(counts.values()) > 200
 
 
-def test_a_prefix_is_what_was_known_at_that_event() -> None:
+def test_prefix_of_equals_truncated_history() -> None:
     data_type = KeyValue()
     for history in histories(CASES[3], 300, "prefix"):
         events = list(history.events())

@@ -1,4 +1,4 @@
-"""The page about consistency models has a definition, a formula and a source for every name."""
+"""The consistency model reference gives a definition, a formula and a source for every model."""
 
 from __future__ import annotations
 

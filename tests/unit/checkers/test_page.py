@@ -1,4 +1,4 @@
-"""What the page of a checked history says, and that it stays small however large the history."""
+"""The content of the HTML report, and the limits that keep it small for large histories."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from comity.checkers.transactions import BREAKS
 
 
 def history(*lines: str, step_ns: int | None = None) -> History:
-    """ "process type f key value": a key or value of - is none."""
+    """Parse events of the form "process type f key value", where a key or value of - means None."""
     events = []
     for place, line in enumerate(lines):
         process, kind, f, key, value = line.split(None, 4)
@@ -96,7 +96,7 @@ VALID, VIOLATION, UNKNOWN = Status.VALID, Status.VIOLATION, Status.UNKNOWN
         ),
     ],
 )
-def test_the_headline_says_what_holds_and_the_weakest_that_does_not(
+def test_headline_names_strongest_satisfied_and_weakest_violated_model(
     models: dict[str, Status], strongest: list[str], words: str
 ) -> None:
     assert judged(models, strongest) == words
@@ -109,14 +109,14 @@ def test_the_headline_of_an_empty_history_claims_no_guarantee() -> None:
     )
 
 
-def test_every_model_and_every_anomaly_has_a_meaning_and_every_model_a_place() -> None:
+def test_every_model_and_anomaly_has_a_description_and_models_have_lattice_positions() -> None:
     assert set(MODEL_MEANINGS) == set(MODELS)
     assert set(BREAKS) <= set(ANOMALY_MEANINGS)
     places = PAGE.split("const PLACES=")[1].split("};")[0]
     assert all(f"{model}:[" in places or f'"{model}":[' in places for model in MODELS)
 
 
-def test_the_lattice_draws_only_the_next_weaker_models() -> None:
+def test_lattice_links_only_immediately_weaker_models() -> None:
     weaker = {name: below for name, _, below, _ in data(STALE, "register")["models"]}
     assert weaker["linearizable"] == ["sequential"]
     assert weaker["sequential"] == ["causal", "causal-convergence"]
@@ -125,7 +125,7 @@ def test_the_lattice_draws_only_the_next_weaker_models() -> None:
     assert [below for _, _, below, _ in asked["models"]] == [["pram"], ["eventual"], []]
 
 
-def test_operations_are_words_not_json() -> None:
+def test_operations_are_rendered_as_text() -> None:
     operations = data(SKEW, "list-append")["operations"]
     assert operations["asked"][0] == ["r x []", "append y 1"]
     assert operations["asked"][2] == ["r x [2]", "r y [1]"]
@@ -134,7 +134,7 @@ def test_operations_are_words_not_json() -> None:
     assert stale["answer"] == [0, "nil", "1"]
 
 
-def test_what_a_transaction_of_unknown_outcome_read_is_not_called_nil() -> None:
+def test_read_in_transaction_of_unknown_outcome_is_not_shown_as_nil() -> None:
     lines = (
         '0 invoke txn - [["r","x",null],["append","x",1]]',
         '0 info txn - [["r","x",null],["append","x",1]]',
@@ -142,7 +142,7 @@ def test_what_a_transaction_of_unknown_outcome_read_is_not_called_nil() -> None:
     assert data(lines, "list-append")["operations"]["asked"] == [["r x ?", "append x 1"]]
 
 
-def test_long_values_keep_their_beginning_and_their_end() -> None:
+def test_long_values_are_elided_in_the_middle() -> None:
     elements = json.dumps(list(range(500)))
     lines = (
         f'0 invoke txn - [["r","x",{elements}]]',
@@ -154,12 +154,12 @@ def test_long_values_keep_their_beginning_and_their_end() -> None:
     assert len(read) < 140
 
 
-def test_texts_with_spaces_are_quoted_where_they_stand_beside_others() -> None:
+def test_empty_strings_and_strings_with_spaces_are_quoted() -> None:
     lines = ('0 invoke write x "a b"', '0 ok write x "a b"', '1 invoke write x ""', '1 ok write x ""')
     assert data(lines, "register")["operations"]["asked"] == ['"a b"', '""']
 
 
-def test_a_finding_that_many_models_share_is_told_once() -> None:
+def test_finding_shared_by_several_models_is_listed_once() -> None:
     lines = ("0 invoke read x -", "0 ok read x 7")
     told = data(lines, "register")["verdicts"]
     thin = [finding for finding in told if finding["anomaly"] == "thin-air read"]
@@ -167,12 +167,12 @@ def test_a_finding_that_many_models_share_is_told_once() -> None:
     assert {"sequential", "causal", "pram"} <= set(thin[0]["models"])
 
 
-def test_write_skew_is_named_before_the_wider_name_it_also_goes_by() -> None:
+def test_write_skew_is_listed_before_g2_item() -> None:
     names = [finding["anomaly"] for finding in data(SKEW, "list-append")["verdicts"]]
     assert names == ["write-skew", "G2-item"]
 
 
-def test_times_are_shown_only_where_they_are_times() -> None:
+def test_times_are_omitted_when_missing_or_mere_counters() -> None:
     operations = data(STALE, "register", step_ns=1_000_000)["operations"]
     assert operations["begun"] == [0, 2000, 4000]
     assert operations["ended"] == [1000, 3000, 5000]
@@ -180,7 +180,7 @@ def test_times_are_shown_only_where_they_are_times() -> None:
     assert "begun" not in data(STALE, "register")["operations"]
 
 
-def test_of_a_long_history_what_is_around_the_finding_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_history_is_trimmed_to_operations_around_the_finding(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(html, "MAX_OPERATIONS", 10)
     lines = []
     for n in range(100):
@@ -194,7 +194,7 @@ def test_of_a_long_history_what_is_around_the_finding_is_kept(monkeypatch: pytes
     assert all(len(found["operations"][name]) == 11 for name in ("row", "asked", "outcomes", "invoked"))
 
 
-def test_a_long_witness_is_kept_from_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_witness_is_trimmed_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(html, "MAX_WITNESS_OPERATIONS", 2)
     chosen = history(*STALE)
     analysis = analyse(chosen, "register")
@@ -206,7 +206,7 @@ def test_a_long_witness_is_kept_from_its_end(monkeypatch: pytest.MonkeyPatch) ->
     assert (found["order"], found["order_begins"]) == ([1, 2], 2)
 
 
-def test_findings_are_bounded_and_the_rest_is_counted() -> None:
+def test_findings_beyond_the_limit_are_only_counted() -> None:
     chosen = history(*STALE)
     analysis = analyse(chosen, "register")
     many = tuple(
@@ -224,7 +224,7 @@ def test_findings_are_bounded_and_the_rest_is_counted() -> None:
     assert (len(found["verdicts"]), found["more_verdicts"]) == (html.MAX_VERDICTS, 100 - html.MAX_VERDICTS)
 
 
-def test_the_page_asks_the_network_for_nothing() -> None:
+def test_report_makes_no_network_requests() -> None:
     chosen = history(*STALE)
     text = page("h", chosen, analyse(chosen, "register"))
     assert "default-src 'none'" in text

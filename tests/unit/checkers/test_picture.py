@@ -1,4 +1,4 @@
-"""Pictures: every label fits, nothing overlaps, the order is one, and what is wrong is marked."""
+"""SVG diagrams of histories: layout, numbering of the linearization and highlighting of violations."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ HOSTILE = "</text><script>alert(1)</script>\x00\ud800&"
 
 
 def history(*lines: str) -> History:
-    """ "process type f key value": a value of - is none."""
+    """Parse events of the form "process type f key value", where a key or value of - means None."""
     events = []
     for line in lines:
         process, kind, f, key, value = line.split(" ", 4)
@@ -76,7 +76,7 @@ def drawn(chosen: History, data_type: str = "register") -> ET.Element:
 
 
 def bars(root: ET.Element) -> Iterator[tuple[ET.Element, Box]]:
-    """Every operation's group, with the box of its bar."""
+    """Yield each operation's SVG group with the bounding box of its bar."""
     for group in root.iter(f"{SVG}g"):
         title = group.find(f"{SVG}title")
         if title is None:
@@ -99,12 +99,12 @@ def labels(group: ET.Element) -> list[str]:
 
 
 def chips(root: ET.Element) -> list[str]:
-    """The labels of arrows, without those of the legend."""
+    """Return the arrow labels, excluding the legend."""
     return [t.text or "" for t in root.findall(f"{SVG}text") if t.get("class") == "kind"]
 
 
 def numbers(root: ET.Element) -> list[tuple[int, float, float]]:
-    """(number, x, y) of the order."""
+    """Return (number, x, y) for each linearization marker."""
     found = [t for t in root.findall(f"{SVG}text") if t.get("class") == "number"]
     return sorted((int(t.text or ""), float(t.attrib["x"]), float(t.attrib["y"])) for t in found)
 
@@ -133,7 +133,7 @@ def test_every_label_fits_its_bar_and_no_two_bars_overlap() -> None:
         assert len(boxes) == len(chosen)
 
 
-def test_the_numbers_grow_to_the_right_each_inside_its_operation() -> None:
+def test_linearization_markers_increase_left_to_right_within_their_bars() -> None:
     seen = 0
     for chosen, data_type in histories():
         root = drawn(chosen, data_type)
@@ -171,7 +171,7 @@ def before(first: Operation, second: Operation) -> bool:
     return ended is not None and ended < second.invoked
 
 
-def test_what_cannot_be_ordered_is_red_and_the_order_that_gets_furthest_is_numbered() -> None:
+def test_stuck_operation_is_highlighted_and_longest_valid_order_is_numbered() -> None:
     root = drawn(STALE)
     stuck = [labels(group) for group, _ in bars(root) if "stuck" in group.get("class", "").split()]
     assert stuck == [["read x → nil"]]
@@ -179,7 +179,7 @@ def test_what_cannot_be_ordered_is_red_and_the_order_that_gets_furthest_is_numbe
     assert len([c for c in root.findall(f"{SVG}circle") if c.get("class") == "cross"]) == 1
 
 
-def test_a_cycle_is_marked_and_its_arrows_are_named() -> None:
+def test_dependency_cycle_is_highlighted_with_labelled_arrows() -> None:
     root = drawn(SKEW, "list-append")
     assert chips(root) == ["rw", "rw"]
     marked = [labels(group) for group, _ in bars(root) if group.get("class") == "marked"]
@@ -189,7 +189,7 @@ def test_a_cycle_is_marked_and_its_arrows_are_named() -> None:
     assert "B overwrites what A read" in words
 
 
-def test_an_unknown_outcome_is_open_and_dashed_and_a_failure_is_struck() -> None:
+def test_unknown_and_failed_outcomes_have_distinct_styles() -> None:
     chosen = history(
         "0 invoke write x 1",
         "0 info write x -",
@@ -205,7 +205,7 @@ def test_an_unknown_outcome_is_open_and_dashed_and_a_failure_is_struck() -> None
     assert "failed (no effect)" in words
 
 
-def test_of_a_long_history_the_witness_is_drawn_with_what_lies_around_it() -> None:
+def test_long_history_is_trimmed_to_witness_and_context() -> None:
     lines = []
     for number in range(2000):
         lines += [f"0 invoke write x {number}", f"0 ok write x {number}"]
@@ -222,7 +222,7 @@ def test_of_a_long_history_the_witness_is_drawn_with_what_lies_around_it() -> No
     assert len(list(bars(drawn(valid)))) == MAX_OPERATIONS
 
 
-def test_faults_stand_above_the_lanes_where_they_struck() -> None:
+def test_fault_labels_are_drawn_in_order_without_overlap() -> None:
     events = [*STALE.events()]
     events.insert(2, Event("nemesis", EventType.INFO, "partition"))
     events.insert(3, Event("nemesis", EventType.INFO, "heal"))
@@ -232,7 +232,7 @@ def test_faults_stand_above_the_lanes_where_they_struck() -> None:
     assert float(words[1].attrib["x"]) - float(words[0].attrib["x"]) > CHARACTER * len("partition")
 
 
-def test_a_verdict_alone_and_nothing_at_all_can_be_drawn() -> None:
+def test_single_verdict_empty_history_and_unknown_result_can_be_drawn() -> None:
     analysis = analysed(SKEW, "list-append")
     verdict = primary_violation(analysis)
     assert verdict is not None
@@ -244,7 +244,7 @@ def test_a_verdict_alone_and_nothing_at_all_can_be_drawn() -> None:
     assert "sequential unknown" in " ".join(ET.fromstring(picture(STALE, unknown)).itertext())
 
 
-def test_a_picture_needs_nothing_beside_itself_and_no_value_can_break_out_of_it() -> None:
+def test_svg_is_self_contained_and_escapes_values() -> None:
     operations = [
         msgspec.structs.replace(
             o, key=HOSTILE, value=HOSTILE if o.value else None, process=HOSTILE + str(o.index)
@@ -270,13 +270,13 @@ def test_a_picture_needs_nothing_beside_itself_and_no_value_can_break_out_of_it(
         ("x" * 900, "read k → " + "x" * 19 + "…"),
     ],
 )
-def test_values_are_as_short_as_they_may_be(value: object, label: str) -> None:
+def test_long_values_are_abbreviated_in_labels(value: object, label: str) -> None:
     events = [Event(0, EventType.INVOKE, "read", "k"), Event(0, EventType.OK, "read", "k", value)]
     chosen = History.of([events[0], msgspec.structs.replace(events[1], value=freeze(value))])
     assert label_of(chosen.operations[0], narrow=False) == [label]
 
 
-def test_arrows_keep_their_labels_apart() -> None:
+def test_arrow_labels_do_not_overlap() -> None:
     boxes = {n: Box(60 + 200 * (n % 3), 100 * n, 220 + 200 * (n % 3), 100 * n + 30) for n in range(4)}
     arrows = [Arrow(a, b, "real-time") for a in boxes for b in boxes if a != b]
     ways = route(arrows[:8], boxes)
@@ -287,7 +287,7 @@ def test_arrows_keep_their_labels_apart() -> None:
         assert not any(chip.overlaps(box) for box in boxes.values())
 
 
-def test_the_command_draws_the_picture_and_says_where(tmp_path: Path) -> None:
+def test_cli_writes_svg_and_prints_its_path(tmp_path: Path) -> None:
     file, svg = tmp_path / "h.jsonl", tmp_path / "h.svg"
     write_history(STALE, file)
     output = io.StringIO()

@@ -1,4 +1,4 @@
-"""What threads, tasks and wrapped clients do is recorded; the pytest plugin and the examples judge it."""
+"""Recording histories from threads, tasks and wrapped clients; the pytest plugin; the examples."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
 class Store:
-    """A register with a fault to order: `forgets` loses every third write."""
+    """A key-value store that drops every third write if `forgets` is set."""
 
     def __init__(self, forgets: bool = False) -> None:
         self.values: dict[str, int] = {}
@@ -66,7 +66,7 @@ def test_every_task_is_a_process() -> None:
     assert history.operations[-1].result == 7
 
 
-def test_an_exception_is_of_unknown_outcome_unless_it_is_definite() -> None:
+def test_exception_gives_unknown_outcome_unless_declared_definite() -> None:
     with Recording(definite=(KeyError,)) as h:
         with pytest.raises(KeyError), h.operation("write", "x", 1):
             raise KeyError
@@ -80,7 +80,7 @@ def test_an_exception_is_of_unknown_outcome_unless_it_is_definite() -> None:
     ]
 
 
-def test_a_broken_promise_says_which_and_a_recording_can_be_saved(tmp_path: Path) -> None:
+def test_violation_names_the_model_and_recording_can_be_saved(tmp_path: Path) -> None:
     with Recording() as h:
         client = h.wrap(Store(forgets=True), METHODS)
         for value in range(3):
@@ -93,14 +93,14 @@ def test_a_broken_promise_says_which_and_a_recording_can_be_saved(tmp_path: Path
     assert len(read_history(tmp_path / "h.jsonl")) == 4
 
 
-def test_a_recording_is_bounded() -> None:
+def test_recording_rejects_operations_beyond_its_limit() -> None:
     h = Recording(limit=1)
     h.call("read", "x", None, lambda: None)
     with pytest.raises(CheckerError, match="more than 1 operations"):
         h.call("read", "x", None, lambda: None)
 
 
-def test_hypothesis_shrinks_a_workload_that_breaks_the_promise() -> None:
+def test_hypothesis_shrinks_a_violating_workload() -> None:
     def breaks(workload: list[tuple[str, str]]) -> bool:
         with Recording() as h:
             client = h.wrap(Store(forgets=True), METHODS)
@@ -113,10 +113,10 @@ def test_hypothesis_shrinks_a_workload_that_breaks_the_promise() -> None:
     assert sorted(f for f, _ in smallest) == ["get", "set", "set", "set"]
 
 
-def test_the_plugin_fails_a_test_whose_history_breaks_its_promise(
+def test_plugin_fails_test_whose_history_violates_its_model(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv("CI", raising=False)  # There pytest repeats each failure, in full, at the end.
+    monkeypatch.delenv("CI", raising=False)  # In CI, pytest prints each failure again in its summary.
     pytester.makepyfile(
         """
         import pytest
@@ -146,5 +146,5 @@ def test_the_plugin_fails_a_test_whose_history_breaks_its_promise(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["locked_dict", "sqlite_transactions"])
-def test_an_example_turns_out_as_it_says(name: str) -> None:
+def test_example_runs_successfully(name: str) -> None:
     assert runpy.run_path(str(EXAMPLES / f"{name}.py"))["main"]() == 0

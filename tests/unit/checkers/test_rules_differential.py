@@ -1,4 +1,4 @@
-"""What is decided by rules agrees with an order found, or not found, by trying them all."""
+"""Differential tests of the rule-based checkers for collections and locks against brute force."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ HISTORIES = 1000
 LIMITS = Limits(clock_ns=lambda: 0)
 IMPOSSIBLE = object()
 Behaviour = Callable[[Any, Operation], Any]
-"""(state, operation) -> state after it; `IMPOSSIBLE` where it cannot have had its result there."""
+"""A reference model: (state, operation) -> next state, or `IMPOSSIBLE` if the recorded result does
+not fit.
+"""
 
 
 def first_in_first_out(state: tuple[Any, ...], o: Operation) -> Any:
@@ -79,7 +81,7 @@ def lock(state: tuple[Any, int], o: Operation) -> Any:
 
 
 class MixedSet(WholeSet):
-    """Also asks for elements, and is asked what was added."""
+    """A `WholeSet` that also supports `contains`."""
 
     def draw(self, rng: random.Random, process: int) -> tuple[str, Any]:
         if rng.random() < 0.3:
@@ -91,7 +93,7 @@ class MixedSet(WholeSet):
 
 
 class RudeLock(Lock):
-    """Some give back what they have not, or take it twice."""
+    """A lock whose clients sometimes release it without holding it, or acquire it twice."""
 
     def draw(self, rng: random.Random, process: int) -> tuple[str, Any]:
         return (
@@ -112,7 +114,7 @@ CASES: dict[str, tuple[str, Any, Behaviour, list[Callable[[], Object]]]] = {
 
 
 def has_order(history: History, initial: Any, behaves: Behaviour) -> bool:
-    """Every order of what happened, with any of what may have."""
+    """Return True if some linearization has all successful operations and any of unknown outcome."""
     dead: set[Any] = set()
 
     def extend(left: list[Operation], state: Any) -> bool:
@@ -135,7 +137,7 @@ def has_order(history: History, initial: Any, behaves: Behaviour) -> bool:
 
 
 def disturbed(events: list[Event], rng: random.Random) -> list[Event]:
-    """A few answers exchanged, replaced or refused; a few events earlier or later than they were."""
+    """Return a copy of `events` with a few results swapped, replaced or failed, or a few events reordered."""
     events = list(events)
     for _ in range(rng.choice([0, 0, 1, 2, 3])):
         answers = [place for place, event in enumerate(events) if event.type is EventType.OK]
@@ -160,7 +162,7 @@ def disturbed(events: list[Event], rng: random.Random) -> list[Event]:
                 if events[at].process != events[at + 1].process:
                     events[at], events[at + 1] = events[at + 1], events[at]
     if rng.random() < 0.1:
-        # Not all different any more.
+        # Introduce a duplicate value.
         events = [_with(event, 1) if event.value == 2 else event for event in events]
     return events
 
@@ -188,13 +190,13 @@ def small_history(name: str, rng: random.Random) -> History:
 
 
 def all_different(history: History) -> bool:
-    """Whether no value is put in twice."""
+    """Return True if no value is inserted twice."""
     puts = [o.value for o in history.operations if o.f in {"enqueue", "push", "add"}]
     return len(set(puts)) == len(puts)
 
 
 def told(history: History) -> list[Any]:
-    """The history as a failing test should print it."""
+    """Return the operations as tuples for an assertion message."""
     return [
         (o.process, o.f, o.value, o.result, o.outcome.value, o.invoked, o.completed)
         for o in history.operations
@@ -203,7 +205,7 @@ def told(history: History) -> list[Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
-def test_rules_are_never_wrong_and_rarely_silent(name: str) -> None:
+def test_rules_match_brute_force_and_decide_most_histories(name: str) -> None:
     type_name, initial, behaves, _ = CASES[name]
     data_type = data_type_named(type_name)
     rng = random.Random(name)
@@ -226,7 +228,7 @@ def test_rules_are_never_wrong_and_rarely_silent(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
-def test_a_core_and_a_witness_have_no_order_by_themselves(name: str) -> None:
+def test_minimized_core_and_witness_are_themselves_not_linearizable(name: str) -> None:
     type_name, initial, behaves, _ = CASES[name]
     data_type = data_type_named(type_name)
     rng = random.Random(f"core of {name}")

@@ -1,4 +1,4 @@
-"""Many questions, one limit: what is easy is answered, however hard something else is."""
+"""Keys and models share one budget, and an expensive check must not starve the cheap ones."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LIMITS = Limits(states=200_000, clock_ns=lambda: 0)
 
 
 def hard_key(appends: int = 60) -> list[Event]:
-    """Concurrent appends of a few letters, and a text that no order gives, though each letter fits."""
+    """Return events that are expensive to search: concurrent appends, then a read that no order explains."""
     rng = random.Random(1)
     tails = [rng.choice("abcd") * (process % 3 + 1) for process in range(appends)]
     events = [Event(f"hard {p}", EventType.INVOKE, "append", "hard", tail) for p, tail in enumerate(tails)]
@@ -41,7 +41,7 @@ def hard_key(appends: int = 60) -> list[Event]:
 
 
 def broken_key(writes: int = 200) -> list[Event]:
-    """More operations than the hard key has, and a stale read at the end."""
+    """Return events for a key with more operations than `hard_key` and a stale read at the end."""
     events = []
     for value in range(writes):
         events += [Event("w", kind, "put", "broken", f"{value}") for kind in (EventType.INVOKE, EventType.OK)]
@@ -52,7 +52,7 @@ def broken_key(writes: int = 200) -> list[Event]:
     ]
 
 
-def test_one_hard_key_leaves_time_to_find_what_is_wrong_with_another() -> None:
+def test_hard_key_does_not_hide_violation_on_another_key() -> None:
     report = check_history(History.of([*hard_key(), *broken_key()]), "kv", LIMITS)
     assert report.status is Status.VIOLATION
     assert [verdict.key for verdict in report.verdicts] == ["broken", "hard"]
@@ -62,7 +62,7 @@ def test_one_hard_key_leaves_time_to_find_what_is_wrong_with_another() -> None:
 
 
 @pytest.mark.slow
-def test_nor_do_several_processes_wait_for_the_hard_one() -> None:
+def test_parallel_check_does_not_wait_for_hard_key_after_violation() -> None:
     history = History.of([*hard_key(), *broken_key()])
     report = check_in_parallel(history, KeyValue(), Limits(states=200_000), jobs=2)
     assert report.status is Status.VIOLATION
@@ -71,9 +71,7 @@ def test_nor_do_several_processes_wait_for_the_hard_one() -> None:
 
 @pytest.mark.parametrize("unknown", [0.0, 0.1])
 @pytest.mark.parametrize("trouble", [0.0, 1.0])
-def test_twenty_clients_that_append_to_one_text_leave_next_to_nothing_to_try(
-    unknown: float, trouble: float
-) -> None:
+def test_twenty_concurrent_appenders_need_little_search(unknown: float, trouble: float) -> None:
     rng = random.Random(f"{unknown} {trouble}")
     count = 0
 
@@ -95,7 +93,7 @@ def test_twenty_clients_that_append_to_one_text_leave_next_to_nothing_to_try(
     assert report.statistics["nodes"] < 4_000
 
 
-def test_a_sequential_order_that_takes_all_the_time_leaves_the_other_models_answered(
+def test_sequential_timeout_leaves_other_models_decided(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now_ns = 0
@@ -118,7 +116,7 @@ def test_a_sequential_order_that_takes_all_the_time_leaves_the_other_models_answ
     ]
 
 
-def test_an_order_of_versions_that_takes_all_the_time_leaves_answered_what_needs_none(
+def test_version_order_timeout_leaves_weaker_isolation_levels_decided(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now_ns = 0

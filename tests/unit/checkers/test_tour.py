@@ -1,4 +1,4 @@
-"""The tour of ten histories: its verdicts are those of the checkers, its page and pictures as made."""
+"""The anomaly tour in the docs: its verdicts match the checkers, and its generated files are current."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ STRONGEST = {
     "09-lost-update": ["read-atomic"],
     "10-dirty-read": ["read-uncommitted"],
 }
-"""What the prose of the page says of each."""
+"""The strongest satisfied models that the tour's text claims for each history."""
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +38,7 @@ def build() -> ModuleType:
     return module
 
 
-def test_the_page_and_its_pictures_are_as_the_build_makes_them(build: ModuleType) -> None:
+def test_generated_page_and_diagrams_are_up_to_date(build: ModuleType) -> None:
     files = build.made()
     assert build.stale(files) == [], "run make docs and commit what it writes"
     assert files == build.made()
@@ -46,7 +46,7 @@ def test_the_page_and_its_pictures_are_as_the_build_makes_them(build: ModuleType
 
 
 @pytest.mark.parametrize("name", STRONGEST)
-def test_every_history_guarantees_what_the_tour_says(
+def test_each_history_satisfies_exactly_the_documented_models(
     build: ModuleType, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(ROOT)

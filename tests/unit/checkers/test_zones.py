@@ -1,4 +1,4 @@
-"""Plain registers with different values: prefixes without building them, and orders without a search."""
+"""The zone algorithm for registers with unique values: it checks prefixes and finds orders without search."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ REGISTER = Register()
 
 
 def history_of(seed: int, operations: int, unknown: float = 0.1, wrong: float = 0.0) -> History:
-    """Four processes on one register; a few results are wrong, a few outcomes unknown."""
+    """Return a history of four processes on one register, with some wrong results and unknown outcomes."""
     rng = random.Random(seed)
     events: list[Event] = []
     open_: dict[int, tuple[str, int | None]] = {}
@@ -57,7 +57,9 @@ def counted(history: History) -> list[Operation]:
 
 
 def is_order(order: Sequence[Operation], known: Sequence[Operation]) -> bool:
-    """Every completed operation once, real time kept, every read right."""
+    """Return True if `order` has each completed operation once, respects real time and explains
+    every read.
+    """
     required = {o.index for o in known if o.outcome is not Outcome.INFO}
     placed = [o.index for o in order]
     if not required <= set(placed) or len(set(placed)) != len(placed):
@@ -76,7 +78,7 @@ def is_order(order: Sequence[Operation], known: Sequence[Operation]) -> bool:
     return True
 
 
-def test_a_prefix_is_judged_as_if_it_were_a_history_of_its_own_and_its_order_is_one() -> None:
+def test_prefix_verdict_matches_truncated_history_and_order_is_valid() -> None:
     seen = {True: 0, False: 0}
     for seed in range(300):
         history = history_of(seed, 14, wrong=0.5 if seed % 2 else 0.0)
@@ -93,7 +95,7 @@ def test_a_prefix_is_judged_as_if_it_were_a_history_of_its_own_and_its_order_is_
 
 
 @pytest.mark.slow
-def test_a_stale_read_after_many_operations_is_explained_by_an_order_of_everything_else() -> None:
+def test_stale_read_after_long_history_is_explained_with_valid_prefix_order() -> None:
     events = list(history_of(1, 6_000, unknown=0.01).events())
     end = len(events)
     events += [
@@ -114,7 +116,7 @@ def test_a_stale_read_after_many_operations_is_explained_by_an_order_of_everythi
 
 
 @pytest.mark.slow
-def test_a_value_from_nowhere_after_many_operations_is_named() -> None:
+def test_thin_air_read_after_long_history_is_identified() -> None:
     events = list(history_of(2, 6_000, unknown=0.0).events())
     events += [Event("b", EventType.INVOKE, "read"), Event("b", EventType.OK, "read", None, -7)]
     verdict = check_history(History.of(events), "register", Limits()).verdicts[0]

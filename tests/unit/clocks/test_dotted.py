@@ -1,4 +1,4 @@
-"""Dotted version vectors against a slow twin that keeps every version's full causal history as a set."""
+"""Dotted version vectors, compared with a reference that stores each version's full causal history."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CLIENTS = 3
 
 History = frozenset[int]
 Twin = frozenset[tuple[int, History]]
-"""The versions at a replica: (write, writes it knew of). Every write has its own number."""
+"""The versions at one replica, as pairs of a unique write ID and the IDs in that write's causal past."""
 
 
 def twin_context(held: Twin) -> History:
@@ -37,7 +37,7 @@ steps = st.lists(
 
 
 class Cluster:
-    """The same run three ways: version sets, lists of dotted versions, and the twin."""
+    """Replicas that run each step on version sets, on lists of dotted versions and on the reference."""
 
     def __init__(self) -> None:
         self.sets = {node: VersionSet[int]() for node in range(1, REPLICAS + 1)}
@@ -73,7 +73,7 @@ class Cluster:
 
 @given(steps)
 @settings(max_examples=300)
-def test_siblings_are_those_of_full_causal_histories(script: list[tuple[str, int, int]]) -> None:
+def test_siblings_match_full_causal_histories(script: list[tuple[str, int, int]]) -> None:
     cluster = Cluster()
     for step in script:
         cluster.run(step)
@@ -112,7 +112,7 @@ def test_sync_is_a_join(script: list[tuple[str, int, int]]) -> None:
 
 
 def test_two_clients_writing_blindly_through_one_replica_are_concurrent() -> None:
-    # The case a plain version vector per value gets wrong: the second write would look like a successor.
+    # A plain version vector gets this wrong: the second write would appear to supersede the first.
     empty = VectorClock()
     held = VersionSet[str]().update(empty, 1, "a").update(empty, 1, "b")
     assert held.siblings() == ((Dot(1, 2), "b"), (Dot(1, 1), "a"))
@@ -120,21 +120,21 @@ def test_two_clients_writing_blindly_through_one_replica_are_concurrent() -> Non
     assert resolved.values() == ("c",)
 
 
-def test_a_write_replaces_only_what_it_had_seen() -> None:
+def test_write_replaces_only_versions_in_its_context() -> None:
     held = VersionSet[str]().update(VectorClock(), 1, "a")
     seen = held.context()
     held = held.update(VectorClock(), 2, "b").update(seen, 1, "c")
     assert sorted(held.values()) == ["b", "c"]
 
 
-def test_discarding_keeps_the_knowledge_that_the_value_was_replaced() -> None:
+def test_discarded_value_is_not_resurrected_by_sync() -> None:
     held = VersionSet[str]().update(VectorClock(), 1, "a")
     emptied = held.discard(held.context())
     assert emptied.values() == ()
     assert emptied.sync(held).values() == ()
 
 
-def test_impossible_sets_are_refused_also_from_the_wire() -> None:
+def test_invalid_version_set_is_rejected_on_construction_and_decoding() -> None:
     with pytest.raises(ValueError, match="2 values but a count of 1 writes"):
         VersionSet(((1, 1, ("a", "b")),))
     with pytest.raises(ValueError, match="must be sorted"):

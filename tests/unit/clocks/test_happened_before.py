@@ -1,4 +1,4 @@
-"""Each clock against happened-before itself, computed by reachability over random message histories."""
+"""Each logical clock, compared with the happened-before relation of random executions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ DRIFT_TICKS = 3
 
 @dataclass(frozen=True)
 class Happening:
-    """One event: at `node`, at physical time `now_ns`, receiving the message of event `received`."""
+    """An event on `node` at physical time `now_ns`. `received` is the index of the sending event, if any."""
 
     node: int
     now_ns: int
@@ -25,8 +25,11 @@ class Happening:
 
 @st.composite
 def executions(draw: st.DrawFn) -> list[Happening]:
-    """Events in an order of true time; physical clocks within DRIFT_TICKS of it, never going back,
-    and moving on between two events of a node, as corollary 3 of the paper asks."""
+    """Generate events in real-time order.
+
+    Physical clocks stay within DRIFT_TICKS of real time and strictly increase between two events on a node,
+    as corollary 3 of the hybrid logical clock paper requires.
+    """
     events: list[Happening] = []
     true_ticks = DRIFT_TICKS
     shown = dict.fromkeys(range(1, NODES + 1), 0)
@@ -45,7 +48,7 @@ def executions(draw: st.DrawFn) -> list[Happening]:
 
 
 def happened_before(events: list[Happening]) -> list[set[int]]:
-    """For each event the events before it: program order and messages, closed by a plain graph search."""
+    """Return each event's causal past: the transitive closure of program order and message delivery."""
     edges: list[list[int]] = []
     for index, event in enumerate(events):
         direct = [other for other in range(index) if events[other].node == event.node]
@@ -93,7 +96,7 @@ def test_vector_clocks_give_exactly_the_happened_before_order(events: list[Happe
 
 @given(executions())
 @settings(max_examples=120)
-def test_lamport_times_keep_happened_before_and_are_all_different(
+def test_lamport_times_respect_happened_before_and_are_unique(
     events: list[Happening],
 ) -> None:
     pasts = happened_before(events)

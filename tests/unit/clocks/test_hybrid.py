@@ -16,14 +16,14 @@ instants = st.integers(0, 41 * TICK_NS)
 
 
 @given(times, instants)
-def test_a_tick_moves_on_even_when_the_physical_clock_goes_back(time: HybridTime, now_ns: int) -> None:
+def test_tick_advances_even_when_physical_clock_goes_back(time: HybridTime, now_ns: int) -> None:
     after = time.tick(now_ns)
     assert after > time
     assert after.drift_ns(now_ns) > -TICK_NS
 
 
 @given(times, instants, times)
-def test_receiving_moves_past_both(own: HybridTime, now_ns: int, sent: HybridTime) -> None:
+def test_receive_advances_past_local_and_remote_time(own: HybridTime, now_ns: int, sent: HybridTime) -> None:
     after = own.receive(now_ns, sent, max_drift_ns=100 * TICK_NS)
     assert after > own
     assert after > sent
@@ -31,7 +31,7 @@ def test_receiving_moves_past_both(own: HybridTime, now_ns: int, sent: HybridTim
 
 
 @given(times, instants, times, st.integers(0, 20 * TICK_NS))
-def test_a_remote_time_too_far_ahead_is_refused(
+def test_remote_time_beyond_max_drift_is_rejected(
     own: HybridTime, now_ns: int, sent: HybridTime, max_drift_ns: int
 ) -> None:
     if sent.wall_ns - now_ns > max_drift_ns:
@@ -39,12 +39,12 @@ def test_a_remote_time_too_far_ahead_is_refused(
             own.receive(now_ns, sent, max_drift_ns)
         assert caught.value.remote == sent
     else:
-        # One tick more only where a full counter carried.
+        # The extra tick allows for a counter overflow.
         bound_ns = max(own.wall_ns - now_ns, max_drift_ns) + TICK_NS
         assert own.receive(now_ns, sent, max_drift_ns).drift_ns(now_ns) <= bound_ns
 
 
-def test_the_four_cases_of_figure_5() -> None:
+def test_update_rules_match_figure_5_of_the_paper() -> None:
     far = 10**12
     wall_ns, c = 5 * TICK_NS, 7
     own = HybridTime(wall_ns, c)
@@ -57,12 +57,12 @@ def test_the_four_cases_of_figure_5() -> None:
     assert own.tick(6 * TICK_NS) == HybridTime(6 * TICK_NS, 0)
 
 
-def test_a_full_counter_carries_one_tick_ahead() -> None:
+def test_counter_overflow_advances_wall_time_by_one_tick() -> None:
     assert HybridTime(TICK_NS, COUNTER_LIMIT - 1).tick(0) == HybridTime(2 * TICK_NS, 0)
 
 
 @given(times, times)
-def test_packing_keeps_the_order_and_comes_back(a: HybridTime, b: HybridTime) -> None:
+def test_packing_preserves_order_and_round_trips(a: HybridTime, b: HybridTime) -> None:
     assert (a < b) == (a.pack() < b.pack())
     assert HybridTime.unpack(a.pack()) == a
     assert 0 <= a.pack() < 1 << 64
@@ -70,12 +70,12 @@ def test_packing_keeps_the_order_and_comes_back(a: HybridTime, b: HybridTime) ->
 
 
 @pytest.mark.parametrize("packed", [-1, 1 << 64])
-def test_numbers_that_are_not_64_bits_are_refused(packed: int) -> None:
+def test_unpack_rejects_values_outside_64_bits(packed: int) -> None:
     with pytest.raises(ValueError, match="wall time"):
         HybridTime.unpack(packed)
 
 
 @pytest.mark.parametrize(("wall_ns", "counter"), [(1, 0), (-TICK_NS, 0), (0, -1), (0, COUNTER_LIMIT)])
-def test_times_out_of_range_are_refused(wall_ns: int, counter: int) -> None:
+def test_out_of_range_times_are_rejected(wall_ns: int, counter: int) -> None:
     with pytest.raises(ValueError, match=r"wall time|counter"):
         HybridTime(wall_ns, counter)

@@ -26,7 +26,7 @@ def test_merge_is_the_least_upper_bound(a: VectorClock, b: VectorClock, upper: V
 
 
 @given(clocks, clocks)
-def test_operators_and_compare_say_the_same(a: VectorClock, b: VectorClock) -> None:
+def test_comparison_operators_agree_with_compare(a: VectorClock, b: VectorClock) -> None:
     relation = a.compare(b)
     assert (a <= b) == (relation in {Causality.BEFORE, Causality.EQUAL})
     assert (a < b) == (relation is Causality.BEFORE)
@@ -36,7 +36,7 @@ def test_operators_and_compare_say_the_same(a: VectorClock, b: VectorClock) -> N
     assert hash(a) == hash(b) or a != b
 
 
-def test_a_node_joins_by_its_first_event() -> None:
+def test_new_node_gets_an_entry_with_its_first_event() -> None:
     old = VectorClock.of({1: 3, 2: 2})
     newcomer = VectorClock().receive(9, old)
     assert newcomer == VectorClock.of({1: 3, 2: 2, 9: 1})
@@ -51,7 +51,7 @@ departed = st.dictionaries(st.integers(4, 5), st.integers(1, 4), max_size=2).map
 def test_forgetting_a_departed_node_keeps_every_comparison(
     final: VectorClock, a: VectorClock, b: VectorClock
 ) -> None:
-    # Node 4 and 5 are gone for good: nobody counts beyond their final counts, and these two saw all of it.
+    # The nodes in `final` have left for good, and both clocks have seen all of their events.
     a, b = (
         VectorClock.of({n: c for n, c in clock.entries if final.count(n) == 0}).merge(final)
         for clock in (a, b)
@@ -60,14 +60,14 @@ def test_forgetting_a_departed_node_keeps_every_comparison(
     assert a.merge(b).forget(final) == a.forget(final).merge(b.forget(final))
 
 
-def test_forgetting_before_all_was_seen_is_refused() -> None:
+def test_forgetting_a_node_with_unseen_events_is_rejected() -> None:
     with pytest.raises(DepartureNotSeen, match="1 of its 2 events") as caught:
         VectorClock.of({1: 1, 2: 1}).forget(VectorClock.of({2: 2}))
     assert (caught.value.node, caught.value.seen, caught.value.final) == (2, 1, 2)
 
 
 @pytest.mark.parametrize("entries", [((2, 1), (1, 1)), ((1, 1), (1, 2)), ((1, 0),), ((1, -1),)])
-def test_entries_out_of_order_or_empty_are_refused_also_from_the_wire(
+def test_unsorted_or_nonpositive_entries_are_rejected_on_construction_and_decoding(
     entries: tuple[tuple[int, int], ...],
 ) -> None:
     with pytest.raises(ValueError, match=r"must be sorted|omit the entry"):
@@ -77,5 +77,5 @@ def test_entries_out_of_order_or_empty_are_refused_also_from_the_wire(
 
 
 @given(clocks)
-def test_the_wire_gives_back_the_same_clock(clock: VectorClock) -> None:
+def test_clock_round_trips_through_msgpack(clock: VectorClock) -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(clock), type=VectorClock) == clock

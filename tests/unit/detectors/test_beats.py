@@ -1,4 +1,4 @@
-"""Heartbeats with fixed limits, and what they share with phi."""
+"""The fixed-timeout heartbeat detector, and the behaviour that it shares with the phi detector."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ both = pytest.mark.parametrize("make", [HeartbeatDetector, PhiDetector])
 def beat(
     detector: Detector, sender: int, first: int, count: int, start_ns: int, *, incarnation: int = 0
 ) -> int:
-    """Heartbeats each second; returns the time of the last one."""
+    """Deliver `count` heartbeats one second apart, and return the time of the last."""
     at_ns = start_ns
     for sequence in range(first, first + count):
         at_ns = start_ns + (sequence - first) * SECOND
@@ -36,7 +36,7 @@ def beat(
     return at_ns
 
 
-def test_a_silent_member_is_suspected_then_dead_at_the_limits() -> None:
+def test_silent_member_becomes_suspect_then_dead_at_the_timeouts() -> None:
     detector = HeartbeatDetector(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     last_ns = beat(detector, 2, 1, 5, SECOND)
@@ -52,7 +52,7 @@ def test_a_silent_member_is_suspected_then_dead_at_the_limits() -> None:
 
 
 @both
-def test_the_deadline_is_never_later_than_the_next_change(make: Make) -> None:
+def test_deadline_is_never_later_than_next_status_change(make: Make) -> None:
     detector = make(1, (1, 2, 3), SeededRng(3, "node 1"))
     detector.start(0)
     last_ns = beat(detector, 2, 1, 5, SECOND)
@@ -69,7 +69,7 @@ def test_the_deadline_is_never_later_than_the_next_change(make: Make) -> None:
 
 
 @both
-def test_a_dead_member_that_is_heard_again_is_alive(make: Make) -> None:
+def test_heartbeat_revives_dead_member(make: Make) -> None:
     detector = make(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     detector.on_timer(60 * SECOND)
@@ -82,7 +82,7 @@ def test_a_dead_member_that_is_heard_again_is_alive(make: Make) -> None:
 
 
 @both
-def test_other_traffic_ends_a_silence(make: Make) -> None:
+def test_other_traffic_keeps_member_alive(make: Make) -> None:
     detector = make(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     for second in range(1, 100):
@@ -94,7 +94,7 @@ def test_other_traffic_ends_a_silence(make: Make) -> None:
 
 
 @both
-def test_old_and_repeated_heartbeats_say_nothing(make: Make) -> None:
+def test_stale_and_duplicate_heartbeats_are_dropped(make: Make) -> None:
     detector = make(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     detector.receive(SECOND, 2, Heartbeat(1, 7))
@@ -106,7 +106,7 @@ def test_old_and_repeated_heartbeats_say_nothing(make: Make) -> None:
 
 
 @both
-def test_what_a_peer_may_not_send_is_dropped(make: Make) -> None:
+def test_invalid_messages_and_senders_are_dropped(make: Make) -> None:
     detector = make(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     for sender, message in ((9, Heartbeat(0, 1)), (2, Ping(1)), (2, None), (1, Heartbeat(0, 1))):
@@ -116,7 +116,7 @@ def test_what_a_peer_may_not_send_is_dropped(make: Make) -> None:
 
 
 @both
-def test_everyone_is_sent_one_heartbeat_each_interval_and_none_for_time_slept(make: Make) -> None:
+def test_one_heartbeat_per_peer_and_interval_with_no_burst_after_pause(make: Make) -> None:
     detector = make(1, (1, 2, 3), SeededRng(1, "node 1"))
     detector.start(0)
     sent: list[tuple[int, int]] = []
@@ -135,7 +135,7 @@ def test_everyone_is_sent_one_heartbeat_each_interval_and_none_for_time_slept(ma
 
 
 @both
-def test_members_come_and_go(make: Make) -> None:
+def test_set_members_adds_and_removes_members(make: Make) -> None:
     detector = make(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     detector.set_members(SECOND, (1, 3, 4))
@@ -150,14 +150,14 @@ def test_members_come_and_go(make: Make) -> None:
     detector.check()
 
 
-def test_more_members_than_allowed_are_refused() -> None:
+def test_adding_member_beyond_limit_is_rejected() -> None:
     detector = HeartbeatDetector(1, (1, 2), SeededRng(1, "node 1"), HeartbeatOptions(max_members=1))
     detector.start(0)
     with pytest.raises(ValueError, match="raise max_members"):
         detector.add_member(0, 3)
 
 
-def test_options_that_make_no_sense_say_so() -> None:
+def test_invalid_options_are_rejected() -> None:
     with pytest.raises(ValueError, match="every member is suspected between two heartbeats"):
         HeartbeatOptions(interval_ns=3 * SECOND)
     with pytest.raises(ValueError, match="dead_ns"):

@@ -1,4 +1,4 @@
-"""Gray failures: slow disks and links that work one way."""
+"""Gray failure detection: slow disks and one-way links."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ def watch(
     disks: Mapping[int, int],
     unheard: frozenset[tuple[int, int]] = frozenset(),
 ) -> tuple[Finding, ...]:
-    """Reports each second. disks: node -> fsync; unheard: (source, target) where source's words are lost."""
+    """Submit a report from every node each second, and return the last findings.
+
+    `disks` maps each node to its fsync latency in ns. `unheard` lists the (source, target) links that drop
+    all messages.
+    """
     found: tuple[Finding, ...] = ()
     for second in seconds:
         for node, fsync_ns in disks.items():
@@ -35,7 +39,7 @@ WELL = dict.fromkeys(range(1, 6), 2 * MS)
 SLOW = {**WELL, 3: 60 * MS}
 
 
-def test_a_disk_far_slower_than_the_others_is_routed_around_once_it_lasts() -> None:
+def test_persistently_slow_disk_is_avoided() -> None:
     gray = GrayFailures()
     assert watch(gray, range(5), SLOW) == ()
     (finding,) = watch(gray, range(5, 7), SLOW)
@@ -44,21 +48,21 @@ def test_a_disk_far_slower_than_the_others_is_routed_around_once_it_lasts() -> N
     assert gray.avoid(6 * SECOND) == (3,)
 
 
-def test_a_short_hiccup_is_forgotten() -> None:
+def test_brief_slowness_is_ignored() -> None:
     gray = GrayFailures()
     for start in range(0, 60, 6):
         assert watch(gray, range(start, start + 4), SLOW) == ()
         assert watch(gray, range(start + 4, start + 6), WELL) == ()
 
 
-def test_it_comes_back_only_when_it_has_been_well_for_long() -> None:
+def test_finding_clears_only_after_sustained_recovery() -> None:
     gray = GrayFailures()
     watch(gray, range(10), SLOW)
     assert watch(gray, range(10, 24), WELL) != ()
     assert watch(gray, range(24, 26), WELL) == ()
 
 
-def test_between_the_factors_a_slow_disk_stays_slow_and_a_well_one_well() -> None:
+def test_disk_status_is_unchanged_between_hysteresis_thresholds() -> None:
     between = {**WELL, 3: 5 * 2 * MS, 4: 2 * MS}
     options = GrayOptions(floor_ns=MS)
     gray = GrayFailures(options)
@@ -68,57 +72,57 @@ def test_between_the_factors_a_slow_disk_stays_slow_and_a_well_one_well() -> Non
     assert len(watch(gray, range(40, 100), between)) == 1
 
 
-def test_when_all_disks_are_slow_none_is() -> None:
+def test_uniformly_slow_disks_are_not_flagged() -> None:
     assert watch(GrayFailures(), range(30), dict.fromkeys(range(1, 6), 500 * MS)) == ()
 
 
-def test_a_fast_disk_is_never_slow_however_fast_the_others_are() -> None:
+def test_disk_below_latency_floor_is_never_flagged() -> None:
     assert watch(GrayFailures(), range(30), {1: 10_000, 2: 10_000, 3: 5 * MS}) == ()
 
 
-def test_two_disks_cannot_tell_which_of_them_is_slow() -> None:
+def test_two_nodes_are_too_few_to_flag_a_slow_disk() -> None:
     assert watch(GrayFailures(), range(30), {1: 2 * MS, 2: 900 * MS}) == ()
 
 
-def test_never_more_than_a_minority_is_blamed_the_worst_first() -> None:
+def test_at_most_a_minority_is_avoided_worst_first() -> None:
     gray = GrayFailures()
     many = {1: 2 * MS, 2: 2 * MS, 3: 2 * MS, 4: 50 * MS, 5: 90 * MS, 6: 70 * MS}
     watch(gray, range(30), many)
     assert gray.avoid(29 * SECOND) == (5, 6)
 
 
-def test_a_link_that_works_one_way_blames_neither_end() -> None:
+def test_one_way_link_is_reported_but_neither_end_is_avoided() -> None:
     gray = GrayFailures()
     found = watch(gray, range(30), WELL, frozenset({(1, 2)}))
     assert [(each.node, each.reason, each.peer) for each in found] == [(1, Reason.ONE_WAY, 2)]
     assert gray.avoid(29 * SECOND) == ()
 
 
-def test_a_link_cut_both_ways_is_no_one_way_link() -> None:
+def test_link_down_in_both_directions_is_not_reported() -> None:
     assert watch(GrayFailures(), range(30), WELL, frozenset({(1, 2), (2, 1)})) == ()
 
 
-def test_a_node_that_hears_nobody_is_deaf() -> None:
+def test_node_that_receives_from_no_peer_is_reported_deaf() -> None:
     gray = GrayFailures()
     found = watch(gray, range(30), WELL, frozenset((peer, 4) for peer in (1, 2, 3, 5)))
     assert [(each.node, each.reason) for each in found] == [(4, Reason.DEAF)]
     assert gray.avoid(29 * SECOND) == (4,)
 
 
-def test_a_node_whose_words_reach_few_is_mute() -> None:
+def test_node_that_reaches_few_peers_is_reported_mute() -> None:
     gray = GrayFailures()
     found = watch(gray, range(30), WELL, frozenset((4, peer) for peer in (1, 2, 3)))
     assert [(each.node, each.reason) for each in found] == [(4, Reason.MUTE)]
 
 
-def test_a_node_that_reports_no_more_is_a_case_for_the_other_detectors() -> None:
+def test_node_that_stops_reporting_is_no_longer_flagged() -> None:
     gray = GrayFailures()
     watch(gray, range(10), SLOW)
     watch(gray, range(10, 40), {node: fsync for node, fsync in SLOW.items() if node != 3})
     assert gray.avoid(39 * SECOND) == ()
 
 
-def test_reports_that_make_no_sense_are_dropped() -> None:
+def test_invalid_reports_are_dropped() -> None:
     gray = GrayFailures(GrayOptions(max_members=2))
     for report in (
         Report(0, 1, {}),
@@ -134,7 +138,7 @@ def test_reports_that_make_no_sense_are_dropped() -> None:
     assert gray.dropped == 5
 
 
-def test_a_forgotten_node_leaves_nothing() -> None:
+def test_forgetting_a_node_clears_its_findings() -> None:
     gray = GrayFailures()
     watch(gray, range(10), SLOW, frozenset({(1, 2)}))
     gray.forget(3)
@@ -142,13 +146,13 @@ def test_a_forgotten_node_leaves_nothing() -> None:
     assert gray.findings(9 * SECOND) == ()
 
 
-def test_the_median_of_the_others() -> None:
+def test_median_without_excludes_the_given_value() -> None:
     assert median_without([1, 2, 3, 100], 100) == 2
     assert median_without([1, 3, 100], 100) == 2
     assert median_without([1, 100], 100) == 0
 
 
-def test_options_without_hysteresis_are_refused() -> None:
+def test_options_without_hysteresis_are_rejected() -> None:
     with pytest.raises(ValueError, match="a disk's status would flap"):
         GrayOptions(well_factor=8)
     with pytest.raises(ValueError, match="silent_ns"):

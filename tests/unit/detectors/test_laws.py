@@ -1,4 +1,4 @@
-"""Laws: news is a lattice, bounds hold, bytes round-trip, nothing a peer sends can break a detector."""
+"""Property tests of the failure detectors: convergence, bounds, encoding and robustness to any message."""
 
 from __future__ import annotations
 
@@ -38,9 +38,7 @@ messages = st.one_of(
 
 
 @given(st.lists(updates, max_size=12), st.randoms(use_true_random=False))
-def test_tables_that_saw_the_same_news_are_equal_in_whatever_order_it_came(
-    news: list[Update], order: object
-) -> None:
+def test_membership_converges_regardless_of_update_order(news: list[Update], order: object) -> None:
     tables = []
     shuffled = list(news)
     order.shuffle(shuffled)  # type: ignore[attr-defined]
@@ -76,7 +74,7 @@ def test_a_suspicion_timeout_lies_between_its_bounds_and_falls_with_confirmation
 
 
 @given(st.lists(updates, max_size=40), st.integers(64, 200), st.integers(1, 6))
-def test_a_message_carries_no_more_than_it_may_and_each_piece_is_sent_so_often(
+def test_piggyback_respects_size_limit_and_retransmit_count(
     news: list[Update], max_bytes: int, times: int
 ) -> None:
     buffer = UpdateBuffer(max_bytes)
@@ -94,12 +92,12 @@ def test_a_message_carries_no_more_than_it_may_and_each_piece_is_sent_so_often(
     assert sorted(sent, key=repr) == sorted([update for update in held for _ in range(times)], key=repr)
 
 
-def test_news_is_sent_lambda_log_n_times() -> None:
+def test_retransmit_count_is_lambda_log_n() -> None:
     assert [times_to_send(3, members) for members in (1, 3, 10, 100, 1000)] == [3, 5, 8, 14, 21]
 
 
 @given(messages)
-def test_messages_survive_their_bytes(message: Message) -> None:
+def test_messages_round_trip(message: Message) -> None:
     assert CODEC.decode(CODEC.encode(message)) == message
 
 
@@ -115,7 +113,7 @@ def test_messages_survive_their_bytes(message: Message) -> None:
         "ping",
     ],
 )
-def test_other_bytes_are_refused(bad: object) -> None:
+def test_malformed_messages_are_rejected(bad: object) -> None:
     with pytest.raises(msgspec.DecodeError):
         CODEC.decode(msgspec.msgpack.encode(bad))
 
@@ -147,7 +145,7 @@ stimuli = st.lists(
 
 @settings(max_examples=150)
 @given(stimuli, st.sampled_from(["heartbeat", "phi", "plain", "lifeguard", "open"]))
-def test_nothing_a_peer_sends_breaks_a_detector_and_the_same_calls_give_the_same_answers(
+def test_detector_keeps_invariants_and_is_deterministic_on_arbitrary_input(
     calls: list[tuple[int, tuple[str, int, object]]], kind: str
 ) -> None:
     traces = []

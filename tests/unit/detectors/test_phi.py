@@ -1,4 +1,4 @@
-"""The phi accrual detector: its estimate, its numerics, its limits."""
+"""The phi accrual failure detector: interval estimation, numerical accuracy and timeouts."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def phi_detector(options: PhiOptions | None = None) -> PhiDetector:
     return detector
 
 
-def test_phi_is_minus_log10_of_the_chance_that_the_heartbeat_is_later_still() -> None:
-    """Section 4: phi 1 is wrong about once in 10, phi 2 once in 100, phi 3 once in 1,000."""
+def test_phi_is_minus_log10_of_probability_of_a_later_heartbeat() -> None:
+    """Section 4 of the paper: a suspicion at phi 1 is wrong 1 time in 10, at phi 2 1 in 100, and so on."""
     normal = statistics.NormalDist()
     for phi in (1, 2, 3, 8):
         deviations = deviations_of(phi) / MILLIONTHS
@@ -32,7 +32,7 @@ def test_phi_is_minus_log10_of_the_chance_that_the_heartbeat_is_later_still() ->
     assert phi_of(0) == pytest.approx(math.log10(2))
 
 
-def test_phi_is_finite_rises_and_has_no_step_where_erfc_gives_way_to_its_series() -> None:
+def test_phi_is_finite_increasing_and_continuous_at_switch_to_series() -> None:
     before, after = phi_of(25 * math.sqrt(2) - 1e-9), phi_of(25 * math.sqrt(2) + 1e-9)
     assert after == pytest.approx(before, rel=1e-9)
     assert before <= after
@@ -49,14 +49,14 @@ def test_phi_never_falls_as_time_passes(one: float, other: float) -> None:
 
 
 @given(st.floats(0.5, 10_000))
-def test_the_limit_in_deviations_is_the_first_millionth_at_which_phi_is_reached(phi: float) -> None:
+def test_deviations_of_returns_smallest_value_that_reaches_phi(phi: float) -> None:
     limit = deviations_of(phi)
     assert phi_of(limit / MILLIONTHS) >= phi
     assert phi_of((limit - 1) / MILLIONTHS) < phi
 
 
 @given(st.lists(st.integers(0, 10**12), min_size=0, max_size=50), st.integers(2, 20))
-def test_the_window_is_exact_however_long_it_runs(samples: list[int], size: int) -> None:
+def test_window_statistics_accumulate_no_rounding_error(samples: list[int], size: int) -> None:
     window = Window(size, SECOND)
     for sample in samples:
         window.add(sample)
@@ -67,7 +67,7 @@ def test_the_window_is_exact_however_long_it_runs(samples: list[int], size: int)
     assert window.std_ns == math.isqrt(square // len(kept) ** 2)
 
 
-def test_before_the_first_heartbeats_the_interval_is_guessed() -> None:
+def test_initial_estimate_is_used_before_first_heartbeat() -> None:
     detector = phi_detector()
     assert detector.estimate(2) == (SECOND, SECOND // 4)
     detector.on_timer(detector.deadline_ns)
@@ -76,8 +76,7 @@ def test_before_the_first_heartbeats_the_interval_is_guessed() -> None:
     assert detector.state(2) is Status.DEAD, "a member that never spoke is noticed, too"
 
 
-def test_limits_follow_the_network() -> None:
-    """What the detector is for: the same settings wait longer where heartbeats come irregularly."""
+def test_timeouts_adapt_to_jitter() -> None:
     regular, irregular = phi_detector(), phi_detector()
     stream = SeededRng(5, "jitter")
     for sequence in range(1, 200):
@@ -88,7 +87,7 @@ def test_limits_follow_the_network() -> None:
     assert irregular.timeouts(2)[1] > 1.5 * regular.timeouts(2)[1]
 
 
-def test_a_very_regular_network_does_not_make_it_expect_nanoseconds() -> None:
+def test_standard_deviation_has_a_floor() -> None:
     detector = phi_detector()
     for sequence in range(1, 1200):
         detector.receive(sequence * SECOND, 2, Heartbeat(0, sequence))
@@ -96,7 +95,7 @@ def test_a_very_regular_network_does_not_make_it_expect_nanoseconds() -> None:
     assert detector.phi(1199 * SECOND + 2 * SECOND, 2) < 8, "one lost heartbeat is no death"
 
 
-def test_the_silence_of_a_dead_member_is_no_sample() -> None:
+def test_outage_of_dead_member_is_not_sampled() -> None:
     detector = phi_detector()
     for sequence in range(1, 10):
         detector.receive(sequence * SECOND, 2, Heartbeat(0, sequence))
@@ -107,7 +106,7 @@ def test_the_silence_of_a_dead_member_is_no_sample() -> None:
     assert detector.estimate(2) == before
 
 
-def test_another_life_of_a_member_starts_a_new_window() -> None:
+def test_new_incarnation_resets_the_window() -> None:
     detector = phi_detector()
     for sequence in range(1, 50):
         detector.receive(sequence * 2 * SECOND, 2, Heartbeat(0, sequence))
@@ -117,7 +116,7 @@ def test_another_life_of_a_member_starts_a_new_window() -> None:
     assert detector.estimate(2)[0] == SECOND
 
 
-def test_other_traffic_has_no_rhythm_to_learn() -> None:
+def test_other_traffic_is_not_sampled() -> None:
     detector = phi_detector()
     for tick in range(1, 100):
         detector.on_contact(tick * SECOND // 100, 2)
@@ -125,7 +124,7 @@ def test_other_traffic_has_no_rhythm_to_learn() -> None:
 
 
 @given(st.lists(st.integers(1, 5 * SECOND), min_size=1, max_size=60), st.integers(0, 60 * SECOND))
-def test_decisions_of_integers_are_those_of_phi(gaps: list[int], silence_ns: int) -> None:
+def test_integer_thresholds_agree_with_floating_point_phi(gaps: list[int], silence_ns: int) -> None:
     detector = phi_detector()
     now_ns = 0
     for sequence, gap_ns in enumerate(gaps, 1):
@@ -139,7 +138,7 @@ def test_decisions_of_integers_are_those_of_phi(gaps: list[int], silence_ns: int
             assert (level >= limit) is (phi >= threshold)
 
 
-def test_options_that_make_no_sense_say_so() -> None:
+def test_invalid_options_are_rejected() -> None:
     with pytest.raises(ValueError, match="suspect <= dead"):
         PhiOptions(suspect=9)
     with pytest.raises(ValueError, match="on time is suspected"):

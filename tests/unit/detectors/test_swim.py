@@ -17,7 +17,7 @@ ALIVE, SUSPECT, DEAD = Status.ALIVE, Status.SUSPECT, Status.DEAD
 
 
 class Alone:
-    """One member of a group whose others are the test."""
+    """A single SWIM member. The test plays all of its peers."""
 
     def __init__(self, members: int = 6, options: SwimOptions | None = None, seed: int = 1) -> None:
         self.swim = Swim(1, range(1, members + 1), SeededRng(seed, "node 1"), options)
@@ -25,7 +25,7 @@ class Alone:
         self.now_ns = 0
 
     def until(self, end_ns: int) -> list[tuple[int, Any]]:
-        """Wake it whenever it wants; what it sent."""
+        """Fire all timers up to `end_ns`, and return the messages sent."""
         sent = []
         while self.swim.deadline_ns <= end_ns:
             self.now_ns = self.swim.deadline_ns
@@ -46,7 +46,7 @@ class Alone:
         return self.taken()
 
     def probe(self) -> tuple[int, Ping]:
-        """On to the next probe: whom, and with what."""
+        """Advance to the next probe, and return its target and its ping."""
         while True:
             for peer, message in self.until(self.swim.deadline_ns):
                 if isinstance(message, Ping):
@@ -54,7 +54,7 @@ class Alone:
 
 
 def answer_all(alone: Alone, probes: int) -> list[int]:
-    """Acknowledge so many probes; whom they went to."""
+    """Acknowledge the next `probes` probes, and return their targets."""
     targets = []
     for _ in range(probes):
         target, ping = alone.probe()
@@ -66,7 +66,7 @@ def answer_all(alone: Alone, probes: int) -> list[int]:
 # -- failure detection (SWIM 3.1, 4.3)
 
 
-def test_every_member_is_probed_once_a_round_in_an_order_that_changes() -> None:
+def test_every_member_is_probed_once_per_round_in_shuffled_order() -> None:
     alone = Alone(members=8)
     rounds = [answer_all(alone, 7) for _ in range(6)]
     assert all(sorted(each) == list(range(2, 9)) for each in rounds)
@@ -92,7 +92,7 @@ def test_a_silent_member_is_pinged_by_k_others_before_it_is_suspected() -> None:
 
 
 @pytest.mark.parametrize("how", ["late ack", "ack of a helper", "other traffic"])
-def test_any_sign_of_life_within_the_period_keeps_it_alive(how: str) -> None:
+def test_any_contact_within_the_period_keeps_target_alive(how: str) -> None:
     alone = Alone()
     target, ping = alone.probe()
     end_ns = alone.now_ns + SECOND
@@ -109,7 +109,7 @@ def test_any_sign_of_life_within_the_period_keeps_it_alive(how: str) -> None:
     assert alone.swim.state(target) is ALIVE
 
 
-def test_an_ack_of_an_earlier_probe_or_of_a_stranger_to_the_probe_counts_for_nothing() -> None:
+def test_stale_ack_or_ack_from_uninvolved_member_is_ignored() -> None:
     alone = Alone()
     target, ping = alone.probe()
     other = next(node for node in range(2, 7) if node != target)
@@ -119,7 +119,7 @@ def test_an_ack_of_an_earlier_probe_or_of_a_stranger_to_the_probe_counts_for_not
     assert alone.swim.state(target) is SUSPECT
 
 
-def test_who_is_asked_pings_the_target_and_passes_its_ack_on() -> None:
+def test_indirect_probe_pings_target_and_forwards_its_ack() -> None:
     alone = Alone()
     ((target, ping),) = alone.get(2, PingRequest(77, 3, False))
     assert (target, type(ping)) == (3, Ping)
@@ -127,8 +127,8 @@ def test_who_is_asked_pings_the_target_and_passes_its_ack_on() -> None:
     assert alone.get(3, Ack(ping.number)) == [], "once"
 
 
-def test_who_is_asked_says_nack_before_the_one_who_asks_gives_up() -> None:
-    """Lifeguard: at four fifths of the timeout, if it was asked to."""
+def test_indirect_probe_sends_nack_before_requester_times_out() -> None:
+    """Lifeguard: the nack is sent at 80% of the timeout, and only if requested."""
     alone = Alone(seed=3)
     alone.get(2, PingRequest(77, 3, True))
     alone.get(4, PingRequest(78, 5, False))
@@ -137,7 +137,7 @@ def test_who_is_asked_says_nack_before_the_one_who_asks_gives_up() -> None:
     assert [each for each in sent if isinstance(each[1], Nack)] == [(2, Nack(77))]
 
 
-def test_pings_for_others_are_bounded() -> None:
+def test_concurrent_indirect_probes_are_bounded() -> None:
     alone = Alone(options=SwimOptions(max_relays=2))
     for number in range(5):
         alone.get(2, PingRequest(number, 3, False))
@@ -146,7 +146,7 @@ def test_pings_for_others_are_bounded() -> None:
     assert len(alone.get(2, PingRequest(9, 3, False))) == 1, "they end"
 
 
-def test_a_ping_is_answered_with_its_number() -> None:
+def test_ack_echoes_ping_number() -> None:
     assert Alone().get(2, Ping(123)) == [(2, Ack(123))]
 
 
@@ -171,7 +171,7 @@ def hear(alone: Alone, status: Status, incarnation: int, *, node: int = 3, sourc
         ([(ALIVE, 1), (DEAD, 0)], ALIVE),
     ],
 )
-def test_news_overrides_by_incarnation_then_by_status(
+def test_updates_override_by_incarnation_then_status(
     news: Sequence[tuple[Status, int]], held: Status
 ) -> None:
     alone = Alone()
@@ -193,7 +193,7 @@ def test_a_suspect_that_does_not_refute_is_dead_after_the_timeout() -> None:
 
 
 def answered(alone: Alone, end_ns: int, *, but: int) -> None:
-    """Time passes, and everyone but one acknowledges its probes."""
+    """Advance to `end_ns`, acknowledging the probes of every member except `but`."""
     while alone.swim.deadline_ns <= end_ns:
         for peer, message in alone.until(alone.swim.deadline_ns):
             if isinstance(message, Ping) and peer != but:
@@ -201,7 +201,7 @@ def answered(alone: Alone, end_ns: int, *, but: int) -> None:
     alone.now_ns = end_ns
 
 
-def test_the_timeout_grows_with_the_logarithm_of_the_group() -> None:
+def test_suspicion_timeout_grows_with_log_of_group_size() -> None:
     for members, seconds in ((3, 5), (10, 5), (100, 10), (1000, 15)):
         alone = Alone(members=members, options=PLAIN_SWIM)
         hear(alone, SUSPECT, 0)
@@ -210,7 +210,7 @@ def test_the_timeout_grows_with_the_logarithm_of_the_group() -> None:
         assert expires_ns == seconds * SECOND
 
 
-def test_only_the_suspect_itself_refutes_with_a_greater_incarnation() -> None:
+def test_suspected_member_refutes_with_higher_incarnation() -> None:
     alone = Alone()
     ((_, ack),) = alone.get(2, Ping(1, (Update(1, SUSPECT, 0, 3),)))
     assert alone.swim.incarnation == 1
@@ -221,7 +221,7 @@ def test_only_the_suspect_itself_refutes_with_a_greater_incarnation() -> None:
     assert alone.swim.incarnation == 8, "what an earlier life left behind is refuted too"
 
 
-def test_signs_of_life_do_not_clear_a_suspicion_of_others() -> None:
+def test_direct_contact_does_not_clear_gossiped_suspicion() -> None:
     alone = Alone()
     hear(alone, SUSPECT, 0)
     alone.get(3, Ping(5))
@@ -229,7 +229,7 @@ def test_signs_of_life_do_not_clear_a_suspicion_of_others() -> None:
     assert alone.swim.state(3) is SUSPECT
 
 
-def test_a_refutation_no_number_is_left_for_is_not_asked_for() -> None:
+def test_irrefutable_update_at_max_incarnation_is_dropped() -> None:
     alone = Alone()
     hear(alone, SUSPECT, MAX_INCARNATION, node=1)
     hear(alone, DEAD, MAX_INCARNATION)
@@ -239,14 +239,14 @@ def test_a_refutation_no_number_is_left_for_is_not_asked_for() -> None:
 # -- dissemination (SWIM 4.1)
 
 
-def test_news_rides_on_every_message_lambda_log_n_times() -> None:
+def test_update_is_piggybacked_lambda_log_n_times() -> None:
     alone = Alone(members=6)
     alone.get(2, Ping(0, (Update(3, SUSPECT, 4, 2),)))
     carried = 1 + sum(bool(alone.get(4, Ping(number))[0][1].updates) for number in range(30))
     assert carried == 6, "ceil(3 ln 7)"
 
 
-def test_what_was_sent_least_goes_first_and_a_message_is_bounded() -> None:
+def test_least_sent_updates_go_first_within_size_limit() -> None:
     alone = Alone(members=300, options=SwimOptions(max_piggyback_bytes=64))
     news = tuple(Update(node, SUSPECT, 0, 2) for node in range(10, 60))
     told = [update.node for update in alone.get(2, Ping(0, news))[0][1].updates]
@@ -259,7 +259,7 @@ def test_what_was_sent_least_goes_first_and_a_message_is_bounded() -> None:
     assert ack.updates[0].node == 70, "fresh news overtakes what was told before"
 
 
-def test_newer_news_of_a_member_replaces_the_older() -> None:
+def test_newer_update_replaces_older_for_same_member() -> None:
     alone = Alone()
     hear(alone, SUSPECT, 0)
     hear(alone, ALIVE, 1)
@@ -285,7 +285,7 @@ def test_failed_probes_missed_nacks_and_refutations_stretch_timeouts_and_period(
     assert alone.swim.health.score == 7
 
 
-def test_nacks_say_that_the_target_is_to_blame() -> None:
+def test_nacks_spare_the_extra_local_health_penalty() -> None:
     alone = Alone()
     _, ping = alone.probe()
     began_ns = alone.now_ns
@@ -295,13 +295,13 @@ def test_nacks_say_that_the_target_is_to_blame() -> None:
     assert alone.swim.health.score == 1
 
 
-def test_plain_swim_never_doubts_itself() -> None:
+def test_plain_swim_does_not_track_local_health() -> None:
     alone = Alone(options=PLAIN_SWIM)
     alone.until(20 * SECOND)
     assert alone.swim.health.score == 0
 
 
-def test_independent_confirmations_bring_the_timeout_down_from_the_greatest_to_the_least() -> None:
+def test_independent_confirmations_shorten_timeout_from_max_to_min() -> None:
     """Min 5 s, Max 30 s, K 3: Max - (Max - Min) log(C + 1) / log(K + 1)."""
     alone = Alone(members=10)
     hear(alone, SUSPECT, 0)
@@ -313,7 +313,7 @@ def test_independent_confirmations_bring_the_timeout_down_from_the_greatest_to_t
     assert [round(wait / SECOND, 2) for wait in waits] == [30, 17.5, 17.5, 10.19, 5, 5]
 
 
-def test_the_first_k_independent_suspicions_are_passed_on() -> None:
+def test_first_k_independent_suspicions_are_gossiped() -> None:
     alone = Alone(members=10)
     for source in (2, 4, 5, 6, 7):
         hear(alone, SUSPECT, 0, source=source)
@@ -321,7 +321,7 @@ def test_the_first_k_independent_suspicions_are_passed_on() -> None:
     assert sorted(update.source for update in ack.updates) == [2, 4, 5, 6]
 
 
-def test_among_three_one_confirmation_is_all_there_is_to_wait_for() -> None:
+def test_three_members_need_only_one_confirmation() -> None:
     alone = Alone(members=3)
     hear(alone, SUSPECT, 0)
     assert alone.swim._suspicions[3].expires_ns == 30 * SECOND
@@ -329,8 +329,8 @@ def test_among_three_one_confirmation_is_all_there_is_to_wait_for() -> None:
     assert alone.swim._suspicions[3].expires_ns == 5 * SECOND
 
 
-def test_whoever_speaks_to_a_suspect_tells_it_first_of_all() -> None:
-    """The buddy system; without it the news may have been told often enough already."""
+def test_message_to_a_suspect_always_carries_the_suspicion() -> None:
+    """Lifeguard's buddy system. Without it, the update may have used up its retransmissions."""
     for options, told in ((SwimOptions(), True), (PLAIN_SWIM, False)):
         alone = Alone(options=options)
         hear(alone, SUSPECT, 0)
@@ -343,7 +343,7 @@ def test_whoever_speaks_to_a_suspect_tells_it_first_of_all() -> None:
 # -- members
 
 
-def test_a_dead_member_is_not_probed_but_pinged_now_and_then_and_told() -> None:
+def test_dead_member_is_pinged_occasionally_with_its_dead_status() -> None:
     alone = Alone(members=4)
     hear(alone, DEAD, 2)
     pings = []
@@ -360,7 +360,7 @@ def test_a_dead_member_is_not_probed_but_pinged_now_and_then_and_told() -> None:
     assert alone.swim.state(3) is ALIVE
 
 
-def test_who_leaves_is_dead_at_once_and_does_not_refute() -> None:
+def test_leaving_member_announces_itself_dead_and_does_not_refute() -> None:
     alone = Alone()
     alone.swim.leave(0)
     ((_, ack),) = alone.get(2, Ping(1))
@@ -369,7 +369,7 @@ def test_who_leaves_is_dead_at_once_and_does_not_refute() -> None:
     assert alone.swim.incarnation == 0
 
 
-def test_a_closed_group_knows_who_it_was_told_and_an_open_one_learns() -> None:
+def test_only_an_open_group_learns_new_members() -> None:
     closed, opened = Alone(), Alone(options=SwimOptions(open_group=True, max_members=7))
     for alone in (closed, opened):
         alone.get(9, Ping(1))
@@ -394,7 +394,7 @@ def test_a_removed_member_is_forgotten() -> None:
     alone.until(alone.now_ns + 30 * SECOND)
 
 
-def test_what_a_peer_may_not_send_is_dropped() -> None:
+def test_invalid_messages_and_senders_are_dropped() -> None:
     alone = Alone()
     for sender, message in (
         (99, Ping(1)),
@@ -407,7 +407,7 @@ def test_what_a_peer_may_not_send_is_dropped() -> None:
     assert alone.swim.dropped == 5
 
 
-def test_options_that_make_no_sense_say_so() -> None:
+def test_invalid_options_are_rejected() -> None:
     with pytest.raises(ValueError, match="time for indirect pings"):
         SwimOptions(timeout_ns=600 * MS)
     with pytest.raises(ValueError, match="one membership update must fit"):

@@ -1,4 +1,4 @@
-"""`comity explore`, on its own models, on files and on real cores."""
+"""`comity explore` on built-in models, model files and real protocol implementations."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def run(capsys: pytest.CaptureFixture[str]) -> Run:
 
 @pytest.mark.parametrize("how", ["", pytest.param("--no-symmetry --no-reduction", marks=pytest.mark.soak)])
 @pytest.mark.parametrize(("mutant", "steps"), SHORTEST)
-def test_each_mutant_is_found_by_a_shortest_run(run: Run, mutant: str, steps: int, how: str) -> None:
+def test_each_mutant_has_a_shortest_counterexample(run: Run, mutant: str, steps: int, how: str) -> None:
     code, found = run(f"--mutant {mutant} {how} --json")
     lines = found["counterexample"]
     assert (code, len(lines)) == (1, steps)
@@ -49,12 +49,12 @@ def test_each_mutant_is_found_by_a_shortest_run(run: Run, mutant: str, steps: in
 @pytest.mark.parametrize(
     "words", ["--operations 2", pytest.param("--nodes 3 --operations 3 --depth 40", marks=pytest.mark.soak)]
 )
-def test_without_their_bugs_all_models_hold(run: Run, words: str) -> None:
+def test_all_unmutated_models_hold(run: Run, words: str) -> None:
     code, out = run(words)
     assert (code, out.count("HELD in every execution")) == (0, 4)
 
 
-def test_each_reduction_spares_states(run: Run) -> None:
+def test_each_reduction_lowers_state_count(run: Run) -> None:
     ways = ("", "--no-symmetry", "--no-symmetry --no-reduction")
     both, one, none = (run(f"election --timeouts 2 --json {way}")[1] for way in ways)
     assert 5 * both["states"] < one["states"] < none["states"]
@@ -62,18 +62,18 @@ def test_each_reduction_spares_states(run: Run) -> None:
 
 
 @pytest.mark.parametrize("limit", ["depth 6", "states 100", "seconds 0", "memory 1"])
-def test_a_search_that_was_cut_is_undecided_and_says_why(run: Run, limit: str) -> None:
+def test_search_stopped_by_a_limit_is_undecided_and_names_it(run: Run, limit: str) -> None:
     code, out = run(f"--mutant forgets-vote --{limit}")
     assert code == 3
     assert f"UNDECIDED: --{limit.split(maxsplit=1)[0]} stopped" in out
 
 
-def test_a_depth_that_is_just_enough_decides(run: Run) -> None:
+def test_exactly_sufficient_depth_gives_a_verdict(run: Run) -> None:
     assert [run(f"commit --depth {depth}")[0] for depth in (5, 6)] == [3, 0]
     assert run("--mutant forgets-vote --depth 7")[0] == 1
 
 
-def test_a_world_in_which_nothing_happens_proves_nothing(run: Run) -> None:
+def test_vacuous_search_exits_with_status_4(run: Run) -> None:
     assert run("election --timeouts 0")[0] == 4
 
 
@@ -81,7 +81,7 @@ def test_a_mutant_that_survives_is_a_failure(run: Run) -> None:
     assert [run(f"election --mutants --crashes {crashes}")[0] for crashes in (0, 1)] == [1, 0]
 
 
-def test_the_model_of_the_guide_breaks_as_it_says_and_is_drawn(run: Run, tmp_path: Path) -> None:
+def test_example_in_guide_fails_as_documented_and_is_drawn(run: Run, tmp_path: Path) -> None:
     guide = (ROOT / "docs/verifying/model-checker.md").read_text()
     (tmp_path / "lock.py").write_text(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0])
     assert run(f"{tmp_path}/lock.py")[0] == 0
@@ -106,7 +106,7 @@ def test_the_model_of_the_guide_breaks_as_it_says_and_is_drawn(run: Run, tmp_pat
         ("return A(1) if state == 0 else B(1) if type(state) is A else 1 / 0", 1, "BROKEN in 3 steps"),
     ],
 )
-def test_a_mistake_in_a_model_is_named(run: Run, tmp_path: Path, body: str, code: int, says: str) -> None:
+def test_error_in_user_model_is_reported(run: Run, tmp_path: Path, body: str, code: int, says: str) -> None:
     (tmp_path / "own.py").write_text(f"""from collections import namedtuple
 from comity.explorer import Model
 A, B = namedtuple("A", "x"), namedtuple("B", "x")
@@ -132,13 +132,13 @@ MODEL = Own()
         ("--replication quorum --option r=1 --option w=1", "is not linearizable"),
     ],
 )
-def test_what_cannot_be_explored_is_refused(run: Run, words: str, says: str) -> None:
+def test_unsupported_target_is_rejected(run: Run, words: str, says: str) -> None:
     code, out = run(words)
     assert code == 2
     assert says in out
 
 
-def test_a_crash_takes_what_a_core_of_registers_has_not_synced(run: Run, tmp_path: Path) -> None:
+def test_crash_loses_unsynced_register_writes(run: Run, tmp_path: Path) -> None:
     (tmp_path / "hasty.py").write_text(ABD.read_text().replace("phase.turn <= self.disk.synced", "True"))
     world = "--nodes 1 --crashes 1 --timeouts 1 --json"
     assert run(f"--protocol {ABD} {world}")[0] == 0
@@ -146,7 +146,7 @@ def test_a_crash_takes_what_a_core_of_registers_has_not_synced(run: Run, tmp_pat
     assert [line["kind"] for line in found["counterexample"]] == ["request", "crash", "request"]
 
 
-def test_an_answer_to_the_life_before_can_be_taken_for_one_to_a_new_request(run: Run, tmp_path: Path) -> None:
+def test_reply_from_before_restart_can_be_mistaken_for_a_new_one(run: Run, tmp_path: Path) -> None:
     skeleton = (ROOT / "src/comity/learn/skeletons/registers.py").read_text()
     (tmp_path / "right.py").write_text(skeleton)
     (tmp_path / "wrong.py").write_text(skeleton.replace('context.stream("life").word()', "self.node"))
@@ -163,23 +163,23 @@ def test_raft_holds_and_its_mutant_does_not(run: Run) -> None:
 
 
 @pytest.mark.soak
-def test_real_abd_without_write_back_breaks_in_as_few_steps_as_its_model(run: Run) -> None:
+def test_abd_implementation_without_write_back_fails_in_as_few_steps_as_model(run: Run) -> None:
     assert len(run(f"--protocol {ABD} --mutants --operations 3 --clients 2 --json")[1]["counterexample"]) == 9
 
 
 @pytest.mark.soak
-def test_gated_messages_wait_for_the_disk(run: Run, tmp_path: Path) -> None:
+def test_durable_sends_wait_for_fsync(run: Run, tmp_path: Path) -> None:
     (tmp_path / "hasty.py").write_text(ABD.read_text().replace("effects.send_durable", "effects.send"))
     codes = [run(f"--protocol {file} --crashes 1 --depth 13")[0] for file in (ABD, tmp_path / "hasty.py")]
     assert codes == [3, 1]
 
 
 @pytest.mark.parametrize("name", ["paxos", "quorum", "chain", "primary-backup"])
-def test_the_other_cores_come_back_from_a_crash(run: Run, name: str) -> None:
+def test_other_protocols_recover_from_a_crash(run: Run, name: str) -> None:
     assert run(f"--replication {name} --nodes 1 --crashes 1")[0] == 0
 
 
-def test_a_mutant_that_survives_comes_with_advice(run: Run) -> None:
+def test_surviving_mutant_suggests_larger_bounds(run: Run) -> None:
     assert "larger bounds" in run("election --mutants --crashes 0")[1]
 
 
@@ -187,7 +187,7 @@ def test_a_mutant_that_survives_comes_with_advice(run: Run) -> None:
     ("body", "code", "says"),
     [("while True: pass", 3, "--seconds stopped"), ("raise SystemExit(0)", 2, "called exit")],
 )
-def test_a_step_that_never_returns_neither_hangs_nor_holds(
+def test_step_that_loops_or_exits_neither_hangs_nor_passes(
     run: Run, tmp_path: Path, body: str, code: int, says: str
 ) -> None:
     (tmp_path / "stuck.py").write_text(

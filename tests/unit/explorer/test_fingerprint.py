@@ -1,4 +1,4 @@
-"""States that a core could tell apart have different fingerprints."""
+"""States that a protocol could distinguish have different fingerprints."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ def holders(number: int) -> list[object]:
     return [*plain, *calls, circle, bytearray([number]), Record(number, b"")]
 
 
-def test_a_number_counts_wherever_it_is_kept() -> None:
+def test_fingerprint_covers_values_in_every_kind_of_container() -> None:
     of = Fingerprints().of
     assert list(map(of, holders(1))) == list(map(of, holders(1)))
     assert len(set(map(of, holders(1) + holders(2)))) == 2 * len(holders(1))
 
 
-def test_order_and_sharing_count() -> None:
+def test_dict_order_and_aliasing_affect_fingerprint() -> None:
     of, shared = Fingerprints().of, [1]
     assert of({1: 0, 2: 0}) != of({2: 0, 1: 0})
     assert of([shared, shared]) != of([[1], [1]])
 
 
-def test_what_cannot_be_read_is_refused() -> None:
+def test_generator_in_state_is_rejected() -> None:
     with pytest.raises(Unexplorable, match="holds a generator"):
         Fingerprints().of([(each for each in "ab")])

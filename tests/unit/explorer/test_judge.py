@@ -1,4 +1,4 @@
-"""The explorer's judge against the checker of whole histories."""
+"""The explorer's incremental safety monitor, compared with the history checker."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from comity.replica import SeededRng
 TYPES = {INVOKED: EventType.INVOKE, ANSWERED: EventType.OK, REFUSED: EventType.FAIL, UNKNOWN: EventType.INFO}
 
 
-def test_the_judge_and_the_checker_call_the_same_histories_linearizable() -> None:
+def test_monitor_and_checker_agree_on_linearizability() -> None:
     broken = 0
     for seed in range(300):
         stream, history, judge, valid = SeededRng(seed, "history"), HistoryBuilder(), SafetyMonitor(), True
@@ -51,7 +51,7 @@ class Abort(NamedTuple):
     transaction: int
 
 
-def test_named_tuples_with_equal_fields_are_neither_one_value_nor_one_question() -> None:
+def test_named_tuples_of_different_types_are_distinct_values_and_keys() -> None:
     judge = SafetyMonitor().after(Decision("outcome", Commit(1))).after(Decision("outcome", Commit(1)))
     with pytest.raises(Violation, match="agreement violated"):
         judge.after(Decision("outcome", Abort(1)))

@@ -1,8 +1,8 @@
-"""Stateright's tests assert how many states two of its examples have: `examples/paxos.rs` and
-`examples/linearizable-register.rs`, at commit ab8c8be. The same systems have as many here.
+"""State counts match those that Stateright asserts for two of its examples.
 
-There a client is a node that writes once and then reads at the next server, and the history is part of the
-state: for each operation, how many the other clients had finished when it began.
+The examples are `examples/paxos.rs` and `examples/linearizable-register.rs` at commit ab8c8be. In them, a
+client is a node that writes once and then reads from the next server. The history is part of the state: each
+operation records how many operations the other clients had finished when it began.
 """
 
 from __future__ import annotations
@@ -102,7 +102,9 @@ class Paxos(WithClients):
 
 
 class Abd(WithClients):
-    """Of two servers, the other's answer always completes a majority. A copy is (clock, server, value)."""
+    """ABD with two servers, so the peer's reply always completes a majority. A copy is (clock, server,
+    value).
+    """
 
     servers = 2
 
@@ -133,7 +135,7 @@ class Abd(WithClients):
 
 
 @pytest.mark.parametrize(("model", "published"), [(Paxos(), 16_668), (Abd(), 544)])
-def test_two_clients_make_as_many_states_as_stateright_counts(model: WithClients, published: int) -> None:
+def test_state_count_with_two_clients_matches_stateright(model: WithClients, published: int) -> None:
     bounds = Bounds(nodes=model.servers + 2, operations=0)
     result = explore(model, bounds, symmetry=False, reduction=False)
     assert (result.verdict, result.states) == ("held", published)

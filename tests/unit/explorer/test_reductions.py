@@ -1,4 +1,4 @@
-"""The search against a slow twin that shares nothing with it, on protocols made of random tables."""
+"""The search and its reductions, compared with an independent breadth-first search on random protocols."""
 
 from __future__ import annotations
 
@@ -22,7 +22,11 @@ def dice(seed: int, *question: object) -> list[int]:
 
 
 class Random(Model[Any]):
-    """Some are symmetric, some nearly; some come back to earlier states, and heed what they had ignored."""
+    """A protocol with a random transition table.
+
+    Depending on the seed, it is fully or only nearly symmetric, and it may return to earlier states and then
+    handle messages that it had ignored.
+    """
 
     observed = ()
 
@@ -87,7 +91,9 @@ def successors(model: Random, world: Any) -> Iterator[Any]:
 
 
 def distances(model: Random, depth: int) -> dict[object, int]:
-    """After how few steps the nodes can be in these states, or these facts be told in this order."""
+    """Return the minimum number of steps to each reachable tuple of node states and each sequence
+    of facts.
+    """
     found: dict[object, int] = {}
     level = {(((0, None),) * 3, (), (), model.bounds): None}
     for steps in range(depth + 1):
@@ -111,18 +117,21 @@ def compare(seed: int, depth: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_reductions_lose_nothing_and_lengthen_no_counterexample(seed: int) -> None:
+def test_reductions_preserve_reachability_and_shortest_counterexamples(seed: int) -> None:
     compare(seed, DEPTH)
 
 
 @pytest.mark.soak
-def test_nor_do_they_in_many_more_protocols() -> None:
+def test_reductions_are_sound_on_many_random_protocols() -> None:
     for seed in range(12, 200):
         compare(seed, DEPTH + seed % 7 // 6)
 
 
 class Table(Model[str]):
-    """Rules are "state stimulus next to-itself to-the-other"; a stimulus of one letter is a time-out."""
+    """A protocol given by rules "state input next-state message-to-self message-to-peer".
+
+    A one-letter input is a timer.
+    """
 
     bounds = Bounds(nodes=2, operations=0, timeouts=2)
 
@@ -157,5 +166,5 @@ class Table(Model[str]):
     ],
     ids=["that is heeded", "that is heeded later", "that is heeded later, and with names swapped"],
 )
-def test_a_known_state_is_searched_again_with_one_more_message(rules: str, steps: int) -> None:
+def test_visited_state_is_explored_again_with_an_extra_message(rules: str, steps: int) -> None:
     assert len(explore(Table(rules)).counterexample) == steps

@@ -1,4 +1,4 @@
-"""A slow, obviously right reading of requests, by Redis's rules, for whole inputs only."""
+"""A slow reference parser for RESP requests that follows Redis's rules. It is not incremental."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class _Waiting(Exception):
 
 
 def read_requests(data: bytes, max_request: int, max_arguments: int) -> tuple[list[list[bytes]], str | None]:
-    """All commands in data, and the error that ended them."""
+    """Return the complete commands in `data`, and the protocol error that stopped parsing, if any."""
     commands: list[list[bytes]] = []
     try:
         while data:
@@ -61,7 +61,7 @@ def _array(data: bytes, max_request: int, max_arguments: int) -> tuple[list[byte
     for left in range(count - 1, -1, -1):
         line = _line(data, position, b"\r", LINE_BYTES, "too big bulk count string")
         if line[:1] != b"$":
-            # Without a line, what stands there is the carriage return itself.
+            # If the line is empty, Redis reports the carriage return itself.
             found = data[position : position + 1].decode("utf-8", "surrogateescape")
             raise _Refused(f"expected '$', got '{found}'")
         length = _number(line[1:], "invalid bulk length")
@@ -96,7 +96,7 @@ ESCAPED = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "a": "\a"}
 
 
 def split_words(line: bytes) -> list[bytes] | None:
-    """Words with quotes, one character after the other; None for unbalanced quotes. A NUL ends the line."""
+    """Split an inline command into arguments, or return None for unbalanced quotes. A NUL ends the line."""
     text = line.split(b"\0")[0].decode("latin-1")
     blank, ends = BLANK.decode(), PLAIN_WORD_ENDS.decode()
     words: list[bytes] = []

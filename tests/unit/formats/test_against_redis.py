@@ -1,4 +1,4 @@
-"""The words of a real redis-server for malformed requests, where one is installed."""
+"""The expected errors for malformed requests match a real redis-server, if one is installed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(REDIS is None, reason="redis-server is not insta
 
 @pytest.fixture(scope="module")
 def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The socket of a server of this test's own."""
+    """Start a private redis-server and yield the path of its Unix socket."""
     assert REDIS is not None
     folder = tmp_path_factory.mktemp("redis")
     path = folder / "redis.sock"
@@ -47,8 +47,8 @@ def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         process.communicate()
 
 
-# A NUL keeps Redis from finding the end of a line; it takes a line too long that came in one piece, and
-# more arguments.
+# Excluded cases, where Redis differs: a NUL hides the line ending from it, it accepts an overlong line that
+# arrives in one read, and it allows more arguments.
 SAME = [
     (data, text)
     for data, text in REFUSED
@@ -57,7 +57,7 @@ SAME = [
 
 
 @pytest.mark.parametrize(("data", "text"), SAME)
-def test_redis_refuses_in_the_same_words(redis: Path, data: bytes, text: str) -> None:
+def test_redis_returns_the_same_protocol_error(redis: Path, data: bytes, text: str) -> None:
     with socket.socket(socket.AF_UNIX) as client:
         client.settimeout(10)
         client.connect(str(redis))

@@ -1,4 +1,4 @@
-"""Peer frames: golden bytes, arbitrary chunks, damage, limits."""
+"""Peer frames: golden bytes, arbitrary chunking, corruption and limits."""
 
 from __future__ import annotations
 
@@ -33,26 +33,26 @@ GOLDEN_FRAME = bytes.fromhex(
 )
 
 
-def test_a_frame_has_these_bytes() -> None:
+def test_frame_matches_golden_bytes() -> None:
     messages: list[Message] = [(1, 2, b"abc"), (512, 12, b"\xff")]
     assert encode_frame(messages).hex() == GOLDEN_FRAME.hex()
     assert FrameParser().feed(GOLDEN_FRAME) == [messages]
 
 
 @pytest.mark.parametrize("size", [0, ZERO_COPY_BYTES - 1, ZERO_COPY_BYTES, 3 * ZERO_COPY_BYTES])
-def test_a_frame_in_pieces_has_the_same_bytes(size: int) -> None:
+def test_zero_copy_pieces_equal_encoded_frame(size: int) -> None:
     messages: list[Message] = [(1, 2, b"abc"), (70000, 3, b"x" * size)]
     assert b"".join(frame_pieces(messages)) == encode_frame(messages)
     assert FrameParser().feed(encode_frame(messages)) == [messages]
 
 
-def test_a_part_of_a_message_has_these_bytes() -> None:
+def test_message_part_matches_golden_bytes() -> None:
     frame = next(encode_parts((1, 2, b"abc")))
     assert frame[8:].hex() == "919301ccfbc40994020003c403616263"
 
 
 @pytest.mark.parametrize("size", [1, PART_BYTES, PART_BYTES + 1, 3 * PART_BYTES])
-def test_a_message_in_parts_is_put_together_whatever_comes_between(size: int) -> None:
+def test_split_message_is_reassembled_despite_interleaved_frames(size: int) -> None:
     whole: Message = (1, 2, b"x" * size)
     parser, joiner = FrameParser(), MessageAssembler(size)
     read = []
@@ -66,7 +66,7 @@ def test_a_message_in_parts_is_put_together_whatever_comes_between(size: int) ->
 @pytest.mark.parametrize(
     "part", [b"", b"\x94\x02\x00\x0a", b"\x94\x02\x05\x0a\xc4\x01a", b"\x94\x02\x00\x0b\xc4\x01a"]
 )
-def test_a_part_that_cannot_be_ends_the_link(part: bytes) -> None:
+def test_invalid_message_part_is_rejected(part: bytes) -> None:
     with pytest.raises(FrameError, match="invalid message part"):
         MessageAssembler(10).join([(1, PART_KIND, part)])
 
@@ -76,7 +76,7 @@ frames = st.lists(st.lists(message, max_size=4), max_size=6)
 
 
 @given(frames, st.lists(st.integers(0, 1 << 16), max_size=8))
-def test_any_chunks_give_the_same_frames(written: list[list[Message]], cuts: list[int]) -> None:
+def test_parsing_is_independent_of_chunk_boundaries(written: list[list[Message]], cuts: list[int]) -> None:
     data = b"".join(encode_frame(messages) for messages in written)
     edges = [0, *sorted(cut % (len(data) + 1) for cut in cuts), len(data)]
     parser = FrameParser()
@@ -87,7 +87,7 @@ def test_any_chunks_give_the_same_frames(written: list[list[Message]], cuts: lis
     assert parser.pending_bytes == 0
 
 
-def test_every_flipped_bit_is_noticed_after_the_frames_before_it() -> None:
+def test_every_bit_flip_is_detected() -> None:
     first, second, third = (
         encode_frame([(1, 1, b"first")]),
         encode_frame([(1, 2, b"x" * 20)]),
@@ -99,7 +99,7 @@ def test_every_flipped_bit_is_noticed_after_the_frames_before_it() -> None:
         damaged[bit // 8] ^= 1 << bit % 8
         parser = FrameParser(1000)
         assert parser.feed(data[: len(first)]) == [[(1, 1, b"first")]]
-        # A longer length waits for bytes; give it all it can wait for.
+        # A corrupted length may make the parser wait for more data, so pad beyond the frame limit.
         with pytest.raises(FrameError):
             parser.feed(bytes(damaged[len(first) :]) + bytes(1100))
         with pytest.raises(FrameError):
@@ -120,7 +120,7 @@ def test_arbitrary_bytes_raise_nothing_but_frame_errors(data: bytes, cuts: list[
 
 
 @given(st.binary(max_size=60))
-def test_a_checksum_that_holds_over_arbitrary_bytes_raises_nothing_but_frame_errors(body: bytes) -> None:
+def test_arbitrary_body_with_valid_checksum_raises_only_frame_error(body: bytes) -> None:
     data = len(body).to_bytes(4, "big") + crc32c(body).to_bytes(4, "big") + body
     try:
         messages = FrameParser().feed(data)
@@ -133,7 +133,7 @@ def test_a_checksum_that_holds_over_arbitrary_bytes_raises_nothing_but_frame_err
         assert isinstance(content, bytes)
 
 
-def test_a_frame_of_very_many_messages_is_refused_before_they_are_read() -> None:
+def test_frame_with_too_many_messages_is_rejected_before_decoding() -> None:
     most: list[Message] = [(0, 0, b"")] * MAX_MESSAGES
     assert FrameParser().feed(encode_frame(most)) == [most]
     frame = encode_frame([*most, (0, 0, b"")])
@@ -146,7 +146,7 @@ def test_a_frame_of_very_many_messages_is_refused_before_they_are_read() -> None
         tracemalloc.stop()
 
 
-def test_a_count_in_a_frame_takes_no_memory_before_its_messages_come() -> None:
+def test_declared_message_count_does_not_allocate_memory() -> None:
     body = bytes.fromhex("dc ffff 93 01 01 c400")
     data = len(body).to_bytes(4, "big") + crc32c(body).to_bytes(4, "big") + body
     tracemalloc.start()
@@ -158,7 +158,7 @@ def test_a_count_in_a_frame_takes_no_memory_before_its_messages_come() -> None:
         tracemalloc.stop()
 
 
-def test_the_frame_limit_is_exact_and_known_from_the_header() -> None:
+def test_frame_size_limit_is_exact_and_checked_at_the_header() -> None:
     frame = encode_frame([(1, 1, b"x" * 100)])
     body = len(frame) - 8
     assert FrameParser(body).feed(frame) == [[(1, 1, b"x" * 100)]]
@@ -168,10 +168,10 @@ def test_the_frame_limit_is_exact_and_known_from_the_header() -> None:
     assert parser.pending_bytes == 0
 
 
-def test_frames_before_a_bad_one_in_the_same_chunk_are_not_lost_silently() -> None:
+def test_bad_frame_fails_whole_chunk_and_closes_parser() -> None:
     good = encode_frame([(1, 1, b"good")])
     parser = FrameParser()
-    # The link is given up as a whole: what it carried may be lost, as any message may.
+    # The connection is dropped. Losing the good frame is safe, because any peer message may be lost.
     with pytest.raises(FrameError):
         parser.feed(good + b"\0\0\0\1bad!x")
     with pytest.raises(FrameError, match="was closed"):
@@ -186,12 +186,12 @@ def test_a_large_frame_in_small_chunks_is_joined_once() -> None:
         held = parser._parts
         parser.feed(frame[at : at + 4096])
         joins += parser._parts is not held
-    # Once when the header came, once when the frame was whole.
+    # One join when the header arrives and one when the frame is complete.
     assert joins == 2
 
 
 @pytest.mark.parametrize("first", [1, 2, 3, 4, 7])
-def test_a_frame_byte_by_byte_is_held_as_its_bytes(first: int) -> None:
+def test_frame_fed_byte_by_byte_is_buffered_and_parsed(first: int) -> None:
     frame = encode_frame([(1, 1, b"x" * 10)])
     parser = FrameParser()
     assert parser.feed(frame[:first]) == []

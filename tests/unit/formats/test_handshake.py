@@ -1,4 +1,4 @@
-"""How links begin: golden bytes, what is no hello, and what a proof depends on."""
+"""The peer handshake: golden bytes, invalid first frames and the inputs of the HMAC proof."""
 
 from __future__ import annotations
 
@@ -70,25 +70,25 @@ def only_frame(data: bytes) -> list[Message]:
     return frame
 
 
-def test_a_hello_has_these_bytes() -> None:
+def test_hello_matches_golden_bytes() -> None:
     assert encode_hello(HELLO).hex() == GOLDEN_HELLO.hex()
     assert decode_hello(only_frame(GOLDEN_HELLO)) == HELLO
     assert decode_hello(only_frame(HELLO_WITHOUT_INVITATION)) == HELLO
 
 
-def test_a_challenge_has_these_bytes() -> None:
+def test_challenge_matches_golden_bytes() -> None:
     assert encode_challenge(CHALLENGE).hex() == GOLDEN_CHALLENGE.hex()
     assert decode_challenge(only_frame(GOLDEN_CHALLENGE)) == CHALLENGE
 
 
-def test_a_node_that_does_not_tell_reads_the_first_format_only() -> None:
+def test_missing_format_range_defaults_to_format_1() -> None:
     assert HELLO.formats == CHALLENGE.formats == (1, 1)
     assert decode_hello(only_frame(HELLO_OF_FORMAT_1)) == HELLO
     assert decode_challenge(only_frame(CHALLENGE_OF_FORMAT_1)) == CHALLENGE
 
 
 def test_a_proof_is_the_hmac_of_role_hello_and_challenge() -> None:
-    # An array of three: the role, and the bytes of both messages, as older nodes have them.
+    # A msgpack array of the role and both messages, encoded as older nodes encode them.
     said = b"\x93\xc4\x0ecomity dialler" + HELLO_OF_FORMAT_1[15:] + CHALLENGE_OF_FORMAT_1[15:]
     hello = msgspec.structs.replace(HELLO, formats=Formats(1, 9))
     challenge = msgspec.structs.replace(CHALLENGE, formats=Formats(1, 9))
@@ -115,7 +115,7 @@ def test_a_proof_is_the_hmac_of_role_hello_and_challenge() -> None:
         (b"key", DIALLER, HELLO, Challenge(node=2, nonce=b"\x03\x05", keyed=True)),
     ],
 )
-def test_a_proof_is_good_for_one_link_in_one_direction(other: Any) -> None:
+def test_proof_is_bound_to_key_role_and_connection(other: Any) -> None:
     assert prove(*other) != prove(b"key", DIALLER, HELLO, CHALLENGE)
 
 
@@ -135,17 +135,17 @@ def test_a_proof_is_good_for_one_link_in_one_direction(other: Any) -> None:
         ([(0, 255, b"\x91\xa1x")], "cannot be read"),
     ],
 )
-def test_a_first_frame_that_is_no_hello_is_refused(messages: list[Message], words: str) -> None:
+def test_invalid_hello_is_rejected(messages: list[Message], words: str) -> None:
     with pytest.raises(FrameError, match=words):
         decode_hello(messages)
 
 
 @pytest.mark.parametrize("decode", [decode_challenge, decode_proof])
-def test_a_refusal_is_understood_at_any_time(decode: Any) -> None:
+def test_rejection_is_recognized_in_place_of_challenge_or_proof(decode: Any) -> None:
     with pytest.raises(FrameError, match="this is cluster 'a'"):
         decode(only_frame(encode_rejection("this is cluster 'a'")))
 
 
-def test_a_long_reason_still_fits_into_a_frame_of_the_handshake() -> None:
+def test_long_rejection_reason_fits_handshake_frame() -> None:
     with pytest.raises(FrameError, match="ééé"):
         decode_proof(only_frame(encode_rejection("é" * 5000)))

@@ -1,4 +1,4 @@
-"""Bytes that come in parts."""
+"""Reassembly of a message from its parts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from comity.formats.parts import Parts
 
 
 @given(st.lists(st.tuples(st.binary(min_size=1, max_size=200), st.integers(1, 50)), max_size=5))
-def test_one_whole_after_the_other_comes_back_as_it_was(wholes: list[tuple[bytes, int]]) -> None:
+def test_consecutive_messages_are_reassembled(wholes: list[tuple[bytes, int]]) -> None:
     parts = Parts(200)
     for whole, length in wholes:
         found = [
@@ -32,13 +32,13 @@ def test_one_whole_after_the_other_comes_back_as_it_was(wholes: list[tuple[bytes
         ((3, 10, b"abcdefgh"), "a part has 8 bytes, but only 7 remain"),
     ],
 )
-def test_what_does_not_follow_is_refused(part: tuple[int, int, bytes], why: str) -> None:
+def test_out_of_order_or_wrongly_sized_part_is_rejected(part: tuple[int, int, bytes], why: str) -> None:
     parts = Parts(20)
     assert parts.add(0, 10, b"abc") is None
     with pytest.raises(FormatError, match=why):
         parts.add(*part)
 
 
-def test_a_whole_over_the_limit_is_refused_with_its_first_part() -> None:
+def test_oversized_message_is_rejected_at_first_part() -> None:
     with pytest.raises(FormatError, match="message of 21 bytes is over the limit of 20"):
         Parts(20).add(0, 21, b"a")

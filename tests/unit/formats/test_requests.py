@@ -1,4 +1,4 @@
-"""Requests: golden texts, a slow twin, arbitrary chunks, and limits that hold."""
+"""The RESP request parser: golden inputs, comparison with a reference parser, chunking and limits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ MAX_ARGUMENTS = 1 << 20
 def feed_all(
     chunks: list[bytes], max_request: int = MAX_REQUEST, max_arguments: int = MAX_ARGUMENTS
 ) -> tuple[list[list[bytes]], str | None]:
-    """What a parser makes of the chunks, its memory claims checked after each."""
+    """Feed `chunks` to a new parser, checking its buffer size after each. Return the commands and
+    the error.
+    """
     parser = RequestParser(max_request, max_arguments)
     commands: list[list[bytes]] = []
     for chunk in chunks:
@@ -69,7 +71,7 @@ def test_well_formed_requests_are_read_whole_and_byte_by_byte(
 
 
 @pytest.mark.parametrize(("data", "text"), REFUSED)
-def test_malformed_requests_are_refused_in_the_words_of_redis(data: bytes, text: str) -> None:
+def test_malformed_request_gives_redis_error_message(data: bytes, text: str) -> None:
     expected: tuple[list[list[bytes]], str] = ([], f"Protocol error: {text}")
     assert read_requests(data, MAX_REQUEST, MAX_ARGUMENTS) == expected
     assert feed_all([data]) == expected
@@ -77,7 +79,7 @@ def test_malformed_requests_are_refused_in_the_words_of_redis(data: bytes, text:
 
 
 @pytest.mark.parametrize(("data", "text"), REFUSED)
-def test_commands_before_an_error_are_handed_out_and_none_after(data: bytes, text: str) -> None:
+def test_parser_returns_commands_before_an_error_and_none_after(data: bytes, text: str) -> None:
     good = array(b"SET", b"k", b"v") + b"PING\r\n"
     parser = RequestParser()
     assert parser.feed(good + data + b"\r\n" + good) == [[b"SET", b"k", b"v"], [b"PING"]]
@@ -95,7 +97,7 @@ def test_commands_before_an_error_are_handed_out_and_none_after(data: bytes, tex
         b"post\n",
     ],
 )
-def test_nothing_that_follows_the_head_of_an_http_request_is_a_command(head: bytes) -> None:
+def test_http_request_body_is_never_parsed_as_commands(head: bytes) -> None:
     body = b"SET k v\r\n" + array(b"SET", b"k", b"v")
     for chunks in (
         [head + body],
@@ -108,17 +110,17 @@ def test_nothing_that_follows_the_head_of_an_http_request_is_a_command(head: byt
     assert read_requests(head + body, MAX_REQUEST, MAX_ARGUMENTS) == (commands, error)
 
 
-def test_http_words_are_data_like_any_other_inside_a_command() -> None:
+def test_http_keywords_are_allowed_inside_commands() -> None:
     assert feed_all([b"SET post host:\r\n"]) == ([[b"SET", b"post", b"host:"]], None)
     assert feed_all([array(b"POST", b"/")]) == ([[b"POST", b"/"]], None)
 
 
-def test_a_line_of_exactly_the_limit_is_taken() -> None:
+def test_inline_request_at_length_limit_is_accepted() -> None:
     assert feed_all([b"x" * 65536 + b"\n"]) == ([[b"x" * 65536]], None)
     assert feed_all([b"x" * 65536, b"\n"]) == ([[b"x" * 65536]], None)
 
 
-# -- the twin
+# -- comparison with the reference parser
 
 ARRAY_HEADERS = [
     b"*1\r\n",
@@ -163,7 +165,7 @@ limits = st.sampled_from([(MAX_REQUEST, MAX_ARGUMENTS), (1 << 20, 3), (300, 100)
 
 
 def split_at(data: bytes, cuts: list[int]) -> list[bytes]:
-    """Data in the chunks between the cuts."""
+    """Split `data` into chunks at the offsets `cuts`, taken modulo its length plus one."""
     edges = [0, *sorted(cut % (len(data) + 1) for cut in cuts), len(data)]
     return [data[start:end] for start, end in itertools.pairwise(edges)]
 
@@ -172,7 +174,7 @@ def split_at(data: bytes, cuts: list[int]) -> list[bytes]:
 @settings(max_examples=1000)
 @given(stream, st.lists(st.integers(0, 1 << 16), max_size=6), limits)
 @example(b"*2\r\n$3\r\nGET\r\n$4\r\n\r\n*1\r\n", [23], (MAX_REQUEST, MAX_ARGUMENTS))
-def test_any_bytes_in_any_chunks_read_as_the_slow_twin_reads_them(
+def test_arbitrary_chunks_match_reference_parser(
     data: bytes, cuts: list[int], limit: tuple[int, int]
 ) -> None:
     expected = read_requests(data, *limit)
@@ -184,7 +186,7 @@ def test_any_bytes_in_any_chunks_read_as_the_slow_twin_reads_them(
 
 @settings(max_examples=400)
 @given(stream, limits)
-def test_byte_by_byte_reads_as_the_slow_twin_reads(data: bytes, limit: tuple[int, int]) -> None:
+def test_byte_by_byte_input_matches_reference_parser(data: bytes, limit: tuple[int, int]) -> None:
     assert feed_all([data[at : at + 1] for at in range(len(data))], *limit) == read_requests(data, *limit)
 
 
@@ -204,7 +206,7 @@ def test_every_cut_of_well_formed_requests_gives_the_same_commands(
 
 
 def memory_of(chunks: list[bytes], parser: RequestParser) -> int:
-    """The most memory the parser took over these chunks, in bytes."""
+    """Return the peak memory in bytes allocated while `parser` consumes `chunks`."""
     gc.collect()
     tracemalloc.start()
     try:
@@ -235,7 +237,7 @@ def memory_of(chunks: list[bytes], parser: RequestParser) -> int:
     ],
 )
 @pytest.mark.parametrize("size", [1, 3, 7, 1000])
-def test_a_claim_takes_no_memory_until_its_bytes_come(claim: bytes, size: int) -> None:
+def test_declared_length_does_not_allocate_memory(claim: bytes, size: int) -> None:
     parser = RequestParser()
     chunks = [claim[at : at + size] for at in range(0, len(claim), size)]
     assert memory_of(chunks, parser) < 16_384
@@ -250,7 +252,7 @@ def test_nested_arrays_take_memory_in_proportion_to_their_bytes() -> None:
         assert str(parser.error) == "Protocol error: expected '$', got '*'"
 
 
-def test_a_header_cut_in_two_cannot_smuggle_a_count_over_the_limit() -> None:
+def test_split_header_cannot_bypass_argument_limit() -> None:
     claim = b"*2147483647\r\n"
     for cut in range(1, len(claim)):
         parser = RequestParser()
@@ -259,7 +261,7 @@ def test_a_header_cut_in_two_cannot_smuggle_a_count_over_the_limit() -> None:
         assert str(parser.error) == "Protocol error: invalid multibulk length"
 
 
-def test_a_value_that_looks_like_huge_headers_is_a_value() -> None:
+def test_value_containing_resp_headers_is_treated_as_data() -> None:
     value = b"\r\n*2147483647\r\n$99999999999\r\n>99999999\r\n" * 50
     data = array(b"SET", b"k", value) * 3
     expected = [[b"SET", b"k", value]] * 3
@@ -268,7 +270,7 @@ def test_a_value_that_looks_like_huge_headers_is_a_value() -> None:
         assert feed_all([data[at : at + size] for at in range(0, len(data), size)]) == (expected, None)
 
 
-def test_a_request_over_the_limit_is_refused_at_the_header_that_says_so() -> None:
+def test_oversized_request_is_rejected_at_its_length_header() -> None:
     parser = RequestParser(1000, 100)
     parser.feed(b"*2\r\n$3\r\nSET\r\n$978\r\n")
     assert parser.error is None
@@ -309,7 +311,7 @@ def test_the_argument_limit_is_exact() -> None:
         assert feed_all([over], max_arguments=most) == ([], "Protocol error: invalid multibulk length")
 
 
-def test_a_value_of_ten_megabytes_in_small_chunks_is_copied_a_constant_number_of_times(
+def test_large_value_in_small_chunks_is_parsed_only_twice(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     value = bytes(range(256)) * 40960
@@ -329,7 +331,7 @@ def test_a_value_of_ten_megabytes_in_small_chunks_is_copied_a_constant_number_of
     for chunk in chunks:
         commands += parser.feed(chunk)
     assert commands == [[b"SET", b"k", value]]
-    # Once for the headers, once when everything is there; the chunks between are only appended.
+    # Once for the headers and once when the value is complete. Other chunks are only appended.
     assert walks == 2
 
 
@@ -343,7 +345,7 @@ def test_a_long_line_byte_by_byte_is_searched_once_per_byte() -> None:
     assert str(parser.error) == "Protocol error: too big inline request"
 
 
-def test_a_refused_request_is_not_kept() -> None:
+def test_rejected_request_is_freed() -> None:
     parser = RequestParser()
     gc.collect()
     tracemalloc.start()
@@ -356,7 +358,7 @@ def test_a_refused_request_is_not_kept() -> None:
     assert str(parser.error) == "Protocol error: expected '$', got ':'"
 
 
-def test_memory_is_given_back_after_a_large_request() -> None:
+def test_memory_is_freed_after_large_request() -> None:
     parser = RequestParser()
     data = array(b"SET", b"k", b"v" * (4 << 20))
     gc.collect()

@@ -1,4 +1,4 @@
-"""Replies: golden bytes in both versions, and hiredis reads them back."""
+"""RESP2 and RESP3 reply encoding: golden bytes, and round trips through hiredis."""
 
 from __future__ import annotations
 
@@ -52,12 +52,12 @@ GOLDEN = [
 
 
 @pytest.mark.parametrize(("encoded", "expected"), GOLDEN)
-def test_replies_have_these_bytes(encoded: bytes, expected: str) -> None:
+def test_replies_match_golden_bytes(encoded: bytes, expected: str) -> None:
     assert encoded.hex() == expected.replace(" ", "")
 
 
 def read(data: bytes) -> Any:
-    """What hiredis makes of one reply, which must be all of data."""
+    """Parse `data`, which must be exactly one reply, with hiredis."""
     reader = hiredis.Reader()
     reader.feed(data)
     reply = reader.gets()
@@ -70,47 +70,47 @@ words = st.text(st.characters(exclude_characters="\r\n", exclude_categories=["Cs
 
 
 @given(words)
-def test_a_status_is_read_back(text: str) -> None:
+def test_simple_string_round_trips(text: str) -> None:
     assert read(resp.simple(text)) == text.encode()
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"]), max_size=30))
-def test_an_error_is_one_line_and_is_read_back(text: str) -> None:
+def test_error_round_trips_with_newlines_replaced(text: str) -> None:
     reply = read(resp.error("ERR " + text))
     assert isinstance(reply, hiredis.ReplyError)
     assert str(reply) == "ERR " + text.replace("\r", " ").replace("\n", " ")
 
 
-def test_an_error_can_carry_bytes_that_are_no_text() -> None:
+def test_error_can_contain_non_utf8_bytes() -> None:
     assert resp.error("got '\udcff'") == b"-got '\xff'\r\n"
 
 
 @given(st.integers(-(2**63), 2**63 - 1))
-def test_an_integer_is_read_back(number: int) -> None:
+def test_integer_round_trips(number: int) -> None:
     assert read(resp.integer(number)) == number
 
 
 @given(st.binary(max_size=200), protocols)
-def test_strings_are_read_back(data: bytes, protocol: int) -> None:
+def test_bulk_and_verbatim_strings_round_trip(data: bytes, protocol: int) -> None:
     assert read(resp.bulk(data)) == data
     assert read(resp.verbatim(data, protocol)) == data
 
 
 @given(protocols)
-def test_no_value_is_read_back(protocol: int) -> None:
+def test_null_round_trips(protocol: int) -> None:
     assert read(resp.null(protocol)) is None
     assert read(resp.null_array(protocol)) is None
 
 
 @given(st.floats(), protocols)
-def test_a_double_is_read_back_to_the_last_bit(number: float, protocol: int) -> None:
+def test_double_round_trips_exactly(number: float, protocol: int) -> None:
     found = float(read(resp.double(number, protocol)))
     assert found == number or (math.isnan(found) and math.isnan(number))
     assert math.copysign(1, found) == math.copysign(1, number) or math.isnan(number)
 
 
 @given(st.booleans(), protocols)
-def test_a_truth_value_is_read_back(value: bool, protocol: int) -> None:
+def test_boolean_round_trips(value: bool, protocol: int) -> None:
     found = read(resp.boolean(value, protocol))
     assert found == value
     assert type(found) is (int if protocol == 2 else bool)
@@ -120,7 +120,7 @@ keys = st.lists(st.binary(max_size=20), max_size=10, unique=True)
 
 
 @given(keys, protocols)
-def test_collections_are_read_back(items: list[bytes], protocol: int) -> None:
+def test_aggregates_round_trip(items: list[bytes], protocol: int) -> None:
     encoded = [resp.bulk(item) for item in items]
     assert read(resp.array(encoded)) == items
     assert read(resp.array([resp.array(encoded), resp.integer(1)])) == [items, 1]

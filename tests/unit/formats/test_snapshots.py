@@ -1,4 +1,4 @@
-"""Pieces of a snapshot: golden bytes, damage."""
+"""Snapshot chunk encoding: golden bytes and corruption."""
 
 from __future__ import annotations
 
@@ -26,28 +26,28 @@ GOLDEN_PART = bytes.fromhex(
 PART = Part(b"k", b"\1\2", 1, 5 << 16)
 
 
-def test_a_piece_has_these_bytes() -> None:
+def test_chunk_matches_golden_bytes() -> None:
     assert encode_chunk(PAIRS).hex() == GOLDEN.hex()
     assert decode_chunk(GOLDEN) == (PAIRS, None)
 
 
-def test_a_part_of_a_value_has_these_bytes() -> None:
+def test_value_part_matches_golden_bytes() -> None:
     assert encode_part(PART).hex() == GOLDEN_PART.hex()
     assert decode_chunk(GOLDEN_PART) == ([], PART)
 
 
-def test_another_version_is_refused_by_its_number() -> None:
+def test_unknown_version_is_rejected() -> None:
     with pytest.raises(CorruptSnapshot, match="has version 3, and this node reads 1 and 2; upgrade"):
         decode_chunk(b"\3" + GOLDEN[1:])
 
 
 @given(st.lists(st.tuples(st.binary(max_size=40), st.binary(max_size=300)), max_size=20))
-def test_a_piece_is_read_back_as_written(pairs: list[tuple[bytes, bytes]]) -> None:
+def test_chunk_round_trips(pairs: list[tuple[bytes, bytes]]) -> None:
     assert decode_chunk(encode_chunk(pairs)) == (pairs, None)
 
 
 @pytest.mark.parametrize("piece", [GOLDEN, GOLDEN_PART])
-def test_every_flipped_bit_is_noticed(piece: bytes) -> None:
+def test_every_bit_flip_is_detected(piece: bytes) -> None:
     for bit in range(len(piece) * 8):
         damaged = bytearray(piece)
         damaged[bit // 8] ^= 1 << bit % 8
@@ -56,7 +56,7 @@ def test_every_flipped_bit_is_noticed(piece: bytes) -> None:
 
 
 @pytest.mark.parametrize("piece", [GOLDEN, GOLDEN_PART])
-def test_every_truncation_is_noticed(piece: bytes) -> None:
+def test_every_truncation_is_detected(piece: bytes) -> None:
     for length in range(len(piece)):
         with pytest.raises(CorruptSnapshot):
             decode_chunk(piece[:length])
@@ -65,7 +65,7 @@ def test_every_truncation_is_noticed(piece: bytes) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_arbitrary_bytes_raise_nothing_but_corruption(body: bytes) -> None:
+def test_arbitrary_bytes_raise_only_corrupt_snapshot(body: bytes) -> None:
     seal = crc32c(body).to_bytes(4, "big")
     for data in (body, b"\1" + seal + body, b"\2" + seal + body):
         try:

@@ -1,4 +1,4 @@
-"""The log: golden bytes; every cut, every flipped bit, every unwritten block is told right."""
+"""The WAL format: golden bytes, and distinguishing a torn final write from corruption."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ NAME = segment_name(FIRST)
 
 
 def log(frames: list[list[LogRecord]]) -> tuple[bytes, list[int]]:
-    """A segment and where its frames begin and the last ends."""
+    """Return a segment's bytes and the offsets of all frame boundaries, including the end."""
     data, edges = b"", [0]
     for number, records in enumerate(frames):
         data += encode_frame(FIRST + number, records)
@@ -51,18 +51,18 @@ def log(frames: list[list[LogRecord]]) -> tuple[bytes, list[int]]:
 
 
 def records_of(found: Scan) -> list[list[LogRecord]]:
-    """What the frames hold."""
+    """Return the records of each frame."""
     return [frame.records for frame in found.frames]
 
 
 def flipped(data: bytes, bit: int) -> bytes:
-    """Data with one bit changed."""
+    """Return `data` with one bit flipped."""
     damaged = bytearray(data)
     damaged[bit // 8] ^= 1 << bit % 8
     return bytes(damaged)
 
 
-def test_a_frame_has_these_bytes() -> None:
+def test_frame_matches_golden_bytes() -> None:
     assert encode_frame(258, [(1, 258, b"\0\1\2")]).hex() == GOLDEN.hex()
     found = scan(segment_name(258), GOLDEN, None, True)
     assert records_of(found) == [[(1, 258, b"\0\1\2")]]
@@ -89,7 +89,7 @@ records = st.lists(st.tuples(st.integers(0, 9), st.integers(0, 1 << 62), st.bina
 
 
 @given(st.lists(records, max_size=5))
-def test_a_log_is_read_back_as_written(frames: list[list[LogRecord]]) -> None:
+def test_segment_round_trips(frames: list[list[LogRecord]]) -> None:
     data, edges = log(frames)
     for is_last in (True, False):
         found = scan(NAME, data, FIRST, is_last)
@@ -99,7 +99,7 @@ def test_a_log_is_read_back_as_written(frames: list[list[LogRecord]]) -> None:
         assert (found.valid_bytes, found.torn_bytes) == (len(data), 0)
 
 
-def test_cut_anywhere_the_last_segment_keeps_its_whole_frames_and_the_rest_is_torn() -> None:
+def test_truncated_last_segment_keeps_complete_frames_and_reports_torn_tail() -> None:
     data, edges = log(FRAMES)
     for length in range(len(data) + 1):
         whole = sum(1 for edge in edges[1:] if edge <= length)
@@ -108,7 +108,7 @@ def test_cut_anywhere_the_last_segment_keeps_its_whole_frames_and_the_rest_is_to
         assert (found.valid_bytes, found.torn_bytes) == (edges[whole], length - edges[whole])
 
 
-def test_cut_anywhere_but_between_frames_an_earlier_segment_is_damaged() -> None:
+def test_earlier_segment_truncated_mid_frame_is_corrupt() -> None:
     data, edges = log(FRAMES)
     for length in range(len(data) + 1):
         if length in edges:
@@ -120,7 +120,7 @@ def test_cut_anywhere_but_between_frames_an_earlier_segment_is_damaged() -> None
 
 
 @pytest.mark.parametrize("is_last", [True, False])
-def test_every_flipped_bit_is_damage_at_the_frame_it_is_in(is_last: bool) -> None:
+def test_every_bit_flip_is_reported_as_corruption_of_its_frame(is_last: bool) -> None:
     data, edges = log(FRAMES)
     for bit in range(len(data) * 8):
         with pytest.raises(CorruptLog) as caught:
@@ -131,8 +131,8 @@ def test_every_flipped_bit_is_damage_at_the_frame_it_is_in(is_last: bool) -> Non
 
 @pytest.mark.parametrize("shift", [0, 8, 480, 488, 489, 490, 500, 505, 511])
 @pytest.mark.parametrize("value", [bytes(1600), b"x" + bytes(1500), bytes(700) + b"x" * 500 + bytes(300)])
-def test_flipped_bits_in_a_last_frame_of_zeros_are_damage_too(value: bytes, shift: int) -> None:
-    # As large a first frame as puts the last where blocks cut it differently.
+def test_bit_flip_in_zero_filled_last_frame_is_not_mistaken_for_torn_write(value: bytes, shift: int) -> None:
+    # Vary the size of the first frame to move the last one relative to block boundaries.
     first = encode_frame(FIRST, [(1, 1, b"f" * (shift + 600))])
     last = encode_frame(FIRST + 1, [(1, 2, value)])
     data = first + last
@@ -147,7 +147,7 @@ def test_flipped_bits_in_a_last_frame_of_zeros_are_damage_too(value: bytes, shif
                 scan(NAME, flipped(data, byte * 8 + bit), FIRST, True)
 
 
-def test_a_body_with_a_block_of_zeros_is_masked_with_the_first_byte_that_leaves_none() -> None:
+def test_body_is_masked_to_avoid_all_zero_blocks() -> None:
     for runs, last in [(0, 0xF0), (1, 0xF1), (2, 0xF2), (15, 0xFF), (16, 0xF0)]:
         value = b"".join(bytes([mask * 0x11]) * BLOCK_BYTES for mask in range(runs))
         data = encode_frame(FIRST, [(1, 2, value)])
@@ -157,7 +157,7 @@ def test_a_body_with_a_block_of_zeros_is_masked_with_the_first_byte_that_leaves_
 
 
 def block_parts(start: int, end: int) -> list[tuple[int, int]]:
-    """The parts of a range that lie in different blocks of the file."""
+    """Split the byte range from `start` to `end` at block boundaries."""
     edges = [start, *range((start // BLOCK_BYTES + 1) * BLOCK_BYTES, end, BLOCK_BYTES), end]
     return list(itertools.pairwise(edges))
 
@@ -183,7 +183,7 @@ def test_a_last_frame_with_any_of_its_blocks_unwritten_is_torn(value: bytes, shi
                 scan(NAME, bytes(torn) + tail, FIRST, False)
 
 
-def test_an_unwritten_block_in_any_frame_but_the_last_is_damage() -> None:
+def test_unwritten_block_before_last_frame_is_corruption() -> None:
     first = encode_frame(FIRST, [(1, 1, b"f" * 2000)])
     data = first + encode_frame(FIRST + 1, [(1, 2, b"last")])
     for start, end in block_parts(0, len(first)):
@@ -194,7 +194,7 @@ def test_an_unwritten_block_in_any_frame_but_the_last_is_damage() -> None:
         assert "whole frame follows" in str(caught.value)
 
 
-def test_preallocated_zeros_after_the_last_frame_are_cut() -> None:
+def test_preallocated_zeros_after_last_frame_count_as_torn_tail() -> None:
     data, _ = log(FRAMES)
     for zeros in (1, 7, 8, 23, 24, 25, 511, 512, 4096, 100_000):
         found = scan(NAME, data + bytes(zeros), FIRST, True)
@@ -204,7 +204,7 @@ def test_preallocated_zeros_after_the_last_frame_are_cut() -> None:
             scan(NAME, data + bytes(zeros), FIRST, False)
 
 
-def test_bytes_after_the_last_frame_that_begin_no_frame_are_damage() -> None:
+def test_garbage_after_last_frame_is_corruption() -> None:
     data, _ = log(FRAMES)
     for garbage in (b"x", b"C", b"CWL0", MAGIC + b"\0\0\0\1" + bytes(7) + b"\7", b"garbage" * 100):
         if MAGIC.startswith(garbage):
@@ -215,13 +215,13 @@ def test_bytes_after_the_last_frame_that_begin_no_frame_are_damage() -> None:
         assert caught.value.offset == len(data)
 
 
-def test_an_empty_segment_is_empty() -> None:
+def test_empty_segment_has_no_frames() -> None:
     for is_last in (True, False):
         assert scan(NAME, b"", FIRST, is_last) == Scan([], 0, 0)
         assert scan(NAME, b"", None, is_last) == Scan([], 0, 0)
 
 
-def test_a_missing_segment_is_noticed_by_the_next() -> None:
+def test_sequence_gap_between_segments_is_detected() -> None:
     data, _ = log(FRAMES)
     for is_last in (True, False):
         with pytest.raises(CorruptLog, match=f"begins with frame {FIRST}, but frame {FIRST - 2} comes next"):
@@ -231,7 +231,7 @@ def test_a_missing_segment_is_noticed_by_the_next() -> None:
 
 
 @pytest.mark.parametrize("wrong", [0, FIRST - 1, FIRST, FIRST + 2, 1 << 60])
-def test_a_frame_out_of_sequence_is_damage_whole_or_cut(wrong: int) -> None:
+def test_out_of_sequence_frame_is_corruption_even_if_truncated(wrong: int) -> None:
     first = encode_frame(FIRST, [(1, 1, b"a")])
     stray = encode_frame(wrong, [(1, 2, b"b" * 50)])
     for length in range(HEADER_BYTES, len(stray) + 1):
@@ -241,18 +241,18 @@ def test_a_frame_out_of_sequence_is_damage_whole_or_cut(wrong: int) -> None:
         assert f"expected frame {FIRST + 1}, found frame {wrong}" in str(caught.value)
 
 
-def test_a_first_frame_that_is_not_the_one_of_the_name_is_damage() -> None:
+def test_first_frame_must_match_segment_name() -> None:
     with pytest.raises(CorruptLog, match=f"expected frame {FIRST}, found frame {FIRST + 1}"):
         scan(NAME, encode_frame(FIRST + 1, []), None, True)
 
 
-def test_a_header_that_verifies_and_claims_too_much_is_damage() -> None:
+def test_oversized_length_in_valid_header_is_corruption() -> None:
     head = MAGIC + (0xFFFFFFFF).to_bytes(4, "big") + FIRST.to_bytes(8, "big") + bytes(4)
     with pytest.raises(CorruptLog, match="is over the limit"):
         scan(NAME, head + crc32c(head).to_bytes(4, "big"), FIRST, True)
 
 
-def test_a_torn_frame_whose_value_holds_a_frame_is_torn() -> None:
+def test_frame_embedded_in_torn_value_is_not_mistaken_for_a_later_frame() -> None:
     inner = encode_frame(FIRST + 2, [(1, 9, b"a copy of a log, kept as a value")])
     first = encode_frame(FIRST, [(1, 1, b"a")])
     last = encode_frame(FIRST + 1, [(1, 2, inner + b"y" * 2000)])
@@ -263,7 +263,7 @@ def test_a_torn_frame_whose_value_holds_a_frame_is_torn() -> None:
     assert scan(NAME, hole, FIRST, True).valid_bytes == len(first)
 
 
-def test_records_that_cannot_be_read_under_a_checksum_that_holds_are_damage() -> None:
+def test_undecodable_body_with_valid_checksum_is_corruption() -> None:
     for content in (b"\xc0\xf0", b"\x91\x92\x01\x02\xf0", b"\xf0", b"", b"\x90", b"\x90\x00", b"\x90\xff"):
         head = (
             MAGIC
@@ -276,7 +276,7 @@ def test_records_that_cannot_be_read_under_a_checksum_that_holds_are_damage() ->
 
 
 @given(st.binary(max_size=300), st.booleans())
-def test_arbitrary_bytes_raise_nothing_but_damage(data: bytes, is_last: bool) -> None:
+def test_arbitrary_bytes_raise_only_corrupt_log(data: bytes, is_last: bool) -> None:
     for whole in (data, MAGIC + data, encode_frame(FIRST, []) + data):
         try:
             found = scan(NAME, whole, FIRST, is_last)
@@ -286,7 +286,7 @@ def test_arbitrary_bytes_raise_nothing_but_damage(data: bytes, is_last: bool) ->
         assert is_last or not found.torn_bytes
 
 
-def test_the_words_of_damage_say_where_and_what_to_do() -> None:
+def test_corruption_error_gives_location_and_remedy() -> None:
     data, _ = log(FRAMES)
     with pytest.raises(CorruptLog) as caught:
         scan(NAME, flipped(data, 300), FIRST, True)

@@ -1,4 +1,4 @@
-"""Where groups go: far from one another at first, and later to wherever there is less to do."""
+"""Replica placement across failure domains, and rebalancing by load."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from comity.placement import Layout, Machine
 from comity.placement.balance import GroupLoad, Step, plan
 
 PLACES = [("a", "A"), ("a", "A"), ("a", "B"), ("b", "C"), ("b", "C"), ("c", "D")]
-"""Zone and machine of each node."""
+"""The zone and machine of each node."""
 
 
 def placed(count: int, nodes: int, replicas: int, commands: float = 10) -> list[GroupLoad]:
-    """So many groups, dealt to the nodes in turn."""
+    """Return `count` groups assigned to the nodes round-robin."""
     everyone = tuple(range(1, nodes + 1))
     return [
         GroupLoad(
@@ -28,7 +28,7 @@ def placed(count: int, nodes: int, replicas: int, commands: float = 10) -> list[
 
 
 def busy_of(groups: Sequence[GroupLoad], speeds: dict[int, float]) -> dict[int, float]:
-    """How busy nodes of these speeds are with what they have."""
+    """Return each node's utilization, given its groups and its relative speed."""
     work = dict.fromkeys(speeds, 0.0)
     for group in groups:
         for node in group.nodes:
@@ -42,7 +42,7 @@ def after(groups: Sequence[GroupLoad], steps: Sequence[Step]) -> list[GroupLoad]
 
 
 def balanced(groups: Sequence[GroupLoad], speeds: dict[int, float]) -> list[GroupLoad]:
-    """What comes of one plan after the other, until there is none."""
+    """Apply rebalancing plans until none is proposed, and return the resulting groups."""
     found = list(groups)
     for _ in range(5):
         steps = plan(found, busy_of(found, speeds), {})
@@ -52,15 +52,15 @@ def balanced(groups: Sequence[GroupLoad], speeds: dict[int, float]) -> list[Grou
     raise AssertionError(f"there is always another plan: {steps}")
 
 
-def test_replicas_keep_apart_and_go_where_there_is_less_to_do() -> None:
+def test_replicas_spread_across_zones_and_prefer_less_loaded_nodes() -> None:
     machines = {node: Machine({"zone": "ab"[node % 2]}) for node in range(1, 7)}
     assert Layout(machines, [(1, 2), (1, 4), (1, 3), (2, 4)]).choose([1, 2, 3, 4], 2) == [3, 2]
     assert Layout(machines, [(2,)] * 100).choose([3, 5, 2], 2, beside=[1]) == [2, 3]
     assert Layout(groups=[(1,)]).choose([1, 2, 3], 3) == [2, 3, 1]
 
 
-def test_groups_are_on_few_sets_of_nodes_and_each_leads_as_many() -> None:
-    """Nine nodes have nine groups of three: three sets of nodes, in which each leads one."""
+def test_groups_use_few_copysets_and_leaders_are_spread_evenly() -> None:
+    """Nine groups of three on nine nodes form three copysets, and each node leads one group."""
     groups: list[tuple[int, ...]] = []
     for number in range(9):
         groups.append(choose_nodes(range(1, 10), 3, number, Layout(groups=groups)))
@@ -68,7 +68,7 @@ def test_groups_are_on_few_sets_of_nodes_and_each_leads_as_many() -> None:
     assert sorted(nodes[0] for nodes in groups) == [*range(1, 10)]
 
 
-def test_replicas_share_as_few_labels_as_can_be() -> None:
+def test_replicas_share_as_few_labels_as_possible() -> None:
     machines = {
         node: Machine({"zone": zone, "machine": machine}) for node, (zone, machine) in enumerate(PLACES, 1)
     }
@@ -78,7 +78,7 @@ def test_replicas_share_as_few_labels_as_can_be() -> None:
     assert {machines[node].labels["machine"] for node in two} == {"A", "B"}
 
 
-def test_groups_that_have_nothing_to_do_are_on_all_nodes_alike() -> None:
+def test_idle_groups_are_spread_evenly() -> None:
     groups = [group._replace(nodes=(1, 2)) for group in placed(16, nodes=4, replicas=2, commands=0)]
     counts = Counter(
         node for group in balanced(groups, dict.fromkeys(range(1, 5), 1.0)) for node in group.nodes
@@ -87,7 +87,7 @@ def test_groups_that_have_nothing_to_do_are_on_all_nodes_alike() -> None:
 
 
 @pytest.mark.parametrize(("nodes", "replicas"), [(4, 3), (4, 1), (5, 3), (7, 3)])
-def test_a_node_of_a_third_of_the_speed_gets_a_third_of_the_work(nodes: int, replicas: int) -> None:
+def test_node_with_a_third_of_the_speed_gets_a_third_of_the_work(nodes: int, replicas: int) -> None:
     speeds = {node: 1.0 if node < nodes else 1 / 3 for node in range(1, nodes + 1)}
     groups = placed(12 * nodes, nodes, replicas)
     busy = busy_of(balanced(groups, speeds), speeds)
@@ -97,7 +97,7 @@ def test_a_node_of_a_third_of_the_speed_gets_a_third_of_the_work(nodes: int, rep
     assert max(busy.values()) < 1.2 * min(busy.values())
 
 
-def test_once_balanced_noise_moves_nothing() -> None:
+def test_load_noise_causes_no_moves_once_balanced() -> None:
     speeds = {1: 1.0, 2: 1.0, 3: 1.0, 4: 1 / 3}
     drawn = random.Random(7)
     groups = balanced(placed(48, nodes=4, replicas=3), speeds)
@@ -107,7 +107,7 @@ def test_once_balanced_noise_moves_nothing() -> None:
         assert plan(seen, busy, {}) == []
 
 
-def test_labels_stay_apart_whoever_is_busy() -> None:
+def test_rebalancing_preserves_zone_diversity() -> None:
     machines = {1: Machine({"zone": "a"}), 2: Machine({"zone": "a"}), 3: Machine({"zone": "b"})}
     groups = [GroupLoad(f"g{number}", (1, 3), (1, 2, 3), 10) for number in range(10)]
     steps = plan(groups, {1: 0.5, 2: 0.0, 3: 0.6}, machines)
@@ -116,12 +116,12 @@ def test_labels_stay_apart_whoever_is_busy() -> None:
         assert len({machines[node].labels["zone"] for node in step.nodes}) == 2
 
 
-def test_what_has_to_stay_stays() -> None:
+def test_pinned_group_is_not_moved() -> None:
     groups = [GroupLoad("here", (1, 2), (), 500), GroupLoad("there", (1, 2), (1, 2), 10)]
     assert {step.name for step in plan(groups, {1: 0.9, 2: 0.1, 3: 0.0}, {})} <= {"there"}
 
 
-def test_what_has_nothing_to_do_relieves_nobody_and_stays() -> None:
+def test_idle_groups_are_not_moved_off_a_busy_node() -> None:
     rest = [GroupLoad(f"g{number}", (1, 2), (1, 2, 3, 4), 0) for number in range(2)]
     rest += [GroupLoad(f"h{number}", (3, 4), (1, 2, 3, 4), 0.1) for number in range(2)]
     assert (
@@ -129,13 +129,13 @@ def test_what_has_nothing_to_do_relieves_nobody_and_stays() -> None:
     )
 
 
-def test_of_many_groups_only_some_move_at_once() -> None:
+def test_plan_limits_number_of_moves() -> None:
     groups = [group._replace(nodes=(1, 2, 3)) for group in placed(2000, nodes=9, replicas=3)]
     busy = {node: 0.6 if node < 4 else 0.0 for node in range(1, 10)}
     assert 0 < len(plan(groups, busy, {})) <= 32
 
 
-def test_a_new_node_is_not_taken_for_a_slow_one_because_it_is_busy_with_being_there() -> None:
+def test_idle_overhead_does_not_make_new_node_look_slow() -> None:
     everyone = (1, 2, 3, 4)
     groups = [GroupLoad("default", everyone, (), 2.0)]
     groups += [GroupLoad(f"shard{at}", (1, 2, 3, 1, 2)[at % 3 :][:3], everyone, 100.0) for at in range(12)]

@@ -1,8 +1,8 @@
-"""One life of a replica on RocksDB: recover, apply, flush and sync at random, end without closing anything.
+"""Subprocess that runs a RocksDB replica: recover, apply, flush and sync at random, then exit abruptly.
 
-    python die_with_rocksdb.py DIRECTORY LIFE DURABLE
+    python die_with_rocksdb.py DIRECTORY RESTARTS DURABLE
 
-Exits with 9 after printing what is durable, when the state was right all the time.
+If the state matched a reference replica throughout, it prints the durable index and exits with status 9.
 """
 
 from __future__ import annotations

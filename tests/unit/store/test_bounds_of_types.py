@@ -1,4 +1,4 @@
-"""What a short request asks of values with elements is bounded, alike on every replica, and loses nothing."""
+"""Limits on what a short command on a collection may produce are deterministic and lose no data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def filled(key: str, count: int, command: str = "SADD") -> Replica:
     return replica
 
 
-def test_reads_in_the_log_change_nothing_of_what_the_writes_behind_them_do() -> None:
+def test_logged_random_reads_do_not_make_replicas_diverge() -> None:
     log = Log()
     machines = [StateMachine(1, MemoryEngine(), answers_for=(node, 1)) for node in (1, 2)]
     log.commands([b"SADD", b"s", *[b"%d" % number for number in range(200)]])
@@ -34,7 +34,7 @@ def test_reads_in_the_log_change_nothing_of_what_the_writes_behind_them_do() -> 
 
 
 @pytest.mark.parametrize("command", ["LPOP l 140", "RPOP l 140", "LMPOP 1 l LEFT COUNT 140"])
-def test_what_is_too_much_to_be_answered_is_not_taken_out(command: str) -> None:
+def test_pop_with_oversized_reply_is_rejected_and_removes_nothing(command: str) -> None:
     replica = Replica(Log())
     for _ in range(14):
         replica.run([b"RPUSH", b"l", *[MEGABYTE] * 10])
@@ -43,7 +43,7 @@ def test_what_is_too_much_to_be_answered_is_not_taken_out(command: str) -> None:
     assert replica.run(words("LLEN l")) == [b":140\r\n"]
 
 
-def test_a_command_that_alone_would_make_too_much_is_refused() -> None:
+def test_sort_store_with_oversized_result_is_rejected() -> None:
     replica = Replica(Log())
     replica.run([b"RPUSH", b"l", *[b"%d" % number for number in range(1000)]], [b"SET", b"ba", MEGABYTE])
     replica.run([b"DEL", b"l"], [b"RPUSH", b"l", *[b"a"] * 1000])
@@ -52,14 +52,14 @@ def test_a_command_that_alone_would_make_too_much_is_refused() -> None:
     assert replica.run(words("EXISTS d")) == [b":0\r\n"]
 
 
-def test_copies_of_large_values_are_counted_by_all_that_they_have() -> None:
+def test_copy_counts_full_value_size_against_entry_budget() -> None:
     replica = filled("s", 60_000)
     replies = replica.run(*[words(f"COPY s c{number}") for number in range(10)])
     assert replies[:4] == [b":1\r\n"] * 4
     assert replies[-1].startswith(b"-TRYAGAIN ")
 
 
-def test_commands_that_look_at_elements_can_be_sent_once() -> None:
+def test_client_once_works_with_set_algebra() -> None:
     replica = filled("a", 10)
     request = words("CLIENT ONCE x 1 SUNIONSTORE d a b")
     replies = replica.run(request, request)
@@ -67,7 +67,7 @@ def test_commands_that_look_at_elements_can_be_sent_once() -> None:
 
 
 @pytest.mark.parametrize("command", ["GEOPOS z a", "GEODIST z a a", "GEORADIUSBYMEMBER z a 1 km"])
-def test_a_score_that_is_no_place_is_nowhere(command: str) -> None:
+def test_geo_command_on_infinite_score_causes_no_internal_error(command: str) -> None:
     replica = Replica(Log())
     replica.run(words("ZADD z inf a"))
     (reply,) = replica.run(words(command))
@@ -75,7 +75,7 @@ def test_a_score_that_is_no_place_is_nowhere(command: str) -> None:
     assert replica.machine.faults == 0
 
 
-def test_popping_most_of_a_set_keeps_the_rest_and_when_it_expires() -> None:
+def test_spop_of_most_members_keeps_the_rest_and_the_ttl() -> None:
     replica = filled("s", 3000)
     replica.run(words("EXPIRE s 100"))
     (reply,) = replica.run(words("SPOP s 2990"))
@@ -83,7 +83,7 @@ def test_popping_most_of_a_set_keeps_the_rest_and_when_it_expires() -> None:
     assert replica.run(words("SCARD s"), words("TTL s")) == [b":10\r\n", b":100\r\n"]
 
 
-def test_elements_that_are_replaced_by_longer_ones_are_flushed_in_time() -> None:
+def test_lset_with_longer_elements_counts_toward_dirty_bytes() -> None:
     replica = Replica(Log(), limits=StoreLimits(replicated=ReplicatedLimits(node_entries=4)))
     replica.run([b"RPUSH", b"l", *[b"a"] * 100])
     replica.flush()

@@ -1,4 +1,4 @@
-"""The table, and what is made from it."""
+"""The command table and its users: COMMAND, the argument syntax and the generated reference."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def parsed(reply: bytes) -> Any:
     return reader.gets()
 
 
-def test_every_command_promised_is_there() -> None:
+def test_all_required_commands_exist() -> None:
     assert [name for name in words(REQUIRED) if name not in TABLE] == []
 
 
@@ -69,7 +69,7 @@ def flat(arguments: list[Argument]) -> list[Argument]:
     return [each for argument in arguments for each in (argument, *flat(list(argument.parts)))]
 
 
-def test_names_are_found_in_any_letter_case() -> None:
+def test_command_lookup_is_case_insensitive() -> None:
     for spelling in (b"GET", b"get", b"Get", b"gEt"):
         assert find(spelling) is TABLE[b"GET"]
     assert find(b"nosuch") is None
@@ -93,7 +93,7 @@ def test_keys_are_found_among_arguments(text: str, keys: str) -> None:
     assert keys_of(TABLE[args[0]], args) == words(keys)
 
 
-def test_errors_are_in_the_words_of_redis() -> None:
+def test_error_messages_match_redis() -> None:
     assert unknown_command([b"foo", b"a", b"b c"]) == (
         b"-ERR unknown command 'foo', with args beginning with: 'a' 'b c' \r\n"
     )
@@ -110,7 +110,7 @@ def test_errors_are_in_the_words_of_redis() -> None:
     [entry for entry in TABLE.values() if entry.flags & {"readonly", "script"} == {"readonly"}],
     ids=lambda e: e.title,
 )
-def test_readonly_commands_change_nothing_and_give_the_same_in_the_log(entry: Command) -> None:
+def test_readonly_command_changes_nothing_and_replies_the_same_through_the_log(entry: Command) -> None:
     replica = Replica(Log(), ordered=True)
     replica.run(words("SET a 5 EX 100"), words("SET b text"), words("SET gone v PX 1"))
     replica.run(words("HSET h f 1"), words("RPUSH l 1 2"), words("SADD s m n"), words("ZADD z 1 m"))
@@ -157,7 +157,7 @@ def test_readonly_commands_change_nothing_and_give_the_same_in_the_log(entry: Co
         assert replica.run(args) == replies
 
 
-def test_what_is_not_a_read_is_not_carried_out_by_read() -> None:
+def test_read_path_rejects_writes_and_invalid_commands() -> None:
     replica = Replica(Log())
     replies = replica.machine.read(
         [words("SET a v"), words("exec"), words("NOSUCH"), [], words("gEt a"), [b"GET"]], 2
@@ -193,7 +193,7 @@ def test_redis_py_understands_command() -> None:
     assert commands["mset"]["step_count"] == 2
 
 
-def test_command_docs_hold_what_redis_cli_hints_with() -> None:
+def test_command_docs_has_fields_for_redis_cli_hints() -> None:
     docs = parsed(command([b"COMMAND", b"DOCS", b"SET", b"client", b"nosuch", b"client|once"], 3))
     assert set(docs) == {"set", "client", "client|once"}
     assert docs["set"]["group"] == "string"
@@ -219,14 +219,14 @@ def test_command_help_lists_its_sub_commands() -> None:
         assert sub.name.partition(b"|")[2].decode() in text
 
 
-def test_arity_counts_the_name() -> None:
+def test_arity_includes_the_command_name() -> None:
     assert arity_fits(TABLE[b"GET"], 2)
     assert not arity_fits(TABLE[b"GET"], 3)
     assert arity_fits(TABLE[b"DEL"], 9)
     assert not arity_fits(TABLE[b"DEL"], 1)
 
 
-# -- the notation of arguments
+# -- argument syntax
 
 
 @pytest.mark.parametrize(
@@ -242,12 +242,12 @@ def test_arity_counts_the_name() -> None:
             Argument("key", "key"), Argument("value", "string", key_index=1)))]),
     ],
 )  # fmt: skip
-def test_the_notation_is_read(syntax: str, expected: list[Argument]) -> None:
+def test_argument_syntax_is_parsed(syntax: str, expected: list[Argument]) -> None:
     assert parse(syntax) == expected
 
 
 @pytest.mark.parametrize("syntax", ["[key", "{a b"])
-def test_a_notation_that_ends_too_early_is_an_error(syntax: str) -> None:
+def test_unclosed_bracket_in_syntax_is_rejected(syntax: str) -> None:
     with pytest.raises(ValueError, match="ends before"):
         parse(syntax)
 

@@ -1,4 +1,4 @@
-"""Files of Redis: each key with its value, whatever stands around it; and errors where they are damaged."""
+"""Parsing Redis RDB files: keys, values, metadata and corruption."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def file_of(values: list[bytes]) -> bytes:
     return b"REDIS0011" + AROUND + body + b"\xff" + b"\0" * 8
 
 
-def test_every_key_comes_with_its_value() -> None:
+def test_every_key_is_read_with_its_value() -> None:
     data = file_of(list(VALUES))
     found = list(entries(data))
     assert [entry.key for entry in found] == list(VALUES)
@@ -41,7 +41,7 @@ def test_every_key_comes_with_its_value() -> None:
         assert decode_value(entry.dump[:-10]) == VALUES[entry.key][1]
 
 
-def test_times_databases_and_functions_are_told() -> None:
+def test_expiry_database_and_function_library_are_reported() -> None:
     value = string(b"k") + string(b"v")
     data = b"REDIS0012\xfe\x03\xfc" + (77).to_bytes(8, "little") + b"\xf9\x05\0" + value + b"\0" + value
     data += b"\xf5" + string(b"#!lua name=l") + b"\xff"
@@ -50,7 +50,7 @@ def test_times_databases_and_functions_are_told() -> None:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_a_damaged_file_is_an_error_or_read(seed: int) -> None:
+def test_corrupt_file_raises_only_format_error(seed: int) -> None:
     draw = random.Random(seed)
     data = bytearray(file_of(list(VALUES)))
     for _ in range(draw.randrange(1, 4)):

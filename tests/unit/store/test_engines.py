@@ -1,4 +1,4 @@
-"""Both engines keep the same promises."""
+"""The storage engine contract, for the memory and RocksDB engines."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Crash = Callable[[], Engine]
 
 
 class Subject:
-    """An engine, and a way to see what a crash would leave of it."""
+    """The engine under test, with a function that returns its state after a crash."""
 
     def __init__(self, engine: Engine, crash: Crash) -> None:
         self.engine = engine
@@ -41,7 +41,7 @@ def subject(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Subject]
         opened.append(rocks)
 
         def crash() -> Engine:
-            # What is on the disk while the process lives is what remains when it dies.
+            # A copy of the open database's files is what a process crash would leave.
             copy = tmp_path / f"crashed-{len(opened)}"
             shutil.copytree(tmp_path / "state", copy)
             opened.append(RocksEngine(str(copy)))
@@ -56,7 +56,7 @@ def content(engine: Engine) -> dict[bytes, bytes]:
     return dict(engine.scan(b"", b"\xff" * 8))
 
 
-def test_a_key_has_the_value_last_written_to_it(subject: Subject) -> None:
+def test_get_returns_last_written_value(subject: Subject) -> None:
     engine = subject.engine
     assert engine.get(b"a") is None
     engine.write([(b"a", b"1"), (b"b", b""), (b"a", b"2")])
@@ -66,13 +66,13 @@ def test_a_key_has_the_value_last_written_to_it(subject: Subject) -> None:
     assert engine.get_many([]) == []
 
 
-def test_keys_and_values_are_any_bytes(subject: Subject) -> None:
+def test_keys_and_values_are_binary_safe(subject: Subject) -> None:
     pairs = {b"\x00": b"\xff" * 1000, b"\xfe\xff": b"\x00", b"\x00\x00": b"\r\n"}
     subject.engine.write(pairs.items())
     assert content(subject.engine) == pairs
 
 
-def test_a_scan_is_in_the_order_of_bytes_between_its_ends(subject: Subject) -> None:
+def test_scan_returns_half_open_range_in_byte_order(subject: Subject) -> None:
     subject.engine.write([(bytes([byte]), b"%d" % byte) for byte in (9, 3, 200, 4, 127, 128)])
     assert [key[0] for key, _ in subject.engine.scan(b"\x04", b"\xc8")] == [4, 9, 127, 128]
     assert list(subject.engine.scan(b"\x05", b"\x05")) == []
@@ -80,13 +80,13 @@ def test_a_scan_is_in_the_order_of_bytes_between_its_ends(subject: Subject) -> N
     assert [key[0] for key, _ in subject.engine.scan(b"", b"\xff")] == [3, 4, 5, 127, 128, 200]
 
 
-def test_a_write_clears_its_ranges_before_it_puts(subject: Subject) -> None:
+def test_write_clears_ranges_before_applying_puts(subject: Subject) -> None:
     subject.engine.write([(b"a1", b""), (b"a2", b""), (b"b1", b"")])
     subject.engine.write([(b"a1", b"new")], clear=[(b"a", b"b"), (b"x", b"y")])
     assert content(subject.engine) == {b"a1": b"new", b"b1": b""}
 
 
-def test_a_view_does_not_move(subject: Subject) -> None:
+def test_view_is_isolated_from_later_writes(subject: Subject) -> None:
     subject.engine.write([(b"a", b"1"), (b"b", b"1")])
     view = subject.engine.view()
     subject.engine.write([(b"a", b"2"), (b"b", None), (b"c", b"2")], clear=[(b"b", b"c")])
@@ -98,7 +98,7 @@ def test_a_view_does_not_move(subject: Subject) -> None:
     view.close()
 
 
-def test_a_crash_leaves_what_was_synced(subject: Subject) -> None:
+def test_crash_keeps_only_synced_writes(subject: Subject) -> None:
     subject.engine.write([(b"a", b"1"), (b"b", b"1"), (b"c", b"1")])
     subject.engine.sync()
     subject.engine.write([(b"a", b"2"), (b"b", None), (b"d", b"2")], clear=[(b"c", b"d")])
@@ -107,7 +107,7 @@ def test_a_crash_leaves_what_was_synced(subject: Subject) -> None:
     assert content(subject.crash()) == {b"a": b"2", b"d": b"2"}
 
 
-def test_a_large_write_survives_a_crash_whole_or_not_at_all(subject: Subject) -> None:
+def test_large_write_is_atomic_across_crash(subject: Subject) -> None:
     subject.engine.sync()
     many = [(b"%06d" % number, b"x" * 2000) for number in range(5 * SLICE_PUTS)]
     subject.engine.write(many)
@@ -116,12 +116,12 @@ def test_a_large_write_survives_a_crash_whole_or_not_at_all(subject: Subject) ->
     assert content(subject.crash()) == dict(many)
 
 
-def test_a_write_takes_a_generator_and_what_it_puts_is_there(subject: Subject) -> None:
+def test_write_accepts_a_generator(subject: Subject) -> None:
     subject.engine.write((b"%d" % number, b"") for number in range(3 * SLICE_PUTS))
     assert len(content(subject.engine)) == 3 * SLICE_PUTS
 
 
-def test_closing_twice_is_harmless_and_writing_after_it_is_refused(subject: Subject) -> None:
+def test_close_is_idempotent_and_later_writes_are_rejected(subject: Subject) -> None:
     subject.engine.close()
     subject.engine.close()
     with pytest.raises(EngineError, match="closed"):
@@ -141,7 +141,7 @@ def test_closing_twice_is_harmless_and_writing_after_it_is_refused(subject: Subj
     )
 )
 @settings(max_examples=100)
-def test_the_memory_engine_is_a_sorted_dict_that_forgets_what_was_not_synced(
+def test_memory_engine_matches_dict_model_across_crashes(
     steps: list[tuple[str, object]],
 ) -> None:
     engine, now, synced = MemoryEngine(), {}, {}  # type: ignore[var-annotated]
@@ -165,10 +165,10 @@ def test_the_memory_engine_is_a_sorted_dict_that_forgets_what_was_not_synced(
     assert list(engine.scan(b"", b"\xff\xff\xff")) == sorted(now.items())
 
 
-# -- what only a disk has
+# -- RocksDB only
 
 
-def test_two_engines_on_one_directory_are_refused_with_advice(tmp_path: Path) -> None:
+def test_second_engine_on_same_directory_is_rejected_with_advice(tmp_path: Path) -> None:
     first = RocksEngine(str(tmp_path))
     with pytest.raises(EngineError, match="in use by a running process") as caught:
         RocksEngine(str(tmp_path))
@@ -178,7 +178,7 @@ def test_two_engines_on_one_directory_are_refused_with_advice(tmp_path: Path) ->
     RocksEngine(str(tmp_path)).close()
 
 
-def test_what_was_written_is_there_after_an_orderly_close(tmp_path: Path) -> None:
+def test_writes_survive_clean_close(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path))
     engine.write([(b"a", b"1")])
     engine.close()
@@ -187,9 +187,9 @@ def test_what_was_written_is_there_after_an_orderly_close(tmp_path: Path) -> Non
     engine.close()
 
 
-def test_memory_tables_are_flushed_between_writes_only(tmp_path: Path) -> None:
+def test_memtables_are_flushed_only_between_writes(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path / "state"), flush_bytes=100_000)
-    for number in range(3):  # fewer than are merged in the background, while they are copied
+    for number in range(3):  # Too few to trigger a compaction during the copy.
         engine.write([(b"%d-%05d" % (number, key), b"x" * 100) for key in range(2000)])
         shutil.copytree(tmp_path / "state", tmp_path / f"copy-{number}")
         copy = RocksEngine(str(tmp_path / f"copy-{number}"))
@@ -200,7 +200,7 @@ def test_memory_tables_are_flushed_between_writes_only(tmp_path: Path) -> None:
 
 @contextmanager
 def limited(kind: int, most: int) -> Iterator[None]:
-    """A limit of this process, as a disk or a system has them."""
+    """Temporarily lower the soft resource limit `kind` of this process."""
     before = resource.getrlimit(kind)
     resource.setrlimit(kind, (most, before[1]))
     try:
@@ -231,7 +231,7 @@ def no_descriptors() -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trouble", [no_room_in_files, no_descriptors])
-def test_what_the_surroundings_refuse_is_written_once_they_allow_it(
+def test_pending_writes_persist_after_resource_exhaustion_ends(
     tmp_path: Path, trouble: Callable[[], AbstractContextManager[None]]
 ) -> None:
     engine = RocksEngine(str(tmp_path / "state"))
@@ -260,7 +260,7 @@ def test_what_the_surroundings_refuse_is_written_once_they_allow_it(
     copy.close()
 
 
-def test_a_write_that_breaks_off_leaves_nothing(tmp_path: Path) -> None:
+def test_interrupted_write_leaves_no_partial_data(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path))
     engine.write([(b"a", b"1")])
 
@@ -277,7 +277,7 @@ def test_a_write_that_breaks_off_leaves_nothing(tmp_path: Path) -> None:
     engine.close()
 
 
-def test_a_large_value_that_did_not_fit_is_the_writers_to_repeat(tmp_path: Path) -> None:
+def test_failed_large_write_is_discarded_and_can_be_retried(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path))
     large = os.urandom(3 << 20)
     engine.write([(b"small", b"1")])
@@ -290,7 +290,7 @@ def test_a_large_value_that_did_not_fit_is_the_writers_to_repeat(tmp_path: Path)
     engine.close()
 
 
-def test_a_checkpoint_opens_as_a_database_of_its_own(tmp_path: Path) -> None:
+def test_checkpoint_opens_as_independent_database(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path / "state"))
     engine.write([(b"a", b"1")])
     engine.checkpoint(str(tmp_path / "copy"))
@@ -303,12 +303,12 @@ def test_a_checkpoint_opens_as_a_database_of_its_own(tmp_path: Path) -> None:
     engine.close()
 
 
-def test_the_memory_engine_refuses_checkpoints() -> None:
+def test_memory_engine_rejects_checkpoints() -> None:
     with pytest.raises(EngineError, match="use the rocksdb engine"):
         MemoryEngine().checkpoint("/nowhere")
 
 
-def test_a_damaged_database_is_an_error_and_never_missing_keys(tmp_path: Path) -> None:
+def test_corrupt_database_raises_instead_of_losing_keys(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path))
     engine.write([(b"%06d" % number, b"%d" % number * 20) for number in range(20_000)])
     engine.sync()
@@ -323,7 +323,7 @@ def test_a_damaged_database_is_an_error_and_never_missing_keys(tmp_path: Path) -
     assert "comity rebuild" in caught.value.advice
 
 
-def test_an_error_is_one_line_with_its_advice(tmp_path: Path) -> None:
+def test_corruption_error_is_one_line_with_advice(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path))
     engine.write([(b"a", b"1")])
     engine.close()
@@ -333,7 +333,7 @@ def test_an_error_is_one_line_with_its_advice(tmp_path: Path) -> None:
     assert "\n" not in str(caught.value)
 
 
-def test_a_foreign_directory_is_an_error(tmp_path: Path) -> None:
+def test_invalid_database_directory_is_rejected(tmp_path: Path) -> None:
     RocksEngine(str(tmp_path)).close()
     (tmp_path / "CURRENT").write_bytes(b"junk")
     with pytest.raises(EngineError, match="damaged or was not created by comity"):
@@ -342,7 +342,7 @@ def test_a_foreign_directory_is_an_error(tmp_path: Path) -> None:
         RocksEngine("/proc/nowhere")
 
 
-def test_a_database_that_is_opened_again_has_the_cache_it_is_given(tmp_path: Path) -> None:
+def test_reopened_database_uses_new_block_cache_size(tmp_path: Path) -> None:
     for size in (32 << 20, 64 << 20):
         engine = RocksEngine(str(tmp_path / "state"), block_cache_bytes=size)
         engine.write([(b"a", b"1")])

@@ -1,4 +1,4 @@
-"""A request with a client id and a sequence is carried out once, however often it arrives."""
+"""CLIENT ONCE: a request with a client ID and sequence number executes once, however often it is retried."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def once(replica: Replica, text: str, protocol: int = 2) -> bytes:
     return replica.run([b"CLIENT", b"ONCE", *words(text)], protocol=protocol)[0]
 
 
-def test_a_repetition_gets_the_first_answer_and_changes_nothing(replica: Replica) -> None:
+def test_retry_returns_first_reply_and_changes_nothing(replica: Replica) -> None:
     assert once(replica, "me 1 INCR n") == b":1\r\n"
     assert once(replica, "me 1 INCR n") == b":1\r\n"
     assert once(replica, "me 2 incr n") == b":2\r\n"
@@ -30,7 +30,7 @@ def test_clients_do_not_share_sequences(replica: Replica) -> None:
     assert [once(replica, f"{name} 1 INCR n") for name in "abc"] == [b":1\r\n", b":2\r\n", b":3\r\n"]
 
 
-def test_errors_are_answers_too(replica: Replica) -> None:
+def test_error_replies_are_cached_too(replica: Replica) -> None:
     replica.run(words("SET n text"))
     error = b"-ERR value is not an integer or out of range\r\n"
     assert once(replica, "me 1 INCR n") == error
@@ -47,7 +47,7 @@ def test_before_format_8_an_unknown_client_must_begin_at_one() -> None:
     assert once(replica, "me 1 SET k v") == b"+OK\r\n"
 
 
-def test_a_sequence_within_the_window_that_never_arrived_is_carried_out(replica: Replica) -> None:
+def test_out_of_order_sequence_within_window_is_executed(replica: Replica) -> None:
     for sequence in (1, 5, 3, 2):
         assert once(replica, f"me {sequence} APPEND k {sequence}") in (
             b":1\r\n",
@@ -59,7 +59,7 @@ def test_a_sequence_within_the_window_that_never_arrived_is_carried_out(replica:
     assert replica.run(words("GET k")) == [b"$4\r\n1532\r\n"]
 
 
-def test_a_sequence_below_the_window_is_refused_and_nothing_happens(replica: Replica) -> None:
+def test_sequence_below_window_is_indeterminate_and_not_executed(replica: Replica) -> None:
     for sequence in range(1, 66):
         once(replica, f"me {sequence} INCR n")
     assert once(replica, "me 1 INCR n").startswith(b"-INDETERMINATE ")
@@ -67,7 +67,7 @@ def test_a_sequence_below_the_window_is_refused_and_nothing_happens(replica: Rep
     assert replica.run(words("GET n")) == [b"$2\r\n65\r\n"]
 
 
-def test_an_answer_too_large_to_keep_is_remembered_as_carried_out() -> None:
+def test_retry_is_not_executed_when_reply_was_too_large_to_cache() -> None:
     limits = StoreLimits(replicated=ReplicatedLimits(client_answer_bytes=100))
     replica = Replica(Log(), limits=limits)
     replica.run([b"SET", b"k", b"x" * 200])
@@ -79,7 +79,7 @@ def test_an_answer_too_large_to_keep_is_remembered_as_carried_out() -> None:
 
 
 @pytest.mark.parametrize("command", [b"GET k", b"COPY k %d", b"GETEX k"])
-def test_what_requests_make_is_bounded_and_who_is_refused_may_send_the_same_again(command: bytes) -> None:
+def test_request_over_entry_budget_can_be_retried_with_same_sequence(command: bytes) -> None:
     limits = StoreLimits(replicated=ReplicatedLimits(made_per_entry=1000))
     replica = Replica(Log(), limits=limits)
     replica.run([b"SET", b"k", b"x" * 300])
@@ -94,7 +94,7 @@ def test_what_requests_make_is_bounded_and_who_is_refused_may_send_the_same_agai
     assert replica.run(requests[-1]) == answers[:1]
 
 
-def test_the_least_recently_used_client_is_forgotten() -> None:
+def test_least_recently_used_session_is_evicted() -> None:
     limits = StoreLimits(replicated=ReplicatedLimits(clients=2))
     replica = Replica(Log(), limits=limits)
     for name in ("a", "b"):
@@ -114,7 +114,7 @@ def crowd_out(replica: Replica, *names: str) -> None:
         assert once(replica, f"{name} 1 INCR crowd")[:1] == b":"
 
 
-def test_the_first_request_of_a_client_that_was_forgotten_is_not_taken_for_new() -> None:
+def test_retry_from_evicted_client_is_not_treated_as_new() -> None:
     replica = Replica(Log(), limits=FEW)
     assert once(replica, "pay-42 1 INCR balance") == b":1\r\n"
     crowd_out(replica, "a", "b", "c")
@@ -124,7 +124,7 @@ def test_the_first_request_of_a_client_that_was_forgotten_is_not_taken_for_new()
 
 
 @pytest.mark.parametrize("flushed", ["before", "after", "never"])
-def test_that_it_was_forgotten_survives_flushall_restart_and_snapshot(flushed: str) -> None:
+def test_eviction_record_survives_flushall_restart_and_snapshot(flushed: str) -> None:
     replica = Replica(Log(), limits=FEW)
     assert once(replica, "pay-42 1 INCR balance") == b":1\r\n"
     crowd_out(replica, "a", "b", "c")
@@ -145,7 +145,7 @@ def test_that_it_was_forgotten_survives_flushall_restart_and_snapshot(flushed: s
     assert copy.run(words("EXISTS balance")) == [b":0\r\n"]
 
 
-def test_it_is_known_for_a_time_and_then_leaves_nothing_behind() -> None:
+def test_eviction_record_expires_and_is_deleted() -> None:
     replica = Replica(Log(), limits=FEW)
     once(replica, "old 1 INCR n")
     crowd_out(replica, "a", "b")
@@ -159,7 +159,7 @@ def test_it_is_known_for_a_time_and_then_leaves_nothing_behind() -> None:
     assert len(list(replica.engine.scan(family, layout.prefix_end(family)))) == 1, "a, when old came again"
 
 
-def test_where_too_many_were_forgotten_no_new_client_begins_until_their_time_is_over() -> None:
+def test_new_clients_are_rejected_while_eviction_records_are_full() -> None:
     replica = Replica(Log(), limits=FEW)
     crowd_out(replica, *"abcdefg")
     assert replica.machine.stats()["forgotten_clients"] == 5
@@ -169,7 +169,7 @@ def test_where_too_many_were_forgotten_no_new_client_begins_until_their_time_is_
     assert once(replica, "h 1 INCR n") == b":2\r\n"
 
 
-def test_all_answers_together_are_bounded() -> None:
+def test_total_size_of_cached_replies_is_bounded() -> None:
     limits = StoreLimits(replicated=ReplicatedLimits(clients_answer_bytes=500))
     replica = Replica(Log(), limits=limits)
     replica.run([b"SET", b"k", b"x" * 100])
@@ -179,7 +179,7 @@ def test_all_answers_together_are_bounded() -> None:
     assert once(replica, "client-49 1 GET k").endswith(b"xx\r\n")
 
 
-def test_a_repetition_in_the_other_protocol_gets_the_answer_in_it(replica: Replica) -> None:
+def test_cached_reply_is_converted_to_resp_version_of_retry(replica: Replica) -> None:
     assert once(replica, "me 1 MGET a b") == b"*2\r\n$-1\r\n$-1\r\n"
     assert once(replica, "me 1 MGET a b", protocol=3) == b"*2\r\n_\r\n_\r\n"
     assert once(replica, "me 2 GET a", protocol=3) == b"_\r\n"
@@ -190,7 +190,7 @@ def test_a_repetition_in_the_other_protocol_gets_the_answer_in_it(replica: Repli
 
 
 @pytest.mark.parametrize("flushed", [False, True])
-def test_it_holds_across_flushall_restart_and_snapshot(replica: Replica, flushed: bool) -> None:
+def test_deduplication_survives_flushall_restart_and_snapshot(replica: Replica, flushed: bool) -> None:
     once(replica, "me 1 INCR n")
     if flushed:
         replica.flush()
@@ -220,11 +220,11 @@ def test_it_holds_across_flushall_restart_and_snapshot(replica: Replica, flushed
         ("me 1 MULTI", b"concerns a connection"),
     ],
 )
-def test_what_is_not_a_request_is_an_error(replica: Replica, text: str, error: bytes) -> None:
+def test_malformed_request_is_rejected(replica: Replica, text: str, error: bytes) -> None:
     assert error in once(replica, text)
 
 
-def test_nothing_else_of_client_can_be_in_the_log(replica: Replica) -> None:
+def test_other_client_subcommands_are_rejected_in_the_log(replica: Replica) -> None:
     assert replica.run(words("CLIENT ID"), [b"CLIENT"]) == [
         b"-ERR only CLIENT ONCE can be in the log\r\n",
         b"-ERR wrong number of arguments for 'client' command\r\n",

@@ -1,4 +1,4 @@
-"""Time to live: by the stamps in the log, reclaimed in a fixed order."""
+"""Key expiry follows the timestamps in the log, and expired keys are reclaimed in a deterministic order."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.expiry import READ_AHEAD, ExpiryIndex
 
 
-def test_a_key_is_gone_at_the_millisecond_it_expires() -> None:
+def test_key_expires_at_the_exact_millisecond() -> None:
     replica = Replica(Log())
     replica.run(words("SET k v PX 10"))
     replica.log.now_ms += 9
@@ -24,7 +24,7 @@ def test_a_key_is_gone_at_the_millisecond_it_expires() -> None:
     ]
 
 
-def test_reads_see_the_time_of_the_log_and_nothing_else() -> None:
+def test_reads_use_log_time_for_expiry() -> None:
     replica = Replica(Log())
     replica.run(words("SET k v PX 10"))
     assert replica.machine.read([words("GET k")], 2) == [b"$1\r\nv\r\n"]
@@ -47,7 +47,7 @@ def test_reclaiming_is_bounded_per_entry_and_starts_with_the_earliest() -> None:
     assert left == [(136, START_MS + 865), (72, START_MS + 929), (8, START_MS + 993), (0, None)]
 
 
-def test_an_overwritten_time_to_live_does_not_count() -> None:
+def test_overwritten_ttl_is_ignored() -> None:
     replica = Replica(Log())
     replica.run(words("SET k v PX 10"), words("SET k v"), words("SET j v PX 20"), words("PEXPIRE j 500"))
     assert replica.machine.next_expiry_ms() == START_MS + 500
@@ -56,7 +56,7 @@ def test_an_overwritten_time_to_live_does_not_count() -> None:
     assert replica.run(words("EXISTS k j")) == [b":2\r\n"]
 
 
-def test_a_time_to_live_that_is_over_when_set_deletes() -> None:
+def test_expiry_time_in_the_past_deletes_key() -> None:
     replica = Replica(Log())
     assert replica.run(words("SET k v"), words("SET k w EXAT 1"), words("DBSIZE")) == [
         b"+OK\r\n",
@@ -71,7 +71,7 @@ def test_a_time_to_live_that_is_over_when_set_deletes() -> None:
     assert replica.machine.next_expiry_ms() is None
 
 
-def test_next_expiry_finds_keys_that_only_the_engine_knows() -> None:
+def test_next_expiry_finds_flushed_keys_after_restart() -> None:
     replica = Replica(Log())
     replica.run(*([b"SET", b"%d" % number, b"v", b"PX", b"%d" % (number + 1)] for number in range(1000)))
     replica.flush()
@@ -95,7 +95,7 @@ entries = st.tuples(st.integers(1, 12), st.sampled_from([b"a", b"b", b"c"]))
     )
 )
 @settings(max_examples=300)
-def test_the_index_is_a_sorted_set_whatever_is_flushed_when(
+def test_index_matches_sorted_set_in_every_flush_phase(
     steps: list[tuple[str, tuple[int, bytes]]],
 ) -> None:
     engine = MemoryEngine()
@@ -132,7 +132,7 @@ def test_the_index_is_a_sorted_set_whatever_is_flushed_when(
     assert index.first() is None
 
 
-def test_an_entry_put_back_at_the_place_read_last_is_found_again() -> None:
+def test_entry_added_at_or_before_read_cursor_is_found() -> None:
     engine = MemoryEngine()
     prefix = layout.generation_prefix(1, 2)
     family = layout.family_prefix(prefix, layout.FAMILY_EXPIRY)

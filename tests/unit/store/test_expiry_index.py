@@ -1,4 +1,4 @@
-"""The expiry index over an engine, when removals are flushed."""
+"""The expiry index after removals have been flushed to the storage engine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def flush(index: ExpiryIndex, engine: MemoryEngine) -> None:
     index.end_flush()
 
 
-def test_an_entry_whose_removal_was_flushed_alone_does_not_come_back() -> None:
+def test_flushed_removal_does_not_reappear() -> None:
     engine = MemoryEngine()
     index = ExpiryIndex(engine, PREFIX)
     index.add(100, b"k")
@@ -29,7 +29,7 @@ def test_an_entry_whose_removal_was_flushed_alone_does_not_come_back() -> None:
     assert index.first() is None
 
 
-def test_a_key_set_again_later_is_not_taken_for_its_earlier_entry() -> None:
+def test_readded_key_has_its_new_expiry_time() -> None:
     engine = MemoryEngine()
     index = ExpiryIndex(engine, PREFIX)
     index.add(100, b"k")

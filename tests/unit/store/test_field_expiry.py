@@ -1,4 +1,4 @@
-"""Fields of hashes that expire: by the time of the log, for good, and with them the hash."""
+"""Hash field expiry follows log time, is irreversible, and deletes a hash with its last field."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def read(replica: Replica, text: str) -> bytes:
     return reply
 
 
-def test_a_field_is_gone_when_the_log_says_so_and_not_before(replica: Replica) -> None:
+def test_field_expires_only_when_log_time_advances(replica: Replica) -> None:
     replica.log.now_ms += 2000
     assert read(replica, "HGET h a") == b"$1\r\n1\r\n", "no entry has told the time yet"
     replica.run(words("SET other v"))
@@ -27,21 +27,21 @@ def test_a_field_is_gone_when_the_log_says_so_and_not_before(replica: Replica) -
     assert read(replica, "HLEN h") == b":1\r\n"
 
 
-def test_who_has_not_heard_yet_that_all_read_such_values_writes_them_all_the_same(replica: Replica) -> None:
+def test_field_ttls_survive_flush_in_older_format(replica: Replica) -> None:
     replica.flush(1)
     replica.sync()
     replica.crash()
     assert read(replica, "HGET h b") == b"$1\r\n2\r\n"
 
 
-def test_it_does_not_come_back_under_a_slower_clock(replica: Replica) -> None:
+def test_expired_field_stays_expired_when_clock_goes_back(replica: Replica) -> None:
     replica.log.now_ms += 2000
     replica.run(words("SET other v"))
     replica.log.now_ms -= 5000
     assert replica.run(words("HGET h a"), words("HTTL h FIELDS 1 a")) == [b"$-1\r\n", b"*1\r\n:-2\r\n"]
 
 
-def test_a_hash_goes_with_its_last_field(replica: Replica) -> None:
+def test_hash_is_deleted_when_last_field_expires(replica: Replica) -> None:
     assert replica.run(words("HPEXPIRE h 500 FIELDS 1 b")) == [b"*1\r\n:1\r\n"]
     assert replica.machine.next_expiry_ms() == replica.log.now_ms + 500
     replica.log.now_ms += 2000
@@ -53,7 +53,7 @@ def test_a_hash_goes_with_its_last_field(replica: Replica) -> None:
     assert replica.machine.next_expiry_ms() is None
 
 
-def test_many_fields_go_a_few_at_a_time_and_none_is_seen(replica: Replica) -> None:
+def test_expired_fields_are_invisible_before_they_are_reclaimed(replica: Replica) -> None:
     replica.run(words("HSET big " + " ".join(f"f{number} v" for number in range(300))))
     fields = " ".join(f"f{number}" for number in range(299))
     replica.run(words(f"HPEXPIRE big 100 FIELDS 299 {fields}"))
@@ -66,7 +66,7 @@ def test_many_fields_go_a_few_at_a_time_and_none_is_seen(replica: Replica) -> No
 
 
 @pytest.mark.parametrize("command", ["RENAME h g", "COPY h g"])
-def test_times_go_with_the_value(replica: Replica, command: str) -> None:
+def test_rename_and_copy_preserve_field_ttls(replica: Replica, command: str) -> None:
     replica.run(words(command))
     replica.flush()
     replica.sync()

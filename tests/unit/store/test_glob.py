@@ -1,4 +1,4 @@
-"""Glob patterns against a matcher that is slow and plain."""
+"""The glob matcher, compared with a naive reference implementation."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ patterns = st.text(alphabet="ab-*?[]^\\\n", max_size=8).map(str.encode)
 
 @given(patterns, texts)
 @settings(max_examples=1500)
-def test_it_matches_what_the_plain_one_matches(pattern: bytes, text: bytes) -> None:
+def test_matcher_agrees_with_reference(pattern: bytes, text: bytes) -> None:
     assert bool(matcher(pattern)(text)) == plainly(pattern, text)
 
 
@@ -75,7 +75,7 @@ def test_every_byte_is_matched_by_itself(byte: int) -> None:
     assert matcher(b"\\" + text)(text)
 
 
-def test_many_stars_do_not_take_forever() -> None:
+def test_many_stars_do_not_cause_exponential_backtracking() -> None:
     started = time.process_time()
     assert not matcher(b"*a" * 30 + b"*b")(b"a" * 5000)
     assert time.process_time() - started < 1

@@ -1,4 +1,4 @@
-"""The bytes in the engine, which the next version must still be able to read."""
+"""The storage format: golden bytes that later releases must still read."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ROWS = Rows(MemoryEngine(), b"", 0)
 natural = st.integers(0, (1 << 63) - 1)
 
 
-def test_cells_lie_by_group_generation_family_hash_and_key() -> None:
+def test_engine_key_is_group_generation_family_hash_and_key() -> None:
     prefix = layout.generation_prefix(0x01020304, 0x0506)
     key = layout.cell_key(layout.family_prefix(prefix, layout.FAMILY_CELLS), b"key")
     assert key.hex() == "010203040506" + "01" + "bbea0d63a05165e3" + b"key".hex()
@@ -44,7 +44,7 @@ def test_the_expiry_index_sorts_by_time_then_key(
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_the_whole_content_of_an_engine_is_as_it_always_was_in_each_format(number: int) -> None:
+def test_engine_content_matches_golden_bytes_in_each_format(number: int) -> None:
     replica = Replica(Log(now_ms=1_700_000_000_000, format=number))
     replica.log.members(b"members")
     replica.run(

@@ -1,4 +1,4 @@
-"""Which keyspace a pattern names, and listing and counting the keys of cells."""
+"""KEYS, SCAN and key counts in leaderless keyspaces, and finding the keyspace of a pattern."""
 
 from __future__ import annotations
 
@@ -42,20 +42,18 @@ from comity.store.scan import count_cells, keyspace_of, keyspace_of_pattern
         (b"carts\\", None),
     ],
 )
-def test_a_pattern_names_the_keyspace_before_its_first_colon_where_that_is_literal(
-    pattern: bytes, name: bytes | None
-) -> None:
+def test_literal_prefix_before_first_colon_is_the_keyspace(pattern: bytes, name: bytes | None) -> None:
     assert keyspace_of_pattern(pattern) == name
 
 
 @given(pattern=st.text("ab:*?[]\\^-").map(str.encode), key=st.text("ab:*").map(str.encode))
-def test_whatever_matches_a_pattern_that_names_a_keyspace_is_of_it(pattern: bytes, key: bytes) -> None:
+def test_keys_matching_a_pattern_belong_to_its_keyspace(pattern: bytes, key: bytes) -> None:
     name = keyspace_of_pattern(pattern)
     if name is not None and matcher(pattern)(key):
         assert key.partition(b":")[:2] == (name, b":")
 
 
-def test_scan_names_by_its_last_match_and_a_malformed_one_names_none() -> None:
+def test_scan_keyspace_comes_from_last_match_and_is_none_if_malformed() -> None:
     assert keyspace_of([b"scan", b"0", b"MATCH", b"a:*", b"COUNT", b"5"]) == b"a"
     assert keyspace_of([b"SCAN", b"0", b"match", b"a:*", b"match", b"b:*"]) == b"b"
     assert keyspace_of([b"SCAN", b"0"]) is None
@@ -64,7 +62,7 @@ def test_scan_names_by_its_last_match_and_a_malformed_one_names_none() -> None:
 
 
 class Cells:
-    """Cells in a dict; hashes of few bits, so that many are the same."""
+    """A fake store of cells in hash order. A small `bits` forces hash collisions."""
 
     def __init__(self, count: int, bits: int = 64) -> None:
         keys = [CLIENT + b"a:%d" % number for number in range(count)] + [b"book", b"its"]
@@ -81,7 +79,7 @@ def there(cell: bytes) -> bool:
 
 
 def list_cells(words, cells):
-    """The reply to a listing from one replica's pages."""
+    """Return the reply to a KEYS or SCAN command, paging through a single replica."""
 
     def describe(place, key, cell):
         return ListedKey(place, key, (0, 0), b"string" if there(cell) else b"", 0)
@@ -107,7 +105,7 @@ def answer(data: bytes) -> object:
 WANTED = {b"a:%d" % number for number in range(100) if number % 10 != 7}
 
 
-def test_keys_are_those_of_clients_that_exist() -> None:
+def test_keys_omits_deleted_and_internal_keys() -> None:
     cells = Cells(100)
     found = answer(list_cells([b"KEYS", b"a:*"], cells))
     assert isinstance(found, list)
@@ -118,7 +116,7 @@ def test_keys_are_those_of_clients_that_exist() -> None:
 
 @pytest.mark.parametrize("bits", [2, 4, 64])
 @pytest.mark.parametrize("count", [b"1", b"7", b"1000"])
-def test_scans_from_cursor_to_cursor_give_every_key_once(bits: int, count: bytes) -> None:
+def test_full_scan_returns_every_key_once(bits: int, count: bytes) -> None:
     cells = Cells(100, bits)
     cursor = b"0"
     found: list[bytes] = []
@@ -141,11 +139,11 @@ def test_scans_from_cursor_to_cursor_give_every_key_once(bits: int, count: bytes
         ((b"SCAN", b"0", b"MATCH", b"a:*", b"COUNT", b"x"), "ERR value is not an integer or out of range"),
     ],
 )
-def test_a_malformed_scan_has_redis_own_error(words: tuple[bytes, ...], error: str) -> None:
+def test_malformed_scan_gives_redis_error(words: tuple[bytes, ...], error: str) -> None:
     assert str(answer(list_cells(words, Cells(3)))) == error
 
 
-def test_few_keys_are_counted_and_many_estimated() -> None:
+def test_key_count_is_exact_below_limit_and_estimated_above() -> None:
     cells = Cells(10_000)
     assert count_cells(cells.walk, there, limit=20_000) == (9_000, True)
     estimated, exact = count_cells(cells.walk, there, limit=2_000)

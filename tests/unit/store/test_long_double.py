@@ -1,4 +1,4 @@
-"""80-bit arithmetic against fractions, rounded the long way."""
+"""80-bit floating-point arithmetic, compared with exact fractions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def exactly(value: Value) -> Fraction:
 
 
 def rounded(number: Fraction) -> Fraction:
-    """To 64 significant bits, to nearest, ties to even."""
+    """Round to 64 significant bits, with ties to even."""
     if number == 0:
         return number
     magnitude, unit = abs(number), Fraction(1)
@@ -43,7 +43,7 @@ def test_adding_rounds_to_the_nearest(left: Decimal, right: Decimal) -> None:
 
 
 @given(decimals)
-def test_the_text_is_the_value_to_seventeen_decimals(number: Decimal) -> None:
+def test_formatting_rounds_to_seventeen_decimals(number: Decimal) -> None:
     value = parse(str(number).encode())
     text = text_of(value).decode()
     with localcontext() as context:
@@ -71,14 +71,14 @@ def test_the_text_is_the_value_to_seventeen_decimals(number: Decimal) -> None:
         ("-.5", "5.", "4.5"),
     ],
 )
-def test_sums_that_redis_gives(left: str, right: str, total: str) -> None:
+def test_sums_match_redis(left: str, right: str, total: str) -> None:
     assert text_of(add(parse(left.encode()), parse(right.encode()))) == total.encode()
 
 
 @pytest.mark.parametrize(
     "text", ["", ".", "e5", "1e", "0x", " 1", "1 ", "nan", "1_0", "1e5000", "1e-5000", "--1", "1" * 6000]
 )
-def test_what_is_no_number(text: str) -> None:
+def test_invalid_number_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         parse(text.encode())
 
@@ -86,12 +86,12 @@ def test_what_is_no_number(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["1e999999999999999999", "1e-999999999999999999", "0x1p99999999999", "9" * 5000 + "e9999"]
 )
-def test_huge_exponents_cost_nothing(text: str) -> None:
+def test_huge_exponent_is_rejected_as_out_of_range(text: str) -> None:
     with pytest.raises(ValueError, match="out of range"):
         parse(text.encode())
 
 
-def test_infinity_is_told_apart() -> None:
+def test_infinity_and_overflow_raise_infinite() -> None:
     for text in (b"inf", b"-INFINITY", b"+Inf"):
         with pytest.raises(Infinite):
             parse(text)
@@ -100,7 +100,7 @@ def test_infinity_is_told_apart() -> None:
         add(largest, largest)
 
 
-def test_the_largest_and_the_smallest_round_trip() -> None:
+def test_largest_value_round_trips_and_subnormal_prints_as_zero() -> None:
     largest = parse(b"1.18973149535723176502e4932")
     assert len(text_of(largest)) == 4933
     assert exactly(parse(text_of(largest))) == exactly(largest)

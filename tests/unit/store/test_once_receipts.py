@@ -1,4 +1,4 @@
-"""CLIENT ONCE in format 8: a reply is replayed only for the command that earned it, in any group."""
+"""CLIENT ONCE in format 8: a cached reply is replayed only for the same command, also after a migration."""
 
 import random
 from collections import Counter
@@ -71,7 +71,7 @@ def test_floors_are_bounded_and_still_reject_every_old_retry():
     assert all(once(replica, request).startswith(UNKNOWN) for request in requests[:-64])
 
 
-def test_client_forgotten_by_one_source_of_a_merge_is_told_that_the_outcome_is_unknown():
+def test_client_evicted_by_one_merge_source_gets_indeterminate():
     forgetful, other = (
         Replica(Log(), limits=StoreLimits(replicated=ReplicatedLimits(clients=1))),
         Replica(Log()),

@@ -1,4 +1,4 @@
-"""Batches are applied once and in order; what cannot be read does nothing, on every replica alike."""
+"""Batches are applied once and in order, and all replicas skip malformed entries in the same way."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def batch(sequence: int, text: str, after: int = 0, origin: int = 1, incarnation
     return encode_batch(origin, incarnation, sequence, after, 2, [words(text)])
 
 
-def test_one_entry_answers_all_its_batches_in_order() -> None:
+def test_entry_returns_replies_for_its_batches_in_order() -> None:
     replica = replica_with()
     answers = propose(replica, batch(1, "SET k 1"), batch(1, "INCR k", origin=2), batch(2, "GET k", after=1))
     assert answers == [
@@ -37,7 +37,7 @@ def test_one_entry_answers_all_its_batches_in_order() -> None:
     ]
 
 
-def test_a_duplicate_changes_nothing_and_its_answers_are_not_made_again() -> None:
+def test_duplicate_batch_changes_nothing_and_has_no_replies() -> None:
     replica = replica_with()
     first, again = propose(replica, batch(1, "INCR n"), batch(1, "INCR n"))
     assert (first, again) == (Answer(1, 1, 1, [b":1\r\n"]), Answer(1, 1, 1, None))
@@ -45,7 +45,7 @@ def test_a_duplicate_changes_nothing_and_its_answers_are_not_made_again() -> Non
     assert (replica.machine.last_sequence(1, 1), replica.machine.last_sequence(1, 2)) == (1, 0)
 
 
-def test_a_batch_waits_for_the_one_it_must_follow() -> None:
+def test_batch_is_skipped_until_its_predecessor_is_applied() -> None:
     replica = replica_with()
     assert propose(replica, batch(3, "INCR n", after=2)) == []
     assert propose(replica, batch(1, "INCR n")) == [Answer(1, 1, 1, [b":1\r\n"])]
@@ -53,7 +53,7 @@ def test_a_batch_waits_for_the_one_it_must_follow() -> None:
     assert propose(replica, batch(2, "INCR n", after=1)) == [Answer(1, 1, 2, None)]
 
 
-def test_a_new_incarnation_begins_anew_and_the_old_one_is_over() -> None:
+def test_new_incarnation_resets_sequence_and_fences_the_old_one() -> None:
     replica = replica_with()
     propose(replica, batch(1, "INCR n"), batch(2, "INCR n", after=1))
     assert propose(replica, batch(1, "INCR n", incarnation=2)) == [Answer(1, 2, 1, [b":3\r\n"])]
@@ -61,8 +61,8 @@ def test_a_new_incarnation_begins_anew_and_the_old_one_is_over() -> None:
     assert replica.machine.last_sequence(1, 1) == 0
 
 
-def test_only_the_node_whose_clients_asked_makes_answers() -> None:
-    """What others' clients read is not even looked up; what they write is the same everywhere."""
+def test_only_the_proposing_node_builds_replies() -> None:
+    """Other replicas apply the writes of a batch but skip its reads."""
     log = Log()
     asked, other = Replica(log), Replica(log)
     asked.machine.answers_for, other.machine.answers_for = (1, 1), (2, 1)
@@ -77,7 +77,7 @@ def test_only_the_node_whose_clients_asked_makes_answers() -> None:
     assert asked.machine.digest() == other.machine.digest()
 
 
-def test_the_origin_unused_for_longest_is_forgotten() -> None:
+def test_least_recently_used_origin_is_evicted() -> None:
     replica = replica_with(ReplicatedLimits(origins=2))
     for origin in (1, 2):
         propose(replica, batch(1, "INCR n", origin=origin))
@@ -86,7 +86,7 @@ def test_the_origin_unused_for_longest_is_forgotten() -> None:
     assert [replica.machine.last_sequence(origin, 1) for origin in (1, 2, 3)] == [2, 0, 1]
 
 
-def test_what_was_applied_of_a_node_survives_restart_and_snapshot() -> None:
+def test_last_applied_sequence_survives_restart_and_snapshot() -> None:
     replica = replica_with()
     propose(replica, batch(1, "INCR n"), batch(2, "GET n", after=1))
     replica.flush()
@@ -98,7 +98,7 @@ def test_what_was_applied_of_a_node_survives_restart_and_snapshot() -> None:
     assert copy.machine.last_sequence(1, 1) == 2
 
 
-def test_time_never_goes_back() -> None:
+def test_log_time_is_monotonic() -> None:
     replica = replica_with()
     replica.machine.apply(1, 1, encode_proposal(5000, []))
     replica.machine.apply(2, 1, encode_proposal(4000, [batch(1, "SET k v PX 10")]))
@@ -148,7 +148,7 @@ arguments = st.lists(
 
 
 @given(st.lists(st.lists(arguments, max_size=4) | st.binary(max_size=12), max_size=6))
-def test_whatever_is_in_the_log_two_replicas_agree_on_it(contents: list[list[list[bytes]] | bytes]) -> None:
+def test_replicas_agree_on_arbitrary_log_contents(contents: list[list[list[bytes]] | bytes]) -> None:
     log = Log()
     left, right = Replica(log), Replica(log)
     for content in contents:
@@ -181,12 +181,12 @@ OTHERS = st.one_of(
 
 
 @given(st.lists(st.lists(st.one_of(SETS, SETS, SETS, OTHERS), max_size=30), max_size=6), st.booleans())
-def test_many_plain_sets_at_once_are_the_same_as_one_by_one(batches: list[list[str]], small: bool) -> None:
+def test_batched_set_fast_path_matches_general_path(batches: list[list[str]], small: bool) -> None:
     limits = StoreLimits(cache_bytes=700 if small else 1 << 20)
     at_once, one_by_one = Replica(Log(), limits=limits), Replica(Log(), limits=limits)
     for texts in batches:
         answers = []
-        # A spelling that nothing was prepared for is looked up each time.
+        # The mixed-case spelling bypasses the fast path.
         for replica, spelling in ((at_once, "SET"), (one_by_one, "sEt")):
             replica.log.now_ms += 3
             replica.log.commands(*[words(text.replace("SET", spelling)) for text in texts])
@@ -199,10 +199,10 @@ def test_many_plain_sets_at_once_are_the_same_as_one_by_one(batches: list[list[s
             assert at_once.machine.stats()["cached_bytes"] == one_by_one.machine.stats()["cached_bytes"]
 
 
-def test_a_command_that_fails_as_none_should_is_an_answer_and_stops_no_replica(
+def test_internal_error_in_command_becomes_error_reply(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It would fail again on every replica, and at every start."""
+    """Crashing instead would stop every replica, and again on each replay."""
 
     def broken(ctx: object, args: list[bytes]) -> bytes:
         raise TypeError("a mistake in a command")
@@ -215,7 +215,7 @@ def test_a_command_that_fails_as_none_should_is_an_answer_and_stops_no_replica(
     assert (replica.machine.faults, replica.machine.read([words("GET k")], 2)) == (1, [b"$1\r\nv\r\n"])
 
 
-def test_want_of_memory_is_no_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_error_in_command_propagates(monkeypatch: pytest.MonkeyPatch) -> None:
     def starved(ctx: object, args: list[bytes]) -> bytes:
         raise MemoryError
 

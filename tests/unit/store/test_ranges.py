@@ -1,4 +1,4 @@
-"""COMITY.RANGE: the keys of a group in their own order, over the engine and what is above it."""
+"""COMITY.RANGE: listing a group's keys in lexicographic order, including unflushed changes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def ask(replica: Replica, *args: bytes) -> Any:
 def everything(
     replica: Replica, start: bytes = b"", end: bytes = b"\xff", limit: int = 3, *, backwards: bool = False
 ) -> list[bytes]:
-    """What comes of as many calls as it takes."""
+    """Return all keys in the range, following the cursor until the end."""
     found: list[bytes] = []
     while True:
         options = [b"LIMIT", b"%d" % limit, *([b"REV"] if backwards else [])]
@@ -55,7 +55,7 @@ STEPS = ("set", "expire", "hash", "del", "rename", "begin", "run", "end", "empty
     limit=st.integers(1, 5),
 )
 @settings(max_examples=300, deadline=None)
-def test_the_keys_are_in_order_whatever_happens(
+def test_range_matches_model_across_flushes_crashes_and_snapshots(
     steps: list[tuple[str, bytes, bytes]], bounds: tuple[bytes, bytes], limit: int
 ) -> None:
     replica = ordered()
@@ -81,7 +81,7 @@ def test_the_keys_are_in_order_whatever_happens(
             job = job or replica.machine.begin_flush()
         elif step == "run" and job is not None:
             job.run()
-        elif job is not None:  # Whatever else there is to do, it ends first.
+        elif job is not None:  # Finish the pending flush before any other step.
             job.run()
             replica.machine.end_flush(job)
             job = None
@@ -109,7 +109,7 @@ def test_the_keys_are_in_order_whatever_happens(
     assert len(order) == replica.machine.stats()["keys"]
 
 
-def test_expired_keys_are_not_listed_and_those_that_live_longer_are() -> None:
+def test_range_omits_expired_keys_and_respects_ttl_changes() -> None:
     replica = ordered()
     replica.run(*([b"SET", b"%d" % number, b"v", b"PX", b"10"] for number in range(9)))
     replica.run(words("PERSIST 3"), words("PEXPIRE 4 1000"), words("SET 5 v"), words("HSET h f v"))
@@ -122,7 +122,7 @@ def test_expired_keys_are_not_listed_and_those_that_live_longer_are() -> None:
     assert ask(replica, b"0", b"9", b"LIMIT", b"1") == [b"3\0", [b"3"]]
 
 
-def test_an_answer_says_where_to_go_on() -> None:
+def test_reply_includes_continuation_cursor() -> None:
     replica = ordered()
     replica.run(*([b"SET", key, b"v"] for key in words("o:1 o:2 o:3 p:1")))
     assert ask(replica, b"o:", b"o;") == [None, words("o:1 o:2 o:3")]
@@ -133,7 +133,7 @@ def test_an_answer_says_where_to_go_on() -> None:
     assert ask(replica, b"z", b"a") == [None, []]
 
 
-def test_no_answer_is_endless(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scanned_keys_and_reply_size_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     replica = ordered()
     replica.run(*([b"SET", b"%02d" % number, b"v", b"PX", b"10"] for number in range(40)))
     replica.run([b"SET", b"50", b"v"], [b"SET", b"51", b"v"])
@@ -156,18 +156,18 @@ def test_no_answer_is_endless(monkeypatch: pytest.MonkeyPatch) -> None:
         ("WITHVALUES", "ERR syntax error"),
     ],
 )
-def test_options_that_make_no_sense(options: str, error: str) -> None:
+def test_invalid_options_are_rejected(options: str, error: str) -> None:
     assert str(ask(ordered(), b"a", b"b", *words(options))) == error
 
 
-def test_without_an_order_it_says_how_to_have_one() -> None:
+def test_unordered_keyspace_error_suggests_range_partitioning() -> None:
     said = str(ask(Replica(Log()), b"orders:1", b"orders:2"))
     assert "KEYSPACE ALTER orders PARTITION range puts them in their own" in said
     assert "KEYSPACE ALTER default " in str(ask(Replica(Log()), b"a", b"b"))
 
 
 class Cipher:
-    """Hides names so that they lie in another order."""
+    """A fake cipher that reverses the sort order of key names."""
 
     def encrypt(self, data: bytes, place: bytes = b"") -> bytes:
         return data
@@ -181,7 +181,7 @@ class Cipher:
     decrypt_name = encrypt_name
 
 
-def test_where_names_are_sealed_the_order_is_the_same() -> None:
+def test_order_is_preserved_with_encrypted_key_names() -> None:
     engine = MemoryEngine()
     replica = ordered(EncryptedEngine(engine, Cipher()))
     names = [b"%03d" % (number * 37 % 100) for number in range(100)]
@@ -192,7 +192,7 @@ def test_where_names_are_sealed_the_order_is_the_same() -> None:
     assert everything(again) == sorted(names)
 
 
-def test_others_pay_nothing() -> None:
+def test_unordered_keyspace_stores_no_index() -> None:
     replica = Replica(Log())
     replica.run([b"SET", b"a", b"v"])
     replica.flush()

@@ -1,4 +1,4 @@
-"""Commands on one key as functions of a register: the same replies as from the state machine of a log."""
+"""Single-key commands applied to a register give the same replies as the log's state machine."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ COMMANDS: list[list[bytes]] = [
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("seed", range(20))
-def test_a_register_answers_as_the_state_machine_does(seed: int, protocol: int) -> None:
+def test_register_replies_match_state_machine(seed: int, protocol: int) -> None:
     draw = random.Random(seed)
     machine = StateMachine(1, MemoryEngine())
     registers = Registers()
@@ -63,7 +63,7 @@ def test_a_register_answers_as_the_state_machine_does(seed: int, protocol: int) 
         assert answer.replies == [reply], (index, command)
 
 
-def test_registers_remember_nothing_of_the_keys_they_were_asked_about() -> None:
+def test_registers_retain_no_per_key_state() -> None:
     registers = Registers()
     for number in range(1000):
         key = b"%d" % number
@@ -74,7 +74,7 @@ def test_registers_remember_nothing_of_the_keys_they_were_asked_about() -> None:
     assert len(context.dirty) + len(context.hot) + len(context.cold) + len(context.flushing) <= 1
 
 
-def test_what_one_command_makes_does_not_count_against_the_next() -> None:
+def test_output_budget_is_reset_for_each_command() -> None:
     registers = Registers()
     for number in range(10):
         payload = payload_of(2, [[b"SETRANGE", KEY, b"9999999", b"x"]], KEY)

@@ -1,4 +1,4 @@
-"""SCAN, KEYS and RANDOMKEY over what is in the engine and what is above it."""
+"""SCAN, KEYS and RANDOMKEY over both flushed and unflushed keys."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_every_key_is_listed_once_in_every_phase_of_a_flush(
     st.integers(1, 4),
 )
 @settings(max_examples=100)
-def test_what_is_there_from_first_call_to_last_is_returned(
+def test_scan_returns_every_key_present_throughout_the_iteration(
     steps: list[tuple[str, bytes]], count: int
 ) -> None:
     replica = Replica(Log())
@@ -99,7 +99,7 @@ def test_what_is_there_from_first_call_to_last_is_returned(
     assert always <= set(seen)
 
 
-def test_options_choose_among_the_keys_looked_at() -> None:
+def test_match_and_type_filter_after_count_is_applied() -> None:
     replica = Replica(Log())
     replica.run(*([b"SET", b"%s:%d" % (kind, number), b"v"] for kind in (b"a", b"b") for number in range(20)))
     assert len(everything(replica, b"MATCH", b"a:*")) == 20
@@ -123,7 +123,7 @@ def test_expired_keys_are_not_listed_even_before_they_are_reclaimed() -> None:
     assert replica.machine.read([[b"RANDOMKEY"]] * 20, 2) == [b"$5\r\nstays\r\n"] * 20
 
 
-def test_randomkey_reaches_all_keys_and_is_decided_by_what_it_is_given() -> None:
+def test_randomkey_covers_all_keys_and_is_deterministic_per_seed() -> None:
     replica = Replica(Log())
     assert replica.machine.read([[b"RANDOMKEY"]], 3) == [b"_\r\n"]
     replica.run(*([b"SET", b"%d" % number, b"v"] for number in range(5)))
@@ -147,7 +147,7 @@ def test_randomkey_in_the_log_is_the_same_on_all_replicas() -> None:
 
 
 @pytest.mark.parametrize("cursor", [b"18446744073709551615", b"1"])
-def test_a_cursor_from_anywhere_is_a_place(cursor: bytes) -> None:
+def test_arbitrary_cursor_is_accepted(cursor: bytes) -> None:
     replica = Replica(Log())
     replica.run(words("SET a v"))
     following, found = scan(replica, cursor)
@@ -155,7 +155,7 @@ def test_a_cursor_from_anywhere_is_a_place(cursor: bytes) -> None:
     assert found in ([], [b"a"])
 
 
-def test_a_pattern_that_would_take_minutes_to_read_is_refused() -> None:
+def test_overlong_pattern_is_rejected() -> None:
     replica = Replica(Log())
     replica.run(words("SET k v"))
     long = b"[a-z]" * 1_000_000
@@ -164,7 +164,7 @@ def test_a_pattern_that_would_take_minutes_to_read_is_refused() -> None:
     assert command([b"COMMAND", b"LIST", b"FILTERBY", b"PATTERN", long], 2) == error
 
 
-def test_a_value_longer_than_any_may_be_is_refused() -> None:
+def test_setrange_beyond_maximum_string_size_is_rejected() -> None:
     replica = Replica(Log())
     too_long = b"-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n"
     assert replica.run([b"SETRANGE", b"k", b"%d" % MAX_STRING_BYTES, b"x"]) == [too_long]

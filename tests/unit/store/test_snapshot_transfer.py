@@ -1,4 +1,4 @@
-"""Snapshots: resumable, bounded, complete, and switched to at once."""
+"""Snapshot transfer is resumable, sends bounded chunks and installs atomically."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def stage(replica: Replica, chunks: Chunks) -> None:
         )
 
 
-def test_a_copy_is_equal_in_everything(sender: Replica) -> None:
+def test_installed_snapshot_equals_sender_state(sender: Replica) -> None:
     copy = Replica(Log())
     copy.run(words("SET old v"))
     copy.flush()
@@ -70,7 +70,7 @@ def test_a_copy_is_equal_in_everything(sender: Replica) -> None:
     assert right.digest() == left.digest()
 
 
-def test_a_snapshot_of_an_earlier_format_is_read_and_what_is_written_since_is_in_the_new_one() -> None:
+def test_old_format_snapshot_is_installed_and_new_writes_use_new_format() -> None:
     sender, copy = Replica(Log(format=1)), Replica(Log())
     sender.run(words("SET a 1"), words("SET b 2 PX 5000"))
     sender.flush(1)
@@ -85,7 +85,7 @@ def test_a_snapshot_of_an_earlier_format_is_read_and_what_is_written_since_is_in
     assert stored == {records.KIND_STRING, records.STRING}
 
 
-def test_the_state_that_was_replaced_is_deleted_with_the_next_flush(sender: Replica) -> None:
+def test_replaced_state_is_deleted_by_next_flush(sender: Replica) -> None:
     copy = Replica(Log())
     copy.run(*([b"SET", b"old %d" % number, b"v"] for number in range(50)))
     copy.flush()
@@ -100,7 +100,7 @@ def test_the_state_that_was_replaced_is_deleted_with_the_next_flush(sender: Repl
     assert copy.machine.digest() == sender.machine.digest()
 
 
-def test_reads_find_the_old_state_in_the_engine_until_the_switch(
+def test_reads_see_old_state_until_install_completes(
     sender: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = Replica(Log())
@@ -123,7 +123,7 @@ def test_reads_find_the_old_state_in_the_engine_until_the_switch(
     assert copy.machine.read([words("EXISTS old")], 2) == [b":0\r\n"]
 
 
-def test_chunks_are_never_much_larger_than_asked(sender: Replica) -> None:
+def test_chunks_stay_close_to_requested_size(sender: Replica) -> None:
     chunks = chunks_of(sender, 1000)
     assert len(chunks) > 5
     assert all(len(chunk.data) < 1100 for _, chunk in chunks[1:])
@@ -132,7 +132,7 @@ def test_chunks_are_never_much_larger_than_asked(sender: Replica) -> None:
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 30, 1000, 99_999, 100_000, 1 << 20])
-def test_a_value_of_any_size_goes_in_chunks_of_the_same_size(chunk_bytes: int) -> None:
+def test_large_value_is_split_across_chunks(chunk_bytes: int) -> None:
     sender = Replica(Log())
     size = 100 * min(chunk_bytes, 1000)
     for key in (b"first", b"second", b"third"):
@@ -146,7 +146,7 @@ def test_a_value_of_any_size_goes_in_chunks_of_the_same_size(chunk_bytes: int) -
     assert copy.machine.digest() == sender.machine.digest()
 
 
-def test_a_transfer_goes_on_within_a_value_also_for_two_at_once() -> None:
+def test_two_concurrent_transfers_resume_inside_a_large_value() -> None:
     sender = Replica(Log())
     sender.run([b"SETRANGE", b"large", b"5000", b"end"], words("SET a v"))
     sender.flush()
@@ -170,14 +170,14 @@ def test_a_transfer_goes_on_within_a_value_also_for_two_at_once() -> None:
         assert copy.machine.digest() == sender.machine.digest()
 
 
-def test_a_cursor_that_was_never_given_out_leads_nowhere(sender: Replica) -> None:
+def test_invalid_cursor_returns_no_chunk(sender: Replica) -> None:
     first = sender.machine.snapshot_chunk(b"", 0, 500)
     assert first is not None
     for cursor in (b"\0", b"\0" * 9, b"\0" * 9 + b"no key", b"\0" + b"\xff" * 8 + first.next_cursor):
         assert sender.machine.snapshot_chunk(cursor, first.index, 500) is None
 
 
-def test_parts_that_do_not_follow_are_refused_and_a_value_is_whole_or_not_there() -> None:
+def test_invalid_value_parts_are_rejected_and_transfer_can_restart() -> None:
     sender = Replica(Log())
     sender.run([b"SETRANGE", b"large", b"5000", b"end"], words("SET a v"))
     sender.flush()
@@ -203,7 +203,7 @@ def test_parts_that_do_not_follow_are_refused_and_a_value_is_whole_or_not_there(
     assert copy.machine.digest() == sender.machine.digest()
 
 
-def test_a_transfer_goes_on_over_writes_and_flushes(sender: Replica) -> None:
+def test_transfer_is_unaffected_by_later_writes_and_flushes(sender: Replica) -> None:
     index = sender.machine.flushed
     first = sender.machine.snapshot_chunk(b"", 0, 500)
     assert first is not None
@@ -226,13 +226,13 @@ def test_a_transfer_goes_on_over_writes_and_flushes(sender: Replica) -> None:
     assert copy.machine.digest() == sender.machine.digest()
 
 
-def test_a_snapshot_that_is_gone_is_none(sender: Replica) -> None:
+def test_unavailable_snapshot_returns_no_chunk(sender: Replica) -> None:
     assert sender.machine.snapshot_chunk(b"", sender.machine.flushed + 1, 100) is None
     assert sender.machine.snapshot_chunk(b"\x01", 99, 100) is None
     assert StateMachine(1, MemoryEngine()).snapshot_chunk(b"", 0, 100) is None
 
 
-def test_a_few_views_are_held_and_the_oldest_is_superseded(sender: Replica) -> None:
+def test_oldest_snapshot_view_is_evicted_at_the_limit(sender: Replica) -> None:
     transfers = []
     for number in range(4):
         chunk = sender.machine.snapshot_chunk(b"", 0, 100)
@@ -247,7 +247,7 @@ def test_a_few_views_are_held_and_the_oldest_is_superseded(sender: Replica) -> N
     assert sender.machine.stats()["snapshot_views"] == 0
 
 
-def test_two_readers_share_a_view_which_closes_after_both(sender: Replica) -> None:
+def test_shared_view_closes_after_last_reader(sender: Replica) -> None:
     first, second = (sender.machine.snapshot_chunk(b"", 0, 3000) for _ in range(2))
     assert first is not None
     assert second is not None
@@ -261,7 +261,7 @@ def test_two_readers_share_a_view_which_closes_after_both(sender: Replica) -> No
         assert sender.machine.stats()["snapshot_views"] == wanted_views
 
 
-def test_a_view_that_nobody_reads_is_closed(sender: Replica) -> None:
+def test_idle_view_is_closed(sender: Replica) -> None:
     assert sender.machine.snapshot_chunk(b"", 0, 100) is not None
     sender.log.now_ms += IDLE_TIMEOUT_MS + 1
     sender.run(words("SET a v"))
@@ -269,7 +269,7 @@ def test_a_view_that_nobody_reads_is_closed(sender: Replica) -> None:
     assert sender.machine.stats()["snapshot_views"] == 0
 
 
-def test_nothing_is_read_from_an_engine_that_is_being_written(sender: Replica) -> None:
+def test_snapshot_cannot_start_during_flush_write(sender: Replica) -> None:
     sender.run(words("SET a v"))
     job = sender.machine.begin_flush()
     assert job is not None
@@ -278,7 +278,7 @@ def test_nothing_is_read_from_an_engine_that_is_being_written(sender: Replica) -
     assert sender.machine.snapshot_chunk(b"", 0, 100) is not None
 
 
-def test_starting_again_discards_what_was_staged(sender: Replica) -> None:
+def test_restarted_transfer_discards_staged_chunks(sender: Replica) -> None:
     copy = Replica(sender.log)
     chunks = chunks_of(sender, 500)
     stage(copy, chunks[:3])
@@ -304,7 +304,7 @@ def test_an_unfinished_snapshot_is_cleared_after_a_restart(sender: Replica) -> N
     ]
 
 
-def test_flushall_and_flushes_do_not_disturb_what_is_being_staged(sender: Replica) -> None:
+def test_flushall_and_flushes_do_not_affect_staged_snapshot(sender: Replica) -> None:
     copy = Replica(Log())
     chunks = chunks_of(sender, 500)
     copy.run(words("SET a v"))
@@ -317,7 +317,7 @@ def test_flushall_and_flushes_do_not_disturb_what_is_being_staged(sender: Replic
     assert copy.machine.digest() == sender.machine.digest()
 
 
-def test_installing_is_atomic_towards_a_crash(sender: Replica) -> None:
+def test_install_is_atomic_across_crash(sender: Replica) -> None:
     copy = Replica(Log())
     copy.run(words("SET mine v"))
     copy.flush()
@@ -341,7 +341,7 @@ def test_a_snapshot_older_than_the_state_is_not_installed(sender: Replica) -> No
     assert copy.machine.read([words("GET newer")], 2) == [b"$1\r\nv\r\n"]
 
 
-def test_what_does_not_follow_is_refused(sender: Replica) -> None:
+def test_out_of_order_incomplete_or_corrupt_chunks_are_rejected(sender: Replica) -> None:
     chunks = chunks_of(sender, 500)
     copy = Replica(Log())
     with pytest.raises(SnapshotError, match="does not follow"):
@@ -363,7 +363,7 @@ def test_what_does_not_follow_is_refused(sender: Replica) -> None:
             copy.machine.stage_chunk(chunk.index, 1, b"", b"", b"", encode_chunk(wrong))
 
 
-def test_a_flush_cannot_end_that_was_not_begun(sender: Replica) -> None:
+def test_pending_flush_blocks_second_flush_early_end_and_install(sender: Replica) -> None:
     sender.run(words("SET a v"))
     job = sender.machine.begin_flush()
     assert job is not None
@@ -377,7 +377,7 @@ def test_a_flush_cannot_end_that_was_not_begun(sender: Replica) -> None:
     assert sender.machine.begin_flush() is None
 
 
-def test_groups_share_an_engine_and_nothing_else(tmp_path: Path) -> None:
+def test_groups_sharing_an_engine_are_isolated(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path))
     machines = {group: StateMachine(group, engine) for group in (0, 1, 255, 256, 0xFFFFFFFF)}
     replicas = {}

@@ -1,7 +1,7 @@
-"""Whatever happens to a replica between entries, it is what the log makes it.
+"""Model-based test: a replica's state depends only on its log.
 
-One replica lives a quiet life and never flushes. The other flushes, syncs, crashes, restarts from its disk
-and is replaced by a copy made through a snapshot, at any moment. A plain dict says what is right.
+The `quiet` replica never flushes. The `busy` one flushes, syncs, crashes, restarts and is replaced through a
+snapshot at random points. A dict serves as the reference model.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def bulk(value: bytes | None) -> bytes:
 
 
 class Plain:
-    """Strings with a time to live, as simply as can be."""
+    """A minimal reference model of strings with TTLs."""
 
     def __init__(self) -> None:
         self.data: dict[bytes, tuple[bytes, int]] = {}
@@ -185,7 +185,7 @@ class Replicas(RuleBasedStateMachine):
         self.log.members(b"members %d" % len(self.log.entries))
         self.follow()
 
-    # -- what happens to the busy one
+    # -- storage events on the busy replica
 
     @rule()
     def begin_flush(self) -> None:
@@ -268,7 +268,7 @@ class Replicas(RuleBasedStateMachine):
 
 
 class SmallReplicas(Replicas):
-    """The same with bounds so small that everything is evicted, dropped and reclaimed late."""
+    """The same test with tiny limits, to force eviction and delayed reclaiming."""
 
     limits = SMALL
 
@@ -279,7 +279,7 @@ TestSmallReplicas = SmallReplicas.TestCase
 TestSmallReplicas.settings = settings(max_examples=100, stateful_step_count=40)
 
 
-def test_a_rocksdb_replica_is_what_the_log_makes_it_however_its_process_ends(tmp_path: Path) -> None:
+def test_rocksdb_replica_recovers_after_abrupt_exits(tmp_path: Path) -> None:
     program = Path(__file__).with_name("die_with_rocksdb.py")
     durable = 0
     for life in range(6):

@@ -25,7 +25,7 @@ def watch(replica: Replica, *keys: bytes) -> list[tuple[bytes, int, int]]:
     return [(key, *version) for key, version in zip(keys, replica.machine.versions(keys), strict=True)]
 
 
-def test_replies_are_joined_and_a_failing_command_stops_nothing(replica: Replica) -> None:
+def test_exec_continues_after_a_failing_command(replica: Replica) -> None:
     reply = exec_(replica, "SET k text", "INCR k", "NOSUCH", "GET", "GET k")
     assert reply == (
         b"*5\r\n+OK\r\n-ERR value is not an integer or out of range\r\n"
@@ -35,12 +35,12 @@ def test_replies_are_joined_and_a_failing_command_stops_nothing(replica: Replica
     assert exec_(replica) == b"*0\r\n"
 
 
-def test_replies_known_before_are_put_in_their_place(replica: Replica) -> None:
+def test_precomputed_replies_keep_their_position(replica: Replica) -> None:
     command = encode_exec([], [words("INCR n"), b"+PONG\r\n", words("INCR n")])
     assert replica.run(command) == [b"*3\r\n:1\r\n+PONG\r\n:2\r\n"]
 
 
-def test_harmless_commands_of_a_connection_may_be_inside(replica: Replica) -> None:
+def test_stateless_connection_commands_are_allowed_in_exec(replica: Replica) -> None:
     reply = exec_(replica, "PING", "PING x", "ECHO x", "SELECT 0", "SELECT 1", "UNWATCH", "MULTI")
     assert reply == (
         b"*7\r\n+PONG\r\n$1\r\nx\r\n$1\r\nx\r\n+OK\r\n-ERR DB index is out of range\r\n+OK\r\n"
@@ -63,11 +63,11 @@ def test_transactions_do_not_nest(replica: Replica) -> None:
         [b"EXEC", msgspec.msgpack.encode([]), msgspec.msgpack.encode([1])],
     ],
 )
-def test_a_malformed_one_is_an_error(replica: Replica, args: list[bytes]) -> None:
+def test_malformed_transaction_is_rejected(replica: Replica, args: list[bytes]) -> None:
     assert replica.run(args) == [b"-ERR malformed transaction\r\n"]
 
 
-def test_exec_as_clients_send_it_is_an_error_in_the_log(replica: Replica) -> None:
+def test_bare_exec_in_the_log_is_rejected(replica: Replica) -> None:
     assert replica.run([b"EXEC"]) == [b"-ERR wrong number of arguments for 'exec' command\r\n"]
 
 
@@ -100,7 +100,7 @@ def test_a_change_to_a_watched_key_aborts(replica: Replica, change: str) -> None
 
 
 @pytest.mark.parametrize("change", NO_CHANGES)
-def test_what_does_not_change_a_watched_key_does_not_abort(replica: Replica, change: str) -> None:
+def test_command_that_leaves_watched_key_unchanged_does_not_abort(replica: Replica, change: str) -> None:
     replica.run(words("SET k v"), words("SET t v EX 100"))
     watches = watch(replica, b"k", b"t")
     replica.run(words(change))
@@ -111,7 +111,7 @@ def test_what_does_not_change_a_watched_key_does_not_abort(replica: Replica, cha
     "changes",
     [["SET k v"], ["SET k v", "DEL k"], ["SET k v PX 1"], ["SET k v", "FLUSHALL"], ["SET k v EXAT 1"]],
 )
-def test_a_watched_absent_key_that_came_into_being_aborts_even_if_it_is_gone(
+def test_creating_watched_key_aborts_even_if_it_is_removed_again(
     replica: Replica, changes: list[str]
 ) -> None:
     watches = watch(replica, b"k")
@@ -121,7 +121,7 @@ def test_a_watched_absent_key_that_came_into_being_aborts_even_if_it_is_gone(
     assert exec_(replica, "SET done 1", watches=watches) == b"*-1\r\n"
 
 
-def test_a_watched_absent_key_that_stays_away_does_not_abort(replica: Replica) -> None:
+def test_watched_key_that_stays_absent_does_not_abort(replica: Replica) -> None:
     replica.run(words("SET k v"), words("DEL k"))
     watches = watch(replica, b"k")
     replica.run(words("SET other v"), words("DEL k"))
@@ -135,9 +135,9 @@ def test_expiry_of_a_watched_key_aborts(replica: Replica) -> None:
     assert exec_(replica, "SET done 1", watches=watches) == b"*-1\r\n"
 
 
-def test_an_expired_key_not_yet_reclaimed_counts_as_absent_and_as_touched() -> None:
+def test_expired_unreclaimed_key_counts_as_absent_and_modified() -> None:
     replica = Replica(Log())
-    # So many keys expire at once that the watched one is not reclaimed in the first entry after.
+    # Expire so many keys at once that the next entry does not reclaim the watched one.
     replica.run(
         *([b"SET", b"%03d" % number, b"v", b"PX", b"50"] for number in range(200)), words("SET zz v PX 51")
     )
@@ -150,7 +150,7 @@ def test_an_expired_key_not_yet_reclaimed_counts_as_absent_and_as_touched() -> N
     assert exec_(replica, "SET done 1", watches=before[:1]) == b"*-1\r\n"
 
 
-def test_what_watch_remembers_survives_restart_and_snapshot(replica: Replica) -> None:
+def test_watch_versions_survive_restart_and_snapshot(replica: Replica) -> None:
     replica.run(words("SET k v"), *([b"SET", b"%d" % number, b"v"] for number in range(3 * WATCH_BUCKETS)))
     replica.run(*([b"DEL", b"%d" % number] for number in range(3 * WATCH_BUCKETS)))
     watched = [b"k", *(b"%d" % number for number in range(50))]

@@ -1,4 +1,4 @@
-"""Replicas that compare what they say have to say the same, to the byte, whatever each has been through."""
+"""Byzantine replicas compare replies and checkpoints, so these must be byte-identical on all of them."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def copy_of(machine: ByzantineStateMachine) -> ByzantineStateMachine:
 
 
 @pytest.mark.parametrize("seed", [*range(20), 113])
-def test_answers_and_checkpoints_are_alike(seed: int) -> None:
+def test_replies_and_checkpoints_are_identical_despite_flushes_and_snapshots(seed: int) -> None:
     draw = random.Random(seed)
     quiet, busy = (ByzantineStateMachine(1, MemoryEngine(), SMALL, (node, 1), UNWATCHED) for node in (1, 2))
     for index in range(1, 60):

@@ -1,4 +1,4 @@
-"""The cache is bounded, nothing dirty is lost, and flushing happens beside applying."""
+"""The write-back cache is bounded, loses no dirty data, and flushes concurrently with applying."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from comity.store.meta import decode_buckets, decode_meta, encode_buckets, encod
 from comity.store.state_machine import StateMachine
 
 
-def test_the_cache_stays_within_its_bytes() -> None:
+def test_cache_stays_within_size_limit() -> None:
     bound = 100_000
     replica = Replica(Log(), limits=StoreLimits(cache_bytes=bound))
     for number in range(2000):
@@ -33,7 +33,7 @@ def test_the_cache_stays_within_its_bytes() -> None:
     assert 20 < replica.machine.stats()["cached_keys"] < 200
 
 
-def test_cached_bytes_are_those_of_the_cells_cached() -> None:
+def test_cached_bytes_equal_size_of_cached_cells() -> None:
     replica = Replica(Log())
     replica.run(words("SET a 12345"), words("APPEND a 67"), words("SET b v"), words("DEL b"), words("GET c"))
     replica.flush()
@@ -43,7 +43,7 @@ def test_cached_bytes_are_those_of_the_cells_cached() -> None:
     assert context.hot_bytes == expected > 0
 
 
-def test_dirty_bytes_grow_with_what_is_written_and_are_zero_when_all_is_flushed() -> None:
+def test_dirty_bytes_grow_with_writes_and_reset_on_flush() -> None:
     replica = Replica(Log())
     assert replica.machine.dirty_bytes() == 0
     replica.run([b"SET", b"a", b"x" * 1000])
@@ -62,7 +62,7 @@ def test_dirty_bytes_grow_with_what_is_written_and_are_zero_when_all_is_flushed(
     assert replica.machine.dirty_bytes() > 0
 
 
-def test_durable_is_what_was_flushed_when_the_engine_was_synced() -> None:
+def test_durable_index_is_flushed_index_at_last_sync() -> None:
     replica = Replica(Log())
     replica.run(words("SET a 1"))
     replica.flush()
@@ -96,14 +96,14 @@ def test_entries_must_come_in_order() -> None:
             machine.apply(index, 1, b"")
 
 
-def test_a_broken_invariant_inside_a_command_stops_the_replica_instead_of_being_an_answer() -> None:
+def test_broken_invariant_during_command_stops_the_replica() -> None:
     replica = Replica(Log())
     replica.machine._context.hot = None  # type: ignore[assignment]
     with pytest.raises(AttributeError):
         replica.run(words("SET k v"))
 
 
-def test_a_state_of_a_format_that_is_not_known_is_refused() -> None:
+def test_unknown_or_unreadable_state_format_is_rejected() -> None:
     engine = MemoryEngine()
     engine.write([(layout.meta_key(1), b"junk")])
     with pytest.raises(StateError, match="of a shard cannot be read"):
@@ -128,8 +128,8 @@ def test_buckets_are_written_big_endian() -> None:
 
 
 @pytest.mark.parametrize("kind", ["memory", "rocksdb"])
-def test_applying_and_reading_go_on_while_another_thread_flushes(kind: str, tmp_path: Path) -> None:
-    """Many switches between the threads, a tiny cache: every read must still be right."""
+def test_reads_stay_correct_while_another_thread_flushes(kind: str, tmp_path: Path) -> None:
+    """Frequent thread switches and a tiny cache make races likely."""
     engine = MemoryEngine() if kind == "memory" else RocksEngine(str(tmp_path))
     replica = Replica(Log(), engine, StoreLimits(cache_bytes=20_000))
     failures: list[BaseException] = []

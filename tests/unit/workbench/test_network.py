@@ -1,4 +1,4 @@
-"""Delays, losses, partitions, topologies and services do what their options say."""
+"""The workbench's simulated network: delays, losses, partitions, topologies and built-in services."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from comity.workbench.topologies import TOPOLOGIES, neighbours
 
 
 @pytest.mark.parametrize("distribution", DISTRIBUTIONS)
-def test_delays_and_losses_have_their_means_and_spare_clients(distribution: str) -> None:
+def test_delay_and_loss_match_settings_and_do_not_affect_clients(distribution: str) -> None:
     network = Network(Settings(latency_ms=10, distribution=distribution), ["c1"])
     network.loss = 0.25
     lines = [encode_line("n0", "n1", {"number": number}) for number in range(2000)]
@@ -34,7 +34,7 @@ def test_delays_and_losses_have_their_means_and_spare_clients(distribution: str)
 
 
 @pytest.mark.parametrize("one_way", [False, True])
-def test_a_partition_holds_whatever_a_node_writes_as_src(one_way: bool) -> None:
+def test_partition_ignores_src_field_of_message(one_way: bool) -> None:
     network = Network(Settings(), ["c1"])
     network.cut = cut_links(Fault("partition", 0, 1, ("n0",), ("n1",), one_way), Settings().names)
     for sender, receiver in (("n0", "n1"), ("n1", "n0"), ("n0", "n2")):
@@ -43,7 +43,7 @@ def test_a_partition_holds_whatever_a_node_writes_as_src(one_way: bool) -> None:
     assert [bool(inbox) for inbox in network.inboxes.values()] == [one_way, False, True]
 
 
-def test_every_kind_of_fault_happens_to_a_minority_and_ends_while_clients_ask() -> None:
+def test_every_fault_kind_hits_a_minority_and_ends_before_the_workload() -> None:
     plans = {tuple(plan(Settings(nodes=5, seconds=1, faults=tuple(FAULTS), seed=seed))) for seed in range(20)}
     assert len(plans) == 20
     for faults in plans:
@@ -51,7 +51,7 @@ def test_every_kind_of_fault_happens_to_a_minority_and_ends_while_clients_ask() 
         assert all(len(fault.nodes) <= 2 and fault.end_seconds < 0.96 for fault in faults)
 
 
-def test_topologies_have_their_links_and_degrees() -> None:
+def test_topologies_have_expected_link_counts_and_degrees() -> None:
     degrees = {
         name: list(map(len, neighbours(name, Settings(nodes=25).names).values())) for name in TOPOLOGIES
     }
@@ -60,7 +60,7 @@ def test_topologies_have_their_links_and_degrees() -> None:
 
 
 @pytest.mark.parametrize("name", ["lin-kv", "seq-kv", "lww-kv"])
-def test_a_store_creates_compares_and_refuses_as_the_protocol_says(name: str) -> None:
+def test_kv_service_cas_returns_protocol_error_codes(name: str) -> None:
     service = SERVICES[name](SeededRng(0, name))
     cas = {"type": "cas", "key": [1], "from": {"a": 1, "b": 2}, "to": {"b": 2, "a": 1}}
     bodies: list[Any] = [
@@ -78,7 +78,7 @@ def test_a_store_creates_compares_and_refuses_as_the_protocol_says(name: str) ->
     assert codes == [20, None, None, 22, 12, 10]
 
 
-def test_timestamps_grow_whoever_asks() -> None:
+def test_timestamps_increase_across_nodes() -> None:
     service = SERVICES["lin-tso"](SeededRng(0, ""))
     assert [service.answer(0, node, {"type": "ts"})["ts"] for node in ("n0", "n1", "n0")] == [0, 1, 2]
 
@@ -94,6 +94,6 @@ def test_timestamps_grow_whoever_asks() -> None:
         ({"schedule": (Fault("kill", 1, 2, ("n0",)),) * 2}, "must start after"),
     ],
 )
-def test_wrong_settings_are_refused(options: dict[str, Any], words: str) -> None:
+def test_invalid_settings_are_rejected(options: dict[str, Any], words: str) -> None:
     with pytest.raises(Unusable, match=words):
         Settings(**options)

@@ -1,4 +1,4 @@
-"""Every workload passes a right store and fails a wrong one; checkers name what is wrong."""
+"""Each workload accepts a correct store and rejects a faulty one, and its checker names the anomaly."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from comity.workbench.services import SERVICES
 
 
 class Store:
-    """Answers every workload rightly, as long as all nodes share it."""
+    """A store that serves every workload correctly, provided that all nodes share one instance."""
 
     def __init__(self, workload: str, service: str = "lin-kv") -> None:
         self.workload = workload
@@ -63,7 +63,7 @@ class Store:
 
 
 def played(workload: str, answer: Callable[[str, Body], Body | None], **options: Any) -> Result:
-    """A whole run without processes."""
+    """Run a workload in-process, with `answer` standing in for the node programs."""
     options.setdefault("seconds", 2)
     settings = Settings(**options)
     bench = Harness(settings, WORKLOADS[workload](settings))
@@ -83,7 +83,7 @@ def played(workload: str, answer: Callable[[str, Body], Body | None], **options:
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)
-def test_a_right_store_passes_though_requests_and_answers_are_lost(workload: str) -> None:
+def test_correct_store_passes_despite_lost_requests_and_replies(workload: str) -> None:
     store, stream = Store(workload), SeededRng(0, "losses")
 
     def answer(node: str, body: Body) -> Body | None:
@@ -98,7 +98,7 @@ def test_a_right_store_passes_though_requests_and_answers_are_lost(workload: str
 
 
 @pytest.mark.parametrize("workload", sorted(WORKLOADS.keys() - {"echo"}))
-def test_nodes_that_share_nothing_fail_with_a_picture(workload: str, tmp_path: Path) -> None:
+def test_unreplicated_nodes_fail_with_a_diagram(workload: str, tmp_path: Path) -> None:
     stores = {node: Store(workload) for node in Settings().names}
     result = played(workload, lambda node, body: stores[node].answer(node, body))
     assert (result.status, result.exit_status) == ("violation", 1)
@@ -107,7 +107,7 @@ def test_nodes_that_share_nothing_fail_with_a_picture(workload: str, tmp_path: P
     assert (tmp_path / "why.svg").exists()
 
 
-def test_a_wrong_echo_fails_and_cannot_write_markup_into_the_report(tmp_path: Path) -> None:
+def test_wrong_echo_fails_and_is_escaped_in_report(tmp_path: Path) -> None:
     result = played("echo", lambda *_: {"echo": "<script>"})
     report.write(result, tmp_path)
     page = (tmp_path / "report.html").read_text()
@@ -115,7 +115,7 @@ def test_a_wrong_echo_fails_and_cannot_write_markup_into_the_report(tmp_path: Pa
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)
-def test_a_program_that_is_silent_or_answers_without_results_does_not_pass(workload: str) -> None:
+def test_silent_program_or_empty_replies_do_not_pass(workload: str) -> None:
     assert played(workload, lambda *_: None).status == "untested"
     assert " is missing" in played(workload, lambda *_: {}).explanation
 
@@ -130,13 +130,13 @@ def test_a_program_that_is_silent_or_answers_without_results_does_not_pass(workl
         ("txn-list-append", {"txn": []}, "must repeat the steps"),
     ],
 )
-def test_a_malformed_answer_is_shown_with_its_request(workload: str, fields: Body, words: str) -> None:
+def test_malformed_reply_is_shown_with_its_request(workload: str, fields: Body, words: str) -> None:
     explanation = played(workload, lambda *_: fields).explanation
     assert words in explanation
     assert "The request was" in explanation
 
 
-def test_a_node_cannot_hide_from_the_final_reads_or_from_availability() -> None:
+def test_unresponsive_node_gives_unknown_or_availability_violation() -> None:
     def run(**options: Any) -> str:
         store = Store("g-set")
         return played("g-set", lambda n, body: None if n == "n1" else store.answer(n, body), **options).status
@@ -144,7 +144,7 @@ def test_a_node_cannot_hide_from_the_final_reads_or_from_availability() -> None:
     assert (run(), run(availability=1)) == ("unknown", "violation")
 
 
-def test_clients_stop_where_the_history_is_full_and_the_journal_keeps_its_bound() -> None:
+def test_history_limit_stops_clients_and_message_log_is_bounded() -> None:
     result = played("g-set", Store("g-set").answer, bounds=Bounds(history_bytes=9000, journal_bytes=3000))
     assert (result.status, "stopped early" in result.explanation) == ("untested", True)
     assert len(result.messages) < 15 < len(result.history) < 30
@@ -159,12 +159,15 @@ def test_clients_stop_where_the_history_is_full_and_the_journal_keeps_its_bound(
         ("lww-kv", "sequential", "violation"),
     ],
 )
-def test_services_are_as_weak_as_their_names_and_no_weaker(service: str, model: str, status: str) -> None:
+def test_services_provide_exactly_their_named_consistency(service: str, model: str, status: str) -> None:
     assert played("lin-kv", Store("lin-kv", service).answer, model=model, clients=3).status == status
 
 
 def anomalies(workload: str, story: str) -> list[str]:
-    """Of operations one after the other, each `f argument result`; the result ? is unknown, and ! refused."""
+    """Return the anomalies in a sequential history of `f argument result` steps.
+
+    A result of ? means an unknown outcome, and ! a failure.
+    """
     events, process = [], 0
     for step in story.split("; "):
         if step == "final":
@@ -211,17 +214,17 @@ def anomalies(workload: str, story: str) -> list[str]:
         ("kafka", "commit_offsets 2 -; list_committed_offsets - 4", "commit-ahead"),
     ],
 )
-def test_a_checker_finds_exactly_what_is_wrong(workload: str, story: str, found: str) -> None:
+def test_checker_reports_exactly_the_expected_anomaly(workload: str, story: str, found: str) -> None:
     assert anomalies(workload, story) == found.split()
 
 
-def test_a_counter_may_have_any_choice_of_the_unknown_additions_and_nothing_between() -> None:
+def test_counter_may_include_any_subset_of_unknown_adds() -> None:
     story = "add 1 -; add -5 ?; add 3 ?; add 3 ?; add -1 ?; final; read - "
     passing = {total for total in range(-10, 12) if not anomalies("pn-counter", f"{story}{total}")}
     assert passing == {1 + sum(some) for count in range(5) for some in combinations((-5, 3, 3, -1), count)}
 
 
-def test_what_a_program_has_said_cannot_command_a_terminal_and_heads_the_picture(tmp_path: Path) -> None:
+def test_control_characters_are_sanitized_and_explanation_appears_in_diagram(tmp_path: Path) -> None:
     result = played("unique-ids", lambda node, body: {"id": "\x9b2J"})
     assert "\ufffd2J" in result.explanation
     report.write(result, tmp_path)
