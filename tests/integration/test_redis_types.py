@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from tests.support.reference_server import Ours, Redis, parsed, running
-from tests.support.type_commands import GRAMMAR, OTHERS, made, templates
+from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
 
 @pytest.fixture(scope="module")
@@ -89,7 +89,7 @@ def test_a_dump_of_redis_is_read_here_and_one_of_here_by_redis(port: int, kind: 
     restored = 0
     for _ in range(25):
         theirs.run([[b"FLUSHALL"]])
-        theirs.run([made(chooser, chooser.choice(templates(kind))) for _ in range(60)])
+        theirs.run([fill_template(chooser, chooser.choice(templates(kind))) for _ in range(60)])
         for key in parsed(theirs.run([[b"KEYS", b"*"]])[0]):
             for source, target, name in ((theirs, ours, key), (ours, theirs, b"back")):
                 dump = bulk_of(source.run([[b"DUMP", key]])[0])
@@ -128,7 +128,8 @@ def compare(port: int, kind: str, protocol: int, entries: int, batches: int, see
     theirs.run([[b"FLUSHALL"]])
     for _ in range(batches):
         commands = [
-            made(chooser, chooser.choice(others if chooser.random() < 0.03 else usual)) for _ in range(25)
+            fill_template(chooser, chooser.choice(others if chooser.random() < 0.03 else usual))
+            for _ in range(25)
         ]
         for args, left, right in zip(commands, theirs.run(commands), ours.run(commands), strict=True):
             if LESS_THAN_NOTHING in left:

@@ -132,7 +132,7 @@ def templates(kind: str) -> list[str]:
     return found
 
 
-def made(chooser: random.Random, template: str) -> list[bytes]:
+def fill_template(chooser: random.Random, template: str) -> list[bytes]:
     """Return a command with each placeholder in `template` replaced by a random value."""
     return [
         chooser.choice(CHOICES[word]) if word in CHOICES else word.encode() for word in template.split(" ")

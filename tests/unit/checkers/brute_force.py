@@ -17,7 +17,7 @@ Specification = Callable[[Any, str, Any], tuple[Any, Any]]
 ERROR = freeze({"error": "ERR value is not an integer or out of range"})
 
 
-class Impossible(Exception):
+class CommandFailed(Exception):
     """Raised by a specification when the object returns an error and its state does not change."""
 
 
@@ -30,31 +30,34 @@ def is_linearizable(history: History, initial: Any, specification: Specification
 
 
 def _has_order(
-    state: Any, left: list[Operation], specification: Specification, failed: set[tuple[Any, frozenset[int]]]
+    state: Any,
+    remaining: list[Operation],
+    specification: Specification,
+    failed: set[tuple[Any, frozenset[int]]],
 ) -> bool:
     """Return True if the operations in `left` can be linearized, starting from `state`.
 
     The order must include every successful operation and may include any of unknown outcome. `failed` caches
     the (state, remaining operations) pairs already tried.
     """
-    tried = (state, frozenset(operation.index for operation in left))
+    tried = (state, frozenset(operation.index for operation in remaining))
     if tried in failed:
         return False
-    happened = [o for o in left if o.outcome is Outcome.OK]
+    happened = [o for o in remaining if o.outcome is Outcome.OK]
     if not happened:
         return True
-    for operation in left:
+    for operation in remaining:
         if operation.outcome is Outcome.FAIL:
             continue
         if any(other.completed < operation.invoked for other in happened):  # type: ignore[operator]
             continue
         try:
             after, result = specification(state, operation.f, operation.value)
-        except Impossible:
+        except CommandFailed:
             after, result = state, ERROR
         if operation.outcome is Outcome.OK and result != expected_result(operation):
             continue
-        if _has_order(after, [other for other in left if other is not operation], specification, failed):
+        if _has_order(after, [other for other in remaining if other is not operation], specification, failed):
             return True
     failed.add(tried)
     return False
@@ -105,7 +108,7 @@ def key_value(state: Any, f: str, value: Any) -> tuple[Any, Any]:
         for name, *arguments in value:
             try:
                 state, reply = redis_command(state, name, arguments)
-            except Impossible:
+            except CommandFailed:
                 reply = ERROR
             replies.append(reply)
         return state, tuple(replies)
@@ -120,10 +123,10 @@ def redis_command(state: Any, name: str, arguments: list[Any]) -> tuple[Any, Any
         return state, state
     if name == "SET":
         value, options = str(arguments[0]), arguments[1:]
-        does = not (("NX" in options and exists) or ("XX" in options and not exists))
+        applies = not (("NX" in options and exists) or ("XX" in options and not exists))
         if "GET" in options:
-            return (value if does else state), state
-        return (value, "OK") if does else (state, None)
+            return (value if applies else state), state
+        return (value, "OK") if applies else (state, None)
     if name == "SETNX":
         return (state, 0) if exists else (str(arguments[0]), 1)
     if name == "GETSET":
@@ -143,8 +146,8 @@ def redis_command(state: Any, name: str, arguments: list[Any]) -> tuple[Any, Any
     try:
         number = int(state) if exists else 0
     except ValueError:
-        raise Impossible from None
+        raise CommandFailed from None
     if exists and str(number) != state:
-        raise Impossible  # Redis rejects non-canonical integers such as 07.
+        raise CommandFailed  # Redis rejects non-canonical integers such as 07.
     number += amount if name.startswith("INCR") else -amount
     return str(number), number

@@ -16,7 +16,7 @@ BLOCKED = object()
 class Object(Protocol):
     """A sequential object that also generates random operations on itself."""
 
-    def draw(self, rng: random.Random, process: int) -> tuple[str, Any]: ...
+    def generate(self, rng: random.Random, process: int) -> tuple[str, Any]: ...
 
     def take_effect(self, process: int, f: str, value: Any) -> Any: ...
 
@@ -27,51 +27,51 @@ class FirstInFirstOut:
     puts, takes = "enqueue", "dequeue"
 
     def __init__(self, puts_share: float = 0.5) -> None:
-        self.held: deque[int] = deque()
-        self.fresh = 0
+        self.items: deque[int] = deque()
+        self.next_id = 0
         self.puts_share = puts_share
 
-    def draw(self, rng: random.Random, process: int) -> tuple[str, Any]:
+    def generate(self, rng: random.Random, process: int) -> tuple[str, Any]:
         if rng.random() < self.puts_share:
-            self.fresh += 1
-            return self.puts, self.fresh
+            self.next_id += 1
+            return self.puts, self.next_id
         return self.takes, None
 
     def take_effect(self, process: int, f: str, value: Any) -> Any:
         if f == self.puts:
-            self.held.append(value)
+            self.items.append(value)
             return value
-        return self.take() if self.held else None
+        return self.remove_next() if self.items else None
 
-    def take(self) -> int:
-        return self.held.popleft()
+    def remove_next(self) -> int:
+        return self.items.popleft()
 
 
 class LastInFirstOut(FirstInFirstOut):
     puts, takes = "push", "pop"
 
-    def take(self) -> int:
-        return self.held.pop()
+    def remove_next(self) -> int:
+        return self.items.pop()
 
 
 class WholeSet:
     """A set that supports adding distinct numbers and reading all elements."""
 
     def __init__(self, reads_share: float = 0.2) -> None:
-        self.held: list[int] = []
-        self.fresh = 0
+        self.items: list[int] = []
+        self.next_id = 0
         self.reads_share = reads_share
 
-    def draw(self, rng: random.Random, process: int) -> tuple[str, Any]:
+    def generate(self, rng: random.Random, process: int) -> tuple[str, Any]:
         if rng.random() < self.reads_share:
             return "read", None
-        self.fresh += 1
-        return "add", self.fresh
+        self.next_id += 1
+        return "add", self.next_id
 
     def take_effect(self, process: int, f: str, value: Any) -> Any:
         if f == "read":
-            return tuple(self.held)
-        self.held.append(value)
+            return tuple(self.items)
+        self.items.append(value)
         return value
 
 
@@ -79,20 +79,20 @@ class ElementSet:
     """A set with add, remove and contains on a few elements, and no read of the whole set."""
 
     def __init__(self, elements: int = 200) -> None:
-        self.held: set[int] = set()
+        self.items: set[int] = set()
         self.elements = elements
 
-    def draw(self, rng: random.Random, process: int) -> tuple[str, Any]:
+    def generate(self, rng: random.Random, process: int) -> tuple[str, Any]:
         return rng.choice(["add", "remove", "contains"]), rng.randrange(self.elements)
 
     def take_effect(self, process: int, f: str, value: Any) -> Any:
-        there = value in self.held
+        present = value in self.items
         if f == "add":
-            self.held.add(value)
-            return not there
+            self.items.add(value)
+            return not present
         if f == "remove":
-            self.held.discard(value)
-        return there
+            self.items.discard(value)
+        return present
 
 
 class Lock:
@@ -102,13 +102,13 @@ class Lock:
         self.holder: int | None = None
         self.token = 0
         self.tokens = tokens
-        self.has: set[int] = set()
+        self.owners: set[int] = set()
 
-    def draw(self, rng: random.Random, process: int) -> tuple[str, Any]:
-        if process in self.has:
-            self.has.discard(process)
+    def generate(self, rng: random.Random, process: int) -> tuple[str, Any]:
+        if process in self.owners:
+            self.owners.discard(process)
             return "release", None
-        self.has.add(process)
+        self.owners.add(process)
         return "acquire", None
 
     def take_effect(self, process: int, f: str, value: Any) -> Any:
@@ -138,7 +138,7 @@ OBJECTS: dict[str, tuple[str, Callable[[], Object]]] = {
 
 
 def concurrent_events(
-    made: Object, seed: str, operations: int, processes: int = 10, unknown: float = 0.0
+    target: Object, seed: str, operations: int, processes: int = 10, unknown: float = 0.0
 ) -> list[Event]:
     """Return the events of `processes` clients that nearly always have an operation in flight.
 
@@ -148,7 +148,7 @@ def concurrent_events(
     rng = random.Random(seed)
     events: list[Event] = []
     free = list(range(processes))
-    fresh = processes
+    next_id = processes
     begun = blocked = 0
     waiting: dict[int, tuple[str, Any]] = {}
     done: dict[int, tuple[str, Any, Any]] = {}
@@ -156,7 +156,7 @@ def concurrent_events(
         roll = rng.random()
         if free and begun < operations and roll < 0.6:
             process = free.pop(rng.randrange(len(free)))
-            f, value = made.draw(rng, process)
+            f, value = target.generate(rng, process)
             events.append(Event(process, EventType.INVOKE, f, None, value))
             waiting[process] = f, value
             begun += 1
@@ -166,10 +166,10 @@ def concurrent_events(
             if unknown and rng.random() < unknown / 2:
                 del waiting[process]
                 events.append(Event(process, EventType.INFO, f, None, value))
-                free.append(fresh)
-                fresh += 1
+                free.append(next_id)
+                next_id += 1
                 continue
-            result = made.take_effect(process, f, value)
+            result = target.take_effect(process, f, value)
             if result is not BLOCKED:
                 del waiting[process]
                 done[process] = f, value, result
@@ -182,8 +182,8 @@ def concurrent_events(
             f, value, result = done.pop(process)
             if unknown and rng.random() < unknown / 2:
                 events.append(Event(process, EventType.INFO, f, None, value))
-                free.append(fresh)
-                fresh += 1
+                free.append(next_id)
+                next_id += 1
                 continue
             events.append(Event(process, EventType.OK, f, None, result))
             free.append(process)

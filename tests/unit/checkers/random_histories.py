@@ -7,19 +7,19 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from tests.unit.checkers.brute_force import ERROR, Impossible, Specification
+from tests.unit.checkers.brute_force import ERROR, CommandFailed, Specification
 
 from comity.checkers import Event, EventType, History
 
 
 @dataclass
-class _Open:
+class _InFlight:
     """An operation in flight, with its planned outcome and, once it has taken effect, its result."""
 
     key: int
     f: str
     value: Any
-    fate: str
+    outcome: str
     done: bool = False
     result: Any = None
 
@@ -40,7 +40,7 @@ def random_history(
     operations: int,
     processes: int,
     keys: int = 1,
-    trouble: float = 0.5,
+    corruption: float = 0.5,
     unknown: float | None = None,
 ) -> History:
     """Return a random interleaving of operations by several processes.
@@ -52,12 +52,12 @@ def random_history(
     an operation's outcome is unknown; None picks it at random per history.
     """
     states: dict[int, Any] = dict.fromkeys(range(keys), initial)
-    wrong = 0.25 if random_.random() < trouble else 0.0
+    corrupt_probability = 0.25 if random_.random() < corruption else 0.0
     if unknown is None:
         unknown = random_.choice([0.0, 0.15, 0.4])
     events: list[Event] = []
-    open_: dict[int, _Open] = {}
-    lingering: list[_Open] = []
+    open_: dict[int, _InFlight] = {}
+    lingering: list[_InFlight] = []
     free = list(range(processes))
     fresh = processes
     begun = 0
@@ -67,41 +67,49 @@ def random_history(
         if begun < operations and free and (not open_ or random_.random() < 0.5):
             process = free.pop(random_.randrange(len(free)))
             f, value = draw(random_)
-            fate = "info" if random_.random() < unknown else "fail" if random_.random() < 0.05 else "ok"
-            open_[process] = _Open(random_.randrange(keys), f, value, fate)
+            outcome = "info" if random_.random() < unknown else "fail" if random_.random() < 0.05 else "ok"
+            open_[process] = _InFlight(random_.randrange(keys), f, value, outcome)
             events.append(Event(process, EventType.INVOKE, f, open_[process].key, value))
             begun += 1
             continue
         process = random_.choice(list(open_))
-        doing = open_[process]
-        if doing.fate == "info":
+        operation = open_[process]
+        if operation.outcome == "info":
             if random_.random() < 0.5:
-                lingering.append(doing)
+                lingering.append(operation)
             if random_.random() < 0.5:
-                events.append(Event(process, EventType.INFO, doing.f, doing.key, doing.value))
+                events.append(Event(process, EventType.INFO, operation.f, operation.key, operation.value))
             # The process crashed; its client continues under a new process ID.
             free.append(fresh)
             fresh += 1
-        elif doing.fate == "fail":
-            events.append(Event(process, EventType.FAIL, doing.f, doing.key, doing.value))
+        elif operation.outcome == "fail":
+            events.append(Event(process, EventType.FAIL, operation.f, operation.key, operation.value))
             free.append(process)
-        elif not doing.done:
-            _take_effect(states, doing, specification)
+        elif not operation.done:
+            _take_effect(states, operation, specification)
             continue
         else:
-            result = corrupt(random_, doing.f, doing.result) if random_.random() < wrong else doing.result
-            shown = doing.value if doing.f in {"write", "put", "append", "delete", "cas"} else result
-            events.append(Event(process, EventType.OK, doing.f, doing.key, shown))
+            result = (
+                corrupt(random_, operation.f, operation.result)
+                if random_.random() < corrupt_probability
+                else operation.result
+            )
+            reported = (
+                operation.value if operation.f in {"write", "put", "append", "delete", "cas"} else result
+            )
+            events.append(Event(process, EventType.OK, operation.f, operation.key, reported))
             free.append(process)
         del open_[process]
     return History.of(events)
 
 
-def _take_effect(states: dict[int, Any], doing: _Open, specification: Specification) -> None:
+def _take_effect(states: dict[int, Any], operation: _InFlight, specification: Specification) -> None:
     try:
-        states[doing.key], doing.result = specification(states[doing.key], doing.f, doing.value)
-    except Impossible:
-        doing.result = ERROR
-    if doing.f == "cas" and doing.result is False:
-        doing.fate = "fail"
-    doing.done = True
+        states[operation.key], operation.result = specification(
+            states[operation.key], operation.f, operation.value
+        )
+    except CommandFailed:
+        operation.result = ERROR
+    if operation.f == "cas" and operation.result is False:
+        operation.outcome = "fail"
+    operation.done = True

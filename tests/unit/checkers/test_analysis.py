@@ -47,7 +47,7 @@ STALE = history(
     "2 invoke read x -",
     "2 ok read x 1",
 )
-SOUND = history("0 invoke write x 1", "0 ok write x 1", "1 invoke read x -", "1 ok read x 1")
+VALID_HISTORY = history("0 invoke write x 1", "0 ok write x 1", "1 invoke read x -", "1 ok read x 1")
 
 
 def saved(tmp_path: Path, chosen: History, name: str = "h.jsonl") -> Path:
@@ -71,7 +71,7 @@ def test_stale_read_is_sequential_but_not_linearizable() -> None:
 
 
 def test_linearizable_history_satisfies_all_weaker_models() -> None:
-    analysis = analyse(SOUND, "register")
+    analysis = analyse(VALID_HISTORY, "register")
     assert set(analysis.models.values()) == {Status.VALID}
     assert analysis.strongest == ["linearizable"]
     assert analysis.exit_status == 0
@@ -100,7 +100,7 @@ def test_parallel_check_finds_the_one_violating_key() -> None:
 
 
 def test_cli_prints_one_json_line_per_file_and_exits_with_worst_status(tmp_path: Path) -> None:
-    stale, sound = saved(tmp_path, STALE, "stale.jsonl"), saved(tmp_path, SOUND, "sound.jsonl")
+    stale, sound = saved(tmp_path, STALE, "stale.jsonl"), saved(tmp_path, VALID_HISTORY, "sound.jsonl")
     broken = tmp_path / "broken.jsonl"
     broken.write_text('{"process": 1}')
     code, output = run(stale, sound, "--json")

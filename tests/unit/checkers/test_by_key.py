@@ -33,16 +33,16 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "history.jsonl"
 
 
-def split(file: Path, data_type: str = "register", limits: Limits = LIMITS) -> Analysis:
+def check_by_key(file: Path, data_type: str = "register", limits: Limits = LIMITS) -> Analysis:
     with inputs.stream_history(file) as (reading, batches):
         return ByKey(data_type, reading.semantics, None, limits).run(batches)
 
 
-def alike(file: Path, data_type: str = "register", limits: Limits = LIMITS) -> Analysis:
+def assert_matches_in_memory(file: Path, data_type: str = "register", limits: Limits = LIMITS) -> Analysis:
     whole = analyse(open_history(file).history, data_type, models=["linearizable"], limits=limits)
-    found = split(file, data_type, limits)
-    apart = {"staleness": None, "statistics": None}
-    assert found.to_json() | apart == whole.to_json() | apart
+    found = check_by_key(file, data_type, limits)
+    ignored = {"staleness": None, "statistics": None}
+    assert found.to_json() | ignored == whole.to_json() | ignored
     assert found.verdicts == whole.verdicts
     assert whole.statistics.items() <= found.statistics.items()
     return found
@@ -58,9 +58,9 @@ def write(file: Path, operations: Iterable[tuple[str, Any, Any]]) -> None:
     file.write_text("\n".join(map(json.dumps, events)))
 
 
-def check(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[object, str]:
+def check(capsys: pytest.CaptureFixture[str], *args: object) -> tuple[object, str]:
     with pytest.raises(SystemExit) as ended:
-        main(["check", *map(str, words)])
+        main(["check", *map(str, args)])
     return ended.value.code, "".join(capsys.readouterr())
 
 
@@ -75,13 +75,13 @@ def check(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[object, s
 def test_random_histories_match_in_memory_check(
     file: Path, data_type: str, specification: Any, draw: Any
 ) -> None:
-    def corrupt(rng: random.Random, *told: Any) -> Any:
-        return told[-1] if isinstance(told[-1], tuple) else rng.choice([None, 1, "a"])
+    def corrupt(rng: random.Random, *arguments: Any) -> Any:
+        return arguments[-1] if isinstance(arguments[-1], tuple) else rng.choice([None, 1, "a"])
 
     seen = set()
     for seed in range(60):
         write_history(random_history(random.Random(seed), specification, None, draw, corrupt, 60, 5, 6), file)
-        seen.add(alike(file, data_type).status)
+        seen.add(assert_matches_in_memory(file, data_type).status)
     assert seen == {Status.VALID, Status.VIOLATION}
 
 
@@ -89,7 +89,7 @@ def test_random_histories_match_in_memory_check(
 def test_collection_histories_match_in_memory_check(file: Path, name: str) -> None:
     data_type, history = concurrent_history(name, "by key", 30, 3, 0.1)
     write_history(history, file)
-    alike(file, data_type)
+    assert_matches_in_memory(file, data_type)
 
 
 def test_hard_keys_get_a_larger_state_budget_each_round(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,33 +99,36 @@ def test_hard_keys_get_a_larger_state_budget_each_round(file: Path, monkeypatch:
         random_history(random.Random(1), register, None, draw_cas_register, nothing, 400, 20, 4, 0, 0.05),
         file,
     )
-    assert alike(file, "cas-register", Limits(clock_ns=lambda: 0, states=2)).status is Status.UNKNOWN
-    assert alike(file, "cas-register").status is Status.VALID
+    assert (
+        assert_matches_in_memory(file, "cas-register", Limits(clock_ns=lambda: 0, states=2)).status
+        is Status.UNKNOWN
+    )
+    assert assert_matches_in_memory(file, "cas-register").status is Status.VALID
 
 
 def test_equal_keys_are_grouped_and_hash_collisions_are_separated(file: Path) -> None:
     write(file, [("write", 1, 5), ("read", 1.0, 5), *(("write", k, n) for n in range(50) for k in (-1, -2))])
-    found = alike(file, limits=Limits(clock_ns=lambda: 0, memory_bytes=120_000))
+    found = assert_matches_in_memory(file, limits=Limits(clock_ns=lambda: 0, memory_bytes=120_000))
     assert (found.status, found.keys) == (Status.VALID, 3)
 
 
 def test_keys_embedded_in_values_are_extracted(file: Path) -> None:
     write(file, [(f, None, [key, key]) for key in range(20) for f in ("write", "read")])
-    assert alike(file).keys == 20
+    assert assert_matches_in_memory(file).keys == 20
 
 
 def test_empty_history_is_untested(file: Path) -> None:
     file.touch()
-    assert alike(file).status is Status.UNTESTED
+    assert assert_matches_in_memory(file).status is Status.UNTESTED
 
 
 def test_report_lists_first_violating_keys_and_counts_all(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(file, [("read", f"k{key}", 1) for key in range(50)])
-    every = alike(file).verdicts
+    every = assert_matches_in_memory(file).verdicts
     monkeypatch.setattr(parts, "MAX_LISTED_KEYS", 5)
-    found = split(file)
+    found = check_by_key(file)
     assert (found.verdicts, found.statistics["violated_keys"]) == (every[:5], 50)
 
 
@@ -134,11 +137,11 @@ def test_oversized_key_is_unknown_and_does_not_hide_other_violations(
 ) -> None:
     large = [("write", "large", number) for number in range(1_500)]
     write(file, large)
-    code, said = check(capsys, file, "--memory", 1)
+    code, output = check(capsys, file, "--memory", 1)
     assert code == 3
-    assert "splitting it by key" in said
-    assert "key 'large' alone has 1,500 operations" in said
-    advised = said.partition("pass --memory ")[2].partition(".")[0]
+    assert "splitting it by key" in output
+    assert "key 'large' alone has 1,500 operations" in output
+    advised = output.partition("pass --memory ")[2].partition(".")[0]
     assert check(capsys, file, "--by-key", "--memory", advised)[0] == 0
     assert check(capsys, file, "--whole", "--memory", 1)[0] == 0
     write(file, [*large, ("read", "small", 1)])
@@ -149,7 +152,7 @@ TWO_KEYS = [("txn", None, [["w", "a", 1], ["w", "b", 1]])]
 
 
 @pytest.mark.parametrize(
-    ("operations", "words", "says"),
+    ("operations", "args", "message"),
     [
         (TWO_KEYS, "", "its operations span keys"),
         (TWO_KEYS, "--type multi-register", "its operations span keys"),
@@ -163,12 +166,12 @@ TWO_KEYS = [("txn", None, [["w", "a", 1], ["w", "b", 1]])]
     ],
 )
 def test_unsupported_histories_and_options_are_rejected(
-    file: Path, capsys: pytest.CaptureFixture[str], operations: Any, words: str, says: str
+    file: Path, capsys: pytest.CaptureFixture[str], operations: Any, args: str, message: str
 ) -> None:
     write(file, operations)
-    code, said = check(capsys, file, "--by-key", *words.split())
+    code, output = check(capsys, file, "--by-key", *args.split())
     assert code == 2
-    assert says in said
+    assert message in output
 
 
 def test_full_disk_error_suggests_tmpdir(
@@ -176,9 +179,9 @@ def test_full_disk_error_suggests_tmpdir(
 ) -> None:
     write(file, [("write", "a", 1)])
     monkeypatch.setattr("tempfile.TemporaryFile", lambda buffering: Path("/dev/full").open("r+b", buffering))  # noqa: SIM115
-    code, said = check(capsys, file, "--by-key")
+    code, output = check(capsys, file, "--by-key")
     assert code == 2
-    assert "set TMPDIR" in said
+    assert "set TMPDIR" in output
 
 
 def test_peak_memory_is_far_below_loading_the_whole_history(
@@ -188,10 +191,10 @@ def test_peak_memory_is_far_below_loading_the_whole_history(
     monkeypatch.setattr(inputs, "BATCH_BYTES", 20_000)
     file.write_text("\n".join(map(json.dumps, histories.registers(random.Random(1), 8_000))))
     peaks = []
-    for way in (split, open_history):
+    for mode in (check_by_key, open_history):
         tracemalloc.start()
         try:
-            way(file)
+            mode(file)
             peaks.append(tracemalloc.get_traced_memory()[1])
         finally:
             tracemalloc.stop()
@@ -204,4 +207,4 @@ def test_value_nesting_limit_is_enforced(
 ) -> None:
     write(file, [("write", "a", "deep"), ("read", "a", 2)])
     file.write_text(file.read_text().replace('"deep"', '{"a":' * depth + "1" + "}" * depth))
-    assert [check(capsys, file, way)[0] for way in ("--by-key", "--whole")] == [code, code]
+    assert [check(capsys, file, mode)[0] for mode in ("--by-key", "--whole")] == [code, code]

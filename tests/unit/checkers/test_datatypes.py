@@ -69,12 +69,12 @@ def numbers(state: tuple[Any, ...], o: Operation) -> tuple[Any, Any]:
 
 
 def registers(state: dict[str, Any], o: Operation) -> tuple[Any, Any]:
-    after, told = dict(state), []
+    after, observed = dict(state), []
     for f, key, value in o.value:
         if f == "write":
             after[key] = value
-        told.append((f, key, after.get(key) if f == "read" else value))
-    return after, tuple(told)
+        observed.append((f, key, after.get(key) if f == "read" else value))
+    return after, tuple(observed)
 
 
 def bank(state: dict[str, int], o: Operation) -> tuple[Any, Any] | None:
@@ -127,7 +127,7 @@ TYPES: dict[str, tuple[Any, Object, Callable[[random.Random], tuple[str, Any]]]]
 
 def random_history(name: str, rng: random.Random) -> History:
     """Return a history recorded from the reference model, with a few results possibly corrupted."""
-    initial, behaves, draw = TYPES[name]
+    initial, model, draw = TYPES[name]
     state = initial
     builder = HistoryBuilder()
     pending: dict[int, tuple[Operation, Any, bool]] = {}
@@ -143,28 +143,28 @@ def random_history(name: str, rng: random.Random) -> History:
             f, value = draw(rng)
             begun += 1
             builder.add(Event(process, EventType.INVOKE, f, None, value))
-            asked = Operation(begun, process, f, None, value, None, Outcome.OK, 0, 0)
-            done = behaves(state, asked)
+            request = Operation(begun, process, f, None, value, None, Outcome.OK, 0, 0)
+            done = model(state, request)
             if done is not None:
                 state = done[0]
-            pending[process] = (asked, None if done is None else done[1], done is not None)
+            pending[process] = (request, None if done is None else done[1], done is not None)
             continue
-        asked, result, happened = pending.pop(process)
+        request, result, happened = pending.pop(process)
         roll = rng.random()
         if roll < 0.12:
-            builder.add(Event(process, EventType.INFO, asked.f, None, asked.value))
+            builder.add(Event(process, EventType.INFO, request.f, None, request.value))
             alive.remove(process)
         elif not happened and roll < 0.9:
-            builder.add(Event(process, EventType.FAIL, asked.f, None, asked.value))
+            builder.add(Event(process, EventType.FAIL, request.f, None, request.value))
         else:
             if rng.random() < wrong:
-                other = behaves(rng.choice([initial, state]), asked)
+                other = model(rng.choice([initial, state]), request)
                 result = result if other is None else other[1]
-            builder.add(Event(process, EventType.OK, asked.f, None, result))
+            builder.add(Event(process, EventType.OK, request.f, None, result))
     return builder.build()
 
 
-def has_order(history: History, initial: Any, behaves: Object, real_time: bool) -> bool:
+def has_order(history: History, initial: Any, model: Object, real_time: bool) -> bool:
     """Return True if some order of all successful operations, and any of unknown outcome, is valid."""
     sure = [o for o in history.operations if o.outcome is Outcome.OK]
     maybe = [o for o in history.operations if o.outcome is Outcome.INFO]
@@ -185,11 +185,13 @@ def has_order(history: History, initial: Any, behaves: Object, real_time: bool) 
         for o in open_ones:
             if any(before(other, o) for other in open_ones if other is not o):
                 continue
-            done = behaves(state, o)
+            done = model(state, o)
             if done is None:
                 continue
-            told = done[1] == o.result or (o.f in {"add", "remove", "dec", "acquire", "release", "transfer"})
-            if (o.outcome is Outcome.INFO or told) and extend(left - {o.index}, done[0]):
+            observed = done[1] == o.result or (
+                o.f in {"add", "remove", "dec", "acquire", "release", "transfer"}
+            )
+            if (o.outcome is Outcome.INFO or observed) and extend(left - {o.index}, done[0]):
                 return True
         dead.add((left, repr(state)))
         return False
@@ -200,20 +202,20 @@ def has_order(history: History, initial: Any, behaves: Object, real_time: bool) 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TYPES)
 def test_data_type_agrees_with_brute_force(name: str) -> None:
-    initial, behaves, _ = TYPES[name]
+    initial, model, _ = TYPES[name]
     semantics = Semantics(initial=freeze(initial)) if name == "bank" else Semantics()
     data_type = data_type_named(name, semantics)
     rng = random.Random(name)
     seen = set()
     for number in range(700):
         history = random_history(name, rng)
-        expected = has_order(history, initial, behaves, real_time=True)
+        expected = has_order(history, initial, model, real_time=True)
         seen.add(expected)
         report = check_history(history, data_type)
-        told = [(o.process, o.f, o.value, o.result, o.outcome.value) for o in history.operations]
-        assert report.valid is expected, (number, report.explanation, told)
-        ordered = has_order(history, initial, behaves, real_time=False)
-        assert (sequential.check(history, data_type, Limits()).status is Status.VALID) is ordered, told
+        observed = [(o.process, o.f, o.value, o.result, o.outcome.value) for o in history.operations]
+        assert report.valid is expected, (number, report.explanation, observed)
+        ordered = has_order(history, initial, model, real_time=False)
+        assert (sequential.check(history, data_type, Limits()).status is Status.VALID) is ordered, observed
     assert seen == {True, False}
 
 

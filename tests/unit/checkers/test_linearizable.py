@@ -325,7 +325,7 @@ def test_history_of_100000_operations_needs_few_search_nodes() -> None:
         operations=100_000,
         processes=10,
         keys=100,
-        trouble=0.0,
+        corruption=0.0,
     )
     report = check_history(large, "register")
     assert report.valid

@@ -90,9 +90,9 @@ def assert_witness_holds(case: Case, history: History, report: Report) -> None:
     assert not is_linearizable(History.of(only), case.initial, case.specification)
     assert is_linearizable(History.of(only[:-1]), case.initial, case.specification)
     assert {o.index for o in verdict.linearization} <= {o.index for o in verdict.witness}
-    assert_is_an_order(case.data_type, verdict.linearization)
-    unheard_of = "No operation could have produced" in verdict.explanation
-    if not unheard_of:
+    assert_valid_order(case.data_type, verdict.linearization)
+    thin_air = "No operation could have produced" in verdict.explanation
+    if not thin_air:
         # Every operation that returned before the first stuck one must be in the linearization.
         placed = {o.index for o in verdict.linearization}
         blocked = verdict.stuck[0].completed
@@ -110,7 +110,7 @@ def test_explanation_falls_back_when_its_state_budget_runs_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("comity.checkers.linearizability.EXPLANATION_STATES", 4)
-    said = {
+    seen = {
         "Applying these operations next": 0,
         "A limit was reached": 0,
         "These operations must come next": 0,
@@ -121,12 +121,12 @@ def test_explanation_falls_back_when_its_state_budget_runs_out(
             if report.status is Status.VIOLATION:
                 if "A limit was reached" not in report.explanation:
                     assert_witness_holds(case, history, report)
-                for words in said:
-                    said[words] += words in report.explanation
-    assert min(said.values()) > 10
+                for phrase in seen:
+                    seen[phrase] += phrase in report.explanation
+    assert min(seen.values()) > 10
 
 
-def assert_is_an_order(data_type: DataType, order: tuple[Operation, ...]) -> None:
+def assert_valid_order(data_type: DataType, order: tuple[Operation, ...]) -> None:
     state = data_type.initial()
     for place, operation in enumerate(order):
         state = data_type.step(state, operation)
@@ -170,8 +170,8 @@ def test_compare_failed_semantics_matches_brute_force() -> None:
 
 def test_wildcard_nil_read_matches_any_value() -> None:
     for history in histories(CASES[1], HISTORIES, "wildcard"):
-        said = [o for o in history.operations if not (o.f == "read" and o.result is None)]
-        expected = is_linearizable(History(said, [], history.event_count), 0, register)
+        seen = [o for o in history.operations if not (o.f == "read" and o.result is None)]
+        expected = is_linearizable(History(seen, [], history.event_count), 0, register)
         assert check_history(history, Register(initial=0, nil_read="wildcard"), LIMITS).valid == expected
 
 
@@ -203,7 +203,7 @@ class _KeepsAll(DataType):
         return self._inner.step(state, operation)
 
 
-def draw_different(written: list[int]) -> Draw:
+def unique_write_generator(written: list[int]) -> Draw:
     def draw(random_: random.Random) -> tuple[str, Any]:
         if random_.random() < 0.6:
             return "read", None
@@ -227,11 +227,11 @@ def test_zones_agree_with_search_when_written_values_are_unique() -> None:
             random_,
             register,
             None,
-            draw_different(written),
+            unique_write_generator(written),
             corrupt,
             operations=random_.randint(1, 30),
             processes=random_.randint(2, 5),
-            trouble=0.7 if random_.random() < 0.5 else 0.0,
+            corruption=0.7 if random_.random() < 0.5 else 0.0,
         )
         problem = problem_of(Register(), [o for o in history.operations if Register().counts(o)])
         ending = search(problem, LIMITS, None).ending

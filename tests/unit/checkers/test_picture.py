@@ -71,7 +71,7 @@ def analysed(chosen: History, data_type: str) -> Analysis:
     return analyse(chosen, data_type, limits=Limits(clock_ns=lambda: 0))
 
 
-def drawn(chosen: History, data_type: str = "register") -> ET.Element:
+def render(chosen: History, data_type: str = "register") -> ET.Element:
     return ET.fromstring(picture(chosen, analysed(chosen, data_type)))
 
 
@@ -98,7 +98,7 @@ def labels(group: ET.Element) -> list[str]:
     return [t.text or "" for t in group.findall(f"{SVG}text") if t.get("class") == "label"]
 
 
-def chips(root: ET.Element) -> list[str]:
+def arrow_labels(root: ET.Element) -> list[str]:
     """Return the arrow labels, excluding the legend."""
     return [t.text or "" for t in root.findall(f"{SVG}text") if t.get("class") == "kind"]
 
@@ -119,7 +119,7 @@ def histories() -> Iterator[tuple[History, str]]:
 
 def test_every_label_fits_its_bar_and_no_two_bars_overlap() -> None:
     for chosen, data_type in histories():
-        root = drawn(chosen, data_type)
+        root = render(chosen, data_type)
         width, height = float(root.attrib["width"]), float(root.attrib["height"])
         boxes: list[Box] = []
         for group, box in bars(root):
@@ -136,7 +136,7 @@ def test_every_label_fits_its_bar_and_no_two_bars_overlap() -> None:
 def test_linearization_markers_increase_left_to_right_within_their_bars() -> None:
     seen = 0
     for chosen, data_type in histories():
-        root = drawn(chosen, data_type)
+        root = render(chosen, data_type)
         found = numbers(root)
         seen += len(found)
         assert [number for number, _, _ in found] == list(range(1, len(found) + 1))
@@ -172,7 +172,7 @@ def before(first: Operation, second: Operation) -> bool:
 
 
 def test_stuck_operation_is_highlighted_and_longest_valid_order_is_numbered() -> None:
-    root = drawn(STALE)
+    root = render(STALE)
     stuck = [labels(group) for group, _ in bars(root) if "stuck" in group.get("class", "").split()]
     assert stuck == [["read x → nil"]]
     assert len(numbers(root)) == 1
@@ -180,8 +180,8 @@ def test_stuck_operation_is_highlighted_and_longest_valid_order_is_numbered() ->
 
 
 def test_dependency_cycle_is_highlighted_with_labelled_arrows() -> None:
-    root = drawn(SKEW, "list-append")
-    assert chips(root) == ["rw", "rw"]
+    root = render(SKEW, "list-append")
+    assert arrow_labels(root) == ["rw", "rw"]
     marked = [labels(group) for group, _ in bars(root) if group.get("class") == "marked"]
     assert marked == [["r x []  append y 1"], ["r y []  append x 1"]]
     words = " ".join(root.itertext())
@@ -197,9 +197,9 @@ def test_unknown_and_failed_outcomes_have_distinct_styles() -> None:
         "1 fail write x 2",
         "2 invoke write x 3",
     )
-    classes = {labels(group)[0]: group.get("class", "") for group, _ in bars(drawn(chosen))}
+    classes = {labels(group)[0]: group.get("class", "") for group, _ in bars(render(chosen))}
     assert classes == {"write x 1": "info", "write x 2": "fail", "write x 3": "info"}
-    words = " ".join(drawn(chosen).itertext())
+    words = " ".join(render(chosen).itertext())
     assert "no reply" in words
     assert "outcome unknown" in words
     assert "failed (no effect)" in words
@@ -211,22 +211,22 @@ def test_long_history_is_trimmed_to_witness_and_context() -> None:
         lines += [f"0 invoke write x {number}", f"0 ok write x {number}"]
     lines[2001:2001] = ["1 invoke read x -", "1 ok read x 3"]
     chosen = history(*lines)
-    root = drawn(chosen)
-    told = [labels(group) for group, _ in bars(root)]
-    assert ["read x → 3"] in told or ["read x", "→ 3"] in told
-    assert len(told) <= MAX_OPERATIONS
+    root = render(chosen)
+    shown = [labels(group) for group, _ in bars(root)]
+    assert ["read x → 3"] in shown or ["read x", "→ 3"] in shown
+    assert len(shown) <= MAX_OPERATIONS
     assert "of 2,001 operations" in " ".join(root.itertext())
-    assert ["write x", "3"] in told
+    assert ["write x", "3"] in shown
     assert "operations omitted" in " ".join(root.itertext())
     valid = history(*lines[:2000])
-    assert len(list(bars(drawn(valid)))) == MAX_OPERATIONS
+    assert len(list(bars(render(valid)))) == MAX_OPERATIONS
 
 
 def test_fault_labels_are_drawn_in_order_without_overlap() -> None:
     events = [*STALE.events()]
     events.insert(2, Event("nemesis", EventType.INFO, "partition"))
     events.insert(3, Event("nemesis", EventType.INFO, "heal"))
-    root = drawn(History.of(events))
+    root = render(History.of(events))
     words = [t for t in root.findall(f"{SVG}text") if t.get("class") == "faultword"]
     assert [t.text for t in words] == ["partition", "heal"]
     assert float(words[1].attrib["x"]) - float(words[0].attrib["x"]) > CHARACTER * len("partition")
@@ -238,8 +238,8 @@ def test_single_verdict_empty_history_and_unknown_result_can_be_drawn() -> None:
     assert verdict is not None
     root = ET.fromstring(picture(SKEW, verdict, title="Skewed"))
     assert "Skewed" in " ".join(root.itertext())
-    assert chips(root) == ["rw", "rw"]
-    assert list(bars(drawn(History.of([])))) == []
+    assert arrow_labels(root) == ["rw", "rw"]
+    assert list(bars(render(History.of([])))) == []
     unknown = analyse(STALE, "register", models=["sequential"], limits=Limits(time_ns=-1))
     assert "sequential unknown" in " ".join(ET.fromstring(picture(STALE, unknown)).itertext())
 
@@ -279,8 +279,8 @@ def test_long_values_are_abbreviated_in_labels(value: object, label: str) -> Non
 def test_arrow_labels_do_not_overlap() -> None:
     boxes = {n: Box(60 + 200 * (n % 3), 100 * n, 220 + 200 * (n % 3), 100 * n + 30) for n in range(4)}
     arrows = [Arrow(a, b, "real-time") for a in boxes for b in boxes if a != b]
-    ways = route(arrows[:8], boxes)
-    placed = [way.chip for way in ways]
+    routes = route(arrows[:8], boxes)
+    placed = [way.chip for way in routes]
     assert len(placed) == 8
     for place, chip in enumerate(placed):
         assert not any(chip.overlaps(other) for other in placed[:place])

@@ -48,8 +48,8 @@ def test_every_thread_is_a_process_and_wrapped_methods_are_operations() -> None:
         other = threading.Thread(target=lambda: client.get("x"))
         other.start()
         other.join()
-    told = [(o.process, o.f, o.key, o.value, o.result) for o in h.history.operations]
-    assert told == [(0, "write", "x", 1, 1), (1, "read", "x", None, 1)]
+    recorded = [(o.process, o.f, o.key, o.value, o.result) for o in h.history.operations]
+    assert recorded == [(0, "write", "x", 1, 1), (1, "read", "x", None, 1)]
     h.assert_holds("register")
 
 

@@ -61,10 +61,10 @@ def last_in_first_out(state: tuple[Any, ...], o: Operation) -> Any:
 def elements(state: frozenset[Any], o: Operation) -> Any:
     if o.f == "read":
         return state if o.outcome is Outcome.INFO or set(o.result) == state else IMPOSSIBLE
-    there = o.value in state
-    told = o.result if o.outcome is Outcome.OK and isinstance(o.result, bool) else None
-    right = there if o.f in {"remove", "contains"} else not there
-    if told is not None and told is not right:
+    present = o.value in state
+    summary = o.result if o.outcome is Outcome.OK and isinstance(o.result, bool) else None
+    right = present if o.f in {"remove", "contains"} else not present
+    if summary is not None and summary is not right:
         return IMPOSSIBLE
     if o.f == "contains":
         return state
@@ -83,21 +83,23 @@ def lock(state: tuple[Any, int], o: Operation) -> Any:
 class MixedSet(WholeSet):
     """A `WholeSet` that also supports `contains`."""
 
-    def draw(self, rng: random.Random, process: int) -> tuple[str, Any]:
+    def generate(self, rng: random.Random, process: int) -> tuple[str, Any]:
         if rng.random() < 0.3:
-            return "contains", rng.randint(1, self.fresh + 1)
-        return super().draw(rng, process)
+            return "contains", rng.randint(1, self.next_id + 1)
+        return super().generate(rng, process)
 
     def take_effect(self, process: int, f: str, value: Any) -> Any:
-        return value in self.held if f == "contains" else super().take_effect(process, f, value)
+        return value in self.items if f == "contains" else super().take_effect(process, f, value)
 
 
-class RudeLock(Lock):
+class MisusedLock(Lock):
     """A lock whose clients sometimes release it without holding it, or acquire it twice."""
 
-    def draw(self, rng: random.Random, process: int) -> tuple[str, Any]:
+    def generate(self, rng: random.Random, process: int) -> tuple[str, Any]:
         return (
-            (rng.choice(["acquire", "release"]), None) if rng.random() < 0.1 else super().draw(rng, process)
+            (rng.choice(["acquire", "release"]), None)
+            if rng.random() < 0.1
+            else super().generate(rng, process)
         )
 
     def take_effect(self, process: int, f: str, value: Any) -> Any:
@@ -109,11 +111,11 @@ CASES: dict[str, tuple[str, Any, Behaviour, list[Callable[[], Object]]]] = {
     "stack": ("stack", (), last_in_first_out, [LastInFirstOut, lambda: LastInFirstOut(0.4)]),
     "whole set": ("set", frozenset(), elements, [lambda: WholeSet(0.5), MixedSet]),
     "elements": ("set", frozenset(), elements, [lambda: ElementSet(2), lambda: ElementSet(3)]),
-    "mutex": ("mutex", (None, 0), lock, [Lock, lambda: Lock(tokens=False), RudeLock]),
+    "mutex": ("mutex", (None, 0), lock, [Lock, lambda: Lock(tokens=False), MisusedLock]),
 }
 
 
-def has_order(history: History, initial: Any, behaves: Behaviour) -> bool:
+def has_order(history: History, initial: Any, model: Behaviour) -> bool:
     """Return True if some linearization has all successful operations and any of unknown outcome."""
     dead: set[Any] = set()
 
@@ -127,7 +129,7 @@ def has_order(history: History, initial: Any, behaves: Behaviour) -> bool:
         first_return = min(o.completed for o in happened if o.completed is not None)
         for o in left:
             if o.invoked < first_return:
-                after = behaves(state, o)
+                after = model(state, o)
                 if after is not IMPOSSIBLE and extend([other for other in left if other is not o], after):
                     return True
         dead.add(known)
@@ -136,7 +138,7 @@ def has_order(history: History, initial: Any, behaves: Behaviour) -> bool:
     return extend([o for o in history.operations if o.outcome is not Outcome.FAIL], initial)
 
 
-def disturbed(events: list[Event], rng: random.Random) -> list[Event]:
+def corrupted(events: list[Event], rng: random.Random) -> list[Event]:
     """Return a copy of `events` with a few results swapped, replaced or failed, or a few events reordered."""
     events = list(events)
     for _ in range(rng.choice([0, 0, 1, 2, 3])):
@@ -154,8 +156,8 @@ def disturbed(events: list[Event], rng: random.Random) -> list[Event]:
             events[place] = _with(events[place], _another(events[place].value, rng))
         elif roll < 0.6:
             begun = events[place]
-            asked = next(e for e in reversed(events[:place]) if e.process == begun.process)
-            events[place] = Event(begun.process, EventType.FAIL, begun.f, None, asked.value)
+            invocation = next(e for e in reversed(events[:place]) if e.process == begun.process)
+            events[place] = Event(begun.process, EventType.FAIL, begun.f, None, invocation.value)
         else:
             for _ in range(rng.randint(1, 4)):
                 at = rng.randrange(len(events) - 1)
@@ -183,19 +185,19 @@ def _another(value: Any, rng: random.Random) -> Any:
 def small_history(name: str, rng: random.Random) -> History:
     _, _, _, objects = CASES[name]
     unknown = rng.choice([0.0, 0.15, 0.4])
-    made = rng.choice(objects)()
+    target = rng.choice(objects)()
     operations = rng.randint(1, 9)
-    events = concurrent_events(made, str(rng.random()), operations, rng.randint(2, 4), unknown)
-    return History.of(disturbed(events, rng))
+    events = concurrent_events(target, str(rng.random()), operations, rng.randint(2, 4), unknown)
+    return History.of(corrupted(events, rng))
 
 
-def all_different(history: History) -> bool:
+def has_unique_values(history: History) -> bool:
     """Return True if no value is inserted twice."""
     puts = [o.value for o in history.operations if o.f in {"enqueue", "push", "add"}]
     return len(set(puts)) == len(puts)
 
 
-def told(history: History) -> list[Any]:
+def summary(history: History) -> list[Any]:
     """Return the operations as tuples for an assertion message."""
     return [
         (o.process, o.f, o.value, o.result, o.outcome.value, o.invoked, o.completed)
@@ -206,21 +208,21 @@ def told(history: History) -> list[Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_rules_match_brute_force_and_decide_most_histories(name: str) -> None:
-    type_name, initial, behaves, _ = CASES[name]
+    type_name, initial, model, _ = CASES[name]
     data_type = data_type_named(type_name)
     rng = random.Random(name)
     decided = {True: 0, False: 0, None: 0}
     for number in range(HISTORIES):
         history = small_history(name, rng)
-        expected = has_order(history, initial, behaves)
+        expected = has_order(history, initial, model)
         for operations in split_by_object(data_type, history).values():
             problem = problem_of(data_type, operations)
-            says = decide_by_rules(problem, {})
-            assert says in {None, expected}, (number, told(history))
-            if all_different(history):
-                decided[says] += 1
+            verdict = decide_by_rules(problem, {})
+            assert verdict in {None, expected}, (number, summary(history))
+            if has_unique_values(history):
+                decided[verdict] += 1
         report = check_history(history, data_type, LIMITS)
-        assert report.valid is expected, (number, told(history))
+        assert report.valid is expected, (number, summary(history))
     assert decided[True]
     assert decided[False]
     assert decided[None] * 100 <= decided[True] or name == "elements"
@@ -229,7 +231,7 @@ def test_rules_match_brute_force_and_decide_most_histories(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_minimized_core_and_witness_are_themselves_not_linearizable(name: str) -> None:
-    type_name, initial, behaves, _ = CASES[name]
+    type_name, initial, model, _ = CASES[name]
     data_type = data_type_named(type_name)
     rng = random.Random(f"core of {name}")
     for number in range(HISTORIES // 2):
@@ -243,10 +245,10 @@ def test_minimized_core_and_witness_are_themselves_not_linearizable(name: str) -
             data_type,
             operations,
             operations,
-            lambda few: not has_order(History(few, (), 0), initial, behaves),
+            lambda few: not has_order(History(few, (), 0), initial, model),
         )
-        assert not has_order(History(core, (), 0), initial, behaves), (number, told(history))
+        assert not has_order(History(core, (), 0), initial, model), (number, summary(history))
         assert {o.index for o in core} <= everything
         witness = report.verdicts[0].witness
-        assert not has_order(History(witness, (), 0), initial, behaves), (number, told(history))
+        assert not has_order(History(witness, (), 0), initial, model), (number, summary(history))
         assert {o.index for o in witness} <= everything

@@ -15,7 +15,7 @@ DRIFT_TICKS = 3
 
 
 @dataclass(frozen=True)
-class Happening:
+class Event:
     """An event on `node` at physical time `now_ns`. `received` is the index of the sending event, if any."""
 
     node: int
@@ -24,13 +24,13 @@ class Happening:
 
 
 @st.composite
-def executions(draw: st.DrawFn) -> list[Happening]:
+def executions(draw: st.DrawFn) -> list[Event]:
     """Generate events in real-time order.
 
     Physical clocks stay within DRIFT_TICKS of real time and strictly increase between two events on a node,
     as corollary 3 of the hybrid logical clock paper requires.
     """
-    events: list[Happening] = []
+    events: list[Event] = []
     true_ticks = DRIFT_TICKS
     shown = dict.fromkeys(range(1, NODES + 1), 0)
     for _ in range(draw(st.integers(0, 24))):
@@ -43,11 +43,11 @@ def executions(draw: st.DrawFn) -> list[Happening]:
         choice = draw(st.integers(-len(events), len(events) - 1)) if events else -1
         received = choice if choice >= 0 else None
         noise_ns = draw(st.integers(0, TICK_NS - 1))
-        events.append(Happening(node, shown[node] * TICK_NS + noise_ns, received))
+        events.append(Event(node, shown[node] * TICK_NS + noise_ns, received))
     return events
 
 
-def happened_before(events: list[Happening]) -> list[set[int]]:
+def happened_before(events: list[Event]) -> list[set[int]]:
     """Return each event's causal past: the transitive closure of program order and message delivery."""
     edges: list[list[int]] = []
     for index, event in enumerate(events):
@@ -70,7 +70,7 @@ def happened_before(events: list[Happening]) -> list[set[int]]:
 
 @given(executions())
 @settings(max_examples=120)
-def test_vector_clocks_give_exactly_the_happened_before_order(events: list[Happening]) -> None:
+def test_vector_clocks_give_exactly_the_happened_before_order(events: list[Event]) -> None:
     pasts = happened_before(events)
     at_node: dict[int, VectorClock] = {}
     times: list[VectorClock] = []
@@ -97,7 +97,7 @@ def test_vector_clocks_give_exactly_the_happened_before_order(events: list[Happe
 @given(executions())
 @settings(max_examples=120)
 def test_lamport_times_respect_happened_before_and_are_unique(
-    events: list[Happening],
+    events: list[Event],
 ) -> None:
     pasts = happened_before(events)
     at_node: dict[int, LamportTime] = {}
@@ -112,7 +112,7 @@ def test_lamport_times_respect_happened_before_and_are_unique(
         assert all(times[first] < times[second] for first in past)
 
 
-def hybrid_times(events: list[Happening]) -> list[HybridTime]:
+def hybrid_times(events: list[Event]) -> list[HybridTime]:
     at_node: dict[int, HybridTime] = {}
     times: list[HybridTime] = []
     for event in events:
@@ -128,7 +128,7 @@ def hybrid_times(events: list[Happening]) -> list[HybridTime]:
 
 @given(executions())
 @settings(max_examples=120)
-def test_hybrid_theorem_1_times_never_contradict_happened_before(events: list[Happening]) -> None:
+def test_hybrid_theorem_1_times_never_contradict_happened_before(events: list[Event]) -> None:
     times = hybrid_times(events)
     for second, past in enumerate(happened_before(events)):
         assert all(times[first] < times[second] for first in past)
@@ -138,7 +138,7 @@ def test_hybrid_theorem_1_times_never_contradict_happened_before(events: list[Ha
 @given(executions())
 @settings(max_examples=120)
 def test_hybrid_theorems_2_and_3_wall_is_the_latest_physical_time_known(
-    events: list[Happening],
+    events: list[Event],
 ) -> None:
     for index, (time, past) in enumerate(zip(hybrid_times(events), happened_before(events), strict=True)):
         known = [events[other].now_ns for other in (*past, index)]
@@ -147,7 +147,7 @@ def test_hybrid_theorems_2_and_3_wall_is_the_latest_physical_time_known(
 
 @given(executions())
 @settings(max_examples=120)
-def test_hybrid_corollary_1_wall_stays_within_the_clock_bound(events: list[Happening]) -> None:
+def test_hybrid_corollary_1_wall_stays_within_the_clock_bound(events: list[Event]) -> None:
     for event, time in zip(events, hybrid_times(events), strict=True):
         # Two clocks, each within DRIFT_TICKS of true time, are within twice that of each other.
         assert -TICK_NS < time.drift_ns(event.now_ns) <= 2 * DRIFT_TICKS * TICK_NS
@@ -155,7 +155,7 @@ def test_hybrid_corollary_1_wall_stays_within_the_clock_bound(events: list[Happe
 
 @given(executions())
 @settings(max_examples=120)
-def test_hybrid_corollaries_2_and_3_counter_is_bounded(events: list[Happening]) -> None:
+def test_hybrid_corollaries_2_and_3_counter_is_bounded(events: list[Event]) -> None:
     times = hybrid_times(events)
     for time, past in zip(times, happened_before(events), strict=True):
         assert time.counter <= sum(times[other].wall_ns == time.wall_ns for other in past)

@@ -73,7 +73,7 @@ def test_initial_estimate_is_used_before_first_heartbeat() -> None:
     detector.on_timer(detector.deadline_ns)
     assert detector.state(2) is Status.ALIVE
     detector.on_timer(10 * SECOND)
-    assert detector.state(2) is Status.DEAD, "a member that never spoke is noticed, too"
+    assert detector.state(2) is Status.DEAD, "a member that never sent a heartbeat must be detected"
 
 
 def test_timeouts_adapt_to_jitter() -> None:
@@ -92,7 +92,7 @@ def test_standard_deviation_has_a_floor() -> None:
     for sequence in range(1, 1200):
         detector.receive(sequence * SECOND, 2, Heartbeat(0, sequence))
     assert detector.estimate(2) == (SECOND, SECOND // 4)
-    assert detector.phi(1199 * SECOND + 2 * SECOND, 2) < 8, "one lost heartbeat is no death"
+    assert detector.phi(1199 * SECOND + 2 * SECOND, 2) < 8, "one lost heartbeat must not mark a member dead"
 
 
 def test_outage_of_dead_member_is_not_sampled() -> None:

@@ -27,11 +27,11 @@ SHORTEST = [
 
 @pytest.fixture
 def run(capsys: pytest.CaptureFixture[str]) -> Run:
-    def ran(words: str) -> tuple[object, Any]:
+    def ran(text: str) -> tuple[object, Any]:
         with pytest.raises(SystemExit) as ended:
-            main(["explore", "--memory", "100000", *words.split()])
+            main(["explore", "--memory", "100000", *text.split()])
         out, err = capsys.readouterr()
-        return ended.value.code, json.loads(out)[0] if "--json" in words else out + err
+        return ended.value.code, json.loads(out)[0] if "--json" in text else out + err
 
     return ran
 
@@ -47,10 +47,10 @@ def test_each_mutant_has_a_shortest_counterexample(run: Run, mutant: str, steps:
 
 
 @pytest.mark.parametrize(
-    "words", ["--operations 2", pytest.param("--nodes 3 --operations 3 --depth 40", marks=pytest.mark.soak)]
+    "text", ["--operations 2", pytest.param("--nodes 3 --operations 3 --depth 40", marks=pytest.mark.soak)]
 )
-def test_all_unmutated_models_hold(run: Run, words: str) -> None:
-    code, out = run(words)
+def test_all_unmutated_models_hold(run: Run, text: str) -> None:
+    code, out = run(text)
     assert (code, out.count("HELD in every execution")) == (0, 4)
 
 
@@ -88,13 +88,13 @@ def test_example_in_guide_fails_as_documented_and_is_drawn(run: Run, tmp_path: P
     code, found = run(f"{tmp_path}/lock.py --duplicates 1 --diagram {tmp_path}/lock.svg --json")
     drawn = "".join(ElementTree.parse(tmp_path / "lock.svg").getroot().itertext())
     assert code == 1
-    for words in (found["violation"], *(line["words"] for line in found["counterexample"])):
-        assert words in drawn
-        assert words in guide
+    for text in (found["violation"], *(line["words"] for line in found["counterexample"])):
+        assert text in drawn
+        assert text in guide
 
 
 @pytest.mark.parametrize(
-    ("body", "code", "says"),
+    ("body", "code", "message"),
     [
         ("return [1]", 2, "[1] is mutable"),
         ("return self", 2, "is mutable"),
@@ -106,7 +106,9 @@ def test_example_in_guide_fails_as_documented_and_is_drawn(run: Run, tmp_path: P
         ("return A(1) if state == 0 else B(1) if type(state) is A else 1 / 0", 1, "BROKEN in 3 steps"),
     ],
 )
-def test_error_in_user_model_is_reported(run: Run, tmp_path: Path, body: str, code: int, says: str) -> None:
+def test_error_in_user_model_is_reported(
+    run: Run, tmp_path: Path, body: str, code: int, message: str
+) -> None:
     (tmp_path / "own.py").write_text(f"""from collections import namedtuple
 from comity.explorer import Model
 A, B = namedtuple("A", "x"), namedtuple("B", "x")
@@ -118,11 +120,11 @@ MODEL = Own()
 """)
     ended, out = run(f"{tmp_path}/own.py --nodes 4")
     assert ended == code
-    assert says in out
+    assert message in out
 
 
 @pytest.mark.parametrize(
-    ("words", "says"),
+    ("text", "message"),
     [
         ("raft", "--replication NAME"),
         (str(ABD), "a core needs --protocol"),
@@ -132,17 +134,17 @@ MODEL = Own()
         ("--replication quorum --option r=1 --option w=1", "is not linearizable"),
     ],
 )
-def test_unsupported_target_is_rejected(run: Run, words: str, says: str) -> None:
-    code, out = run(words)
+def test_unsupported_target_is_rejected(run: Run, text: str, message: str) -> None:
+    code, out = run(text)
     assert code == 2
-    assert says in out
+    assert message in out
 
 
 def test_crash_loses_unsynced_register_writes(run: Run, tmp_path: Path) -> None:
     (tmp_path / "hasty.py").write_text(ABD.read_text().replace("phase.turn <= self.disk.synced", "True"))
-    world = "--nodes 1 --crashes 1 --timeouts 1 --json"
-    assert run(f"--protocol {ABD} {world}")[0] == 0
-    _, found = run(f"--protocol {tmp_path}/hasty.py {world}")
+    options = "--nodes 1 --crashes 1 --timeouts 1 --json"
+    assert run(f"--protocol {ABD} {options}")[0] == 0
+    _, found = run(f"--protocol {tmp_path}/hasty.py {options}")
     assert [line["kind"] for line in found["counterexample"]] == ["request", "crash", "request"]
 
 
@@ -150,16 +152,16 @@ def test_reply_from_before_restart_can_be_mistaken_for_a_new_one(run: Run, tmp_p
     skeleton = (ROOT / "src/comity/learn/skeletons/registers.py").read_text()
     (tmp_path / "right.py").write_text(skeleton)
     (tmp_path / "wrong.py").write_text(skeleton.replace('context.stream("life").word()', "self.node"))
-    world = "--nodes 2 --crashes 1 --operations 3"
-    assert [run(f"--protocol {tmp_path}/{name}.py {world}")[0] for name in ("right", "wrong")] == [0, 1]
+    options = "--nodes 2 --crashes 1 --operations 3"
+    assert [run(f"--protocol {tmp_path}/{name}.py {options}")[0] for name in ("right", "wrong")] == [0, 1]
 
 
 @pytest.mark.slow
 def test_raft_holds_and_its_mutant_does_not(run: Run) -> None:
     assert run("--replication raft --nodes 2 --operations 1")[0] == 0
-    world = "--replication raft --nodes 1 --crashes 1 --timeouts 2"
-    assert run(world)[0] == 0
-    assert run(f"{world} --mutant own-ack-before-fsync")[0] == 1
+    options = "--replication raft --nodes 1 --crashes 1 --timeouts 2"
+    assert run(options)[0] == 0
+    assert run(f"{options} --mutant own-ack-before-fsync")[0] == 1
 
 
 @pytest.mark.soak
@@ -184,15 +186,15 @@ def test_surviving_mutant_suggests_larger_bounds(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "code", "says"),
+    ("body", "code", "message"),
     [("while True: pass", 3, "--seconds stopped"), ("raise SystemExit(0)", 2, "called exit")],
 )
 def test_step_that_loops_or_exits_neither_hangs_nor_passes(
-    run: Run, tmp_path: Path, body: str, code: int, says: str
+    run: Run, tmp_path: Path, body: str, code: int, message: str
 ) -> None:
     (tmp_path / "stuck.py").write_text(
         "from comity.explorer.models.abd import MODEL\n"
         f"class Stuck(type(MODEL)):\n  def receive(*_):\n    {body}\nMODEL = Stuck()"
     )
     ended, out = run(f"{tmp_path}/stuck.py --seconds {0.1 if code == 3 else 60}")
-    assert (ended, says in out) == (code, True)
+    assert (ended, message in out) == (code, True)

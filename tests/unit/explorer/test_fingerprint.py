@@ -13,7 +13,7 @@ from comity.explorer.fingerprint import Fingerprints
 from comity.replica import Record, SeededRng
 
 
-def holders(number: int) -> list[object]:
+def containers(number: int) -> list[object]:
     circle = SimpleNamespace(number=number)
     circle.itself = circle
     plain = [[number], (number,), {number}, {0: number}, deque([number]), OrderedDict(a=number)]
@@ -23,8 +23,8 @@ def holders(number: int) -> list[object]:
 
 def test_fingerprint_covers_values_in_every_kind_of_container() -> None:
     of = Fingerprints().of
-    assert list(map(of, holders(1))) == list(map(of, holders(1)))
-    assert len(set(map(of, holders(1) + holders(2)))) == 2 * len(holders(1))
+    assert list(map(of, containers(1))) == list(map(of, containers(1)))
+    assert len(set(map(of, containers(1) + containers(2)))) == 2 * len(containers(1))
 
 
 def test_dict_order_and_aliasing_affect_fingerprint() -> None:

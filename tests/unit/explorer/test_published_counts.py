@@ -30,14 +30,14 @@ class WithClients(Model[Any]):
             if peer != turn.node:
                 turn.send(peer, message)
 
-    def ask(self, turn: Turn, kind: str, earlier: int) -> Operation:
+    def invoke(self, turn: Turn, kind: str, earlier: int) -> Operation:
         operation = Operation(kind, turn.node.number)
         turn.send(turn.nodes[(turn.node.number - 1 + earlier) % self.servers], (kind, operation))
         turn.tell(Call(operation, INVOKED))
         return operation
 
     def start(self, turn: Turn) -> Any:
-        return self.first(turn.node) if turn.node.number <= self.servers else self.ask(turn, "write", 0)
+        return self.first(turn.node) if turn.node.number <= self.servers else self.invoke(turn, "write", 0)
 
     def receive(self, turn: Turn, state: Any, sender: Node, message: Any) -> Any:
         if turn.node.number <= self.servers:
@@ -45,13 +45,13 @@ class WithClients(Model[Any]):
         if message[1] != state:
             return state
         turn.answer(*message[1:])
-        return self.ask(turn, "read", 1) if state.kind == "write" else "finished"
+        return self.invoke(turn, "read", 1) if state.kind == "write" else "finished"
 
     def observe(self, observed: Any, fact: Call) -> Any:
-        begun, ended, judge = observed
+        begun, ended, monitor = observed
         if fact.stage == ANSWERED:
-            return begun, ended | {fact}, judge.after(fact)
-        return begun | {(fact.operation, ended)}, ended, judge.after(fact)
+            return begun, ended | {fact}, monitor.after(fact)
+        return begun | {(fact.operation, ended)}, ended, monitor.after(fact)
 
 
 class Acceptor(NamedTuple):
@@ -112,25 +112,25 @@ class Abd(WithClients):
         return (0, node.number, 0), None
 
     def serve(self, turn: Turn, state: Any, sender: Node, message: Any) -> Any:
-        held, phase = state
+        stored, phase = state
         match message, phase:
             case ("read" | "write", operation), None:
                 self.to_peers(turn, "query", operation)
-                return held, (1, operation, held)
+                return stored, (1, operation, stored)
             case ("query", operation), _:
-                turn.send(sender, ("holds", operation, held))
+                turn.send(sender, ("holds", operation, stored))
             case ("holds", operation, copy), (1, awaited, own) if operation == awaited:
                 copy = max(copy, own)
                 if operation.kind == "write":
                     copy = (copy[0] + 1, turn.node.number, operation.number)
                 self.to_peers(turn, "store", operation, copy)
-                return max(held, copy), (2, operation, copy[2])
+                return max(stored, copy), (2, operation, copy[2])
             case ("store", operation, copy), _:
                 turn.send(sender, ("stored", operation))
-                return max(held, copy), phase
+                return max(stored, copy), phase
             case ("stored", operation), (2, awaited, value) if operation == awaited:
                 turn.send(Node(operation.number), ("done", operation, value))
-                return held, None
+                return stored, None
         return state
 
 

@@ -35,20 +35,20 @@ class Random(Model[Any]):
         self.bounds = Bounds(operations=0, timeouts=2, crashes=seed % 5 == 0, duplicates=seed % 5 == 1)
 
     def start(self, turn: Turn) -> Any:
-        self.met: set[object] = {()}
+        self.seen: set[object] = {()}
         return 0, None
 
     def receive(self, turn: Turn, state: Any, sender: Node, message: Any) -> Any:
         odd = self.seed % 3 == 0 and state[0] == 2 and turn.node == NODES[2]
-        heeds, level, sends, word, tells = dice(self.seed, state[0], state[1] == sender, message, odd)
-        if heeds < 4 and message != "tick":
+        handles, level, sends, word, emits = dice(self.seed, state[0], state[1] == sender, message, odd)
+        if handles < 4 and message != "tick":
             return state
         if sends < 2 or message == "tick":
             turn.broadcast("abc"[word % 3])
         elif sends < 8:
             turn.send(sender, "abc"[word % 3])
-        if tells < 3:
-            turn.tell(tells or turn.node)
+        if emits < 3:
+            turn.tell(emits or turn.node)
         return max(level % 4, state[0] * (self.seed % 2)), sender if level < 4 else state[1]
 
     def timers(self, state: Any) -> list[str]:
@@ -60,21 +60,21 @@ class Random(Model[Any]):
     def crash(self, turn: Turn, state: Any) -> Any:
         return state[0] // 2, None
 
-    def meet(self, sight: object) -> object:
-        self.met.add(sight)
-        if sight == self.forbidden:
+    def record(self, observation: object) -> object:
+        self.seen.add(observation)
+        if observation == self.forbidden:
             raise Violation("forbidden")
-        return sight
+        return observation
 
     def observe(self, observed: Any, fact: Any) -> Any:
-        return self.meet((*observed, fact))
+        return self.record((*observed, fact))
 
     def check(self, states: Mapping[Node, Any]) -> None:
-        self.meet(tuple(states.values()))
+        self.record(tuple(states.values()))
 
 
 def successors(model: Random, world: Any) -> Iterator[Any]:
-    states, told, network, left = world
+    states, facts, network, left = world
     choices: list[Any] = [(node, "crash", (), network, "crashes") for node in NODES]
     for node, state in zip(NODES, states, strict=True):
         choices += [(node, "timeout", (timer,), network, "timeouts") for timer in model.timers(state)]
@@ -87,7 +87,7 @@ def successors(model: Random, world: Any) -> Iterator[Any]:
             after[node.number - 1] = getattr(model, method)(turn, states[node.number - 1], *arguments)
             sent = [(target.number, node.number, message) for target, message in turn.sent]
             spent = left._replace(**{cost: getattr(left, cost) - 1}) if cost else left
-            yield tuple(after), (*told, *turn.facts), tuple(sorted([*rest, *sent])), spent
+            yield tuple(after), (*facts, *turn.facts), tuple(sorted([*rest, *sent])), spent
 
 
 def distances(model: Random, depth: int) -> dict[object, int]:
@@ -99,9 +99,9 @@ def distances(model: Random, depth: int) -> dict[object, int]:
     for steps in range(depth + 1):
         if steps:
             level = {after: None for world in level for after in successors(model, world)}
-        for states, told, _, _ in level:
+        for states, facts, _, _ in level:
             found.setdefault(states, steps)
-            found.setdefault(told, steps)
+            found.setdefault(facts, steps)
     return found
 
 
@@ -110,10 +110,10 @@ def compare(seed: int, depth: int) -> None:
     for symmetry in (True, False):
         model = Random(seed)
         explore(model, depth=depth, symmetry=symmetry)
-        assert not expected.keys() - model.met, seed
-    for sight in SeededRng(seed, "sights").shuffled([each for each in expected if each])[:2]:
-        result = explore(Random(seed, sight), depth=depth)
-        assert (result.verdict, len(result.counterexample)) == ("broken", expected[sight]), seed
+        assert not expected.keys() - model.seen, seed
+    for observation in SeededRng(seed, "sights").shuffled([each for each in expected if each])[:2]:
+        result = explore(Random(seed, observation), depth=depth)
+        assert (result.verdict, len(result.counterexample)) == ("broken", expected[observation]), seed
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -164,7 +164,7 @@ class Table(Model[str]):
         ("idle a shut - -, idle b slow go -, slow go shut boom -, shut c open - -", 4),
         ("idle a shut - go, idle go gone - -, idle b gone - stay, idle stay shut boom -, shut c open - -", 4),
     ],
-    ids=["that is heeded", "that is heeded later", "that is heeded later, and with names swapped"],
+    ids=["handled", "handled later", "handled later with nodes swapped"],
 )
 def test_visited_state_is_explored_again_with_an_extra_message(rules: str, steps: int) -> None:
     assert len(explore(Table(rules)).counterexample) == steps

@@ -134,9 +134,9 @@ def test_arbitrary_body_with_valid_checksum_raises_only_frame_error(body: bytes)
 
 
 def test_frame_with_too_many_messages_is_rejected_before_decoding() -> None:
-    most: list[Message] = [(0, 0, b"")] * MAX_MESSAGES
-    assert FrameParser().feed(encode_frame(most)) == [most]
-    frame = encode_frame([*most, (0, 0, b"")])
+    at_limit: list[Message] = [(0, 0, b"")] * MAX_MESSAGES
+    assert FrameParser().feed(encode_frame(at_limit)) == [at_limit]
+    frame = encode_frame([*at_limit, (0, 0, b"")])
     tracemalloc.start()
     try:
         with pytest.raises(FrameError, match=f"more than {MAX_MESSAGES} messages"):
@@ -183,9 +183,9 @@ def test_a_large_frame_in_small_chunks_is_joined_once() -> None:
     parser = FrameParser()
     joins = 0
     for at in range(0, len(frame), 4096):
-        held = parser._parts
+        buffered = parser._parts
         parser.feed(frame[at : at + 4096])
-        joins += parser._parts is not held
+        joins += parser._parts is not buffered
     # One join when the header arrives and one when the frame is complete.
     assert joins == 2
 

@@ -45,7 +45,7 @@ GOLDEN_HELLO = bytes.fromhex(
     "9b 02 a4 74657374 03 07 ae 3132372e302e302e313a37313030 ae 3132372e302e302e313a37303030 a2 6431"
     "c402 0102 c400 92 01 01 a0"
 )
-HELLO_WITHOUT_INVITATION = bytes.fromhex(
+HELLO_WITHOUT_JOIN_TOKEN = bytes.fromhex(
     "0000003a"
     "71dc8eec"
     "91"
@@ -73,7 +73,7 @@ def only_frame(data: bytes) -> list[Message]:
 def test_hello_matches_golden_bytes() -> None:
     assert encode_hello(HELLO).hex() == GOLDEN_HELLO.hex()
     assert decode_hello(only_frame(GOLDEN_HELLO)) == HELLO
-    assert decode_hello(only_frame(HELLO_WITHOUT_INVITATION)) == HELLO
+    assert decode_hello(only_frame(HELLO_WITHOUT_JOIN_TOKEN)) == HELLO
 
 
 def test_challenge_matches_golden_bytes() -> None:
@@ -89,10 +89,10 @@ def test_missing_format_range_defaults_to_format_1() -> None:
 
 def test_a_proof_is_the_hmac_of_role_hello_and_challenge() -> None:
     # A msgpack array of the role and both messages, encoded as older nodes encode them.
-    said = b"\x93\xc4\x0ecomity dialler" + HELLO_OF_FORMAT_1[15:] + CHALLENGE_OF_FORMAT_1[15:]
+    transcript = b"\x93\xc4\x0ecomity dialler" + HELLO_OF_FORMAT_1[15:] + CHALLENGE_OF_FORMAT_1[15:]
     hello = msgspec.structs.replace(HELLO, formats=Formats(1, 9))
     challenge = msgspec.structs.replace(CHALLENGE, formats=Formats(1, 9))
-    assert prove(b"key", DIALLER, hello, challenge) == hmac.digest(b"key", said, "sha256")
+    assert prove(b"key", DIALLER, hello, challenge) == hmac.digest(b"key", transcript, "sha256")
     assert decode_proof(only_frame(encode_proof(b"abc"))) == b"abc"
 
 
@@ -120,7 +120,7 @@ def test_proof_is_bound_to_key_role_and_connection(other: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("messages", "words"),
+    ("messages", "message"),
     [
         ([], "did not start with a handshake"),
         ([(0, 1, b"")], "did not start with a handshake"),
@@ -135,8 +135,8 @@ def test_proof_is_bound_to_key_role_and_connection(other: Any) -> None:
         ([(0, 255, b"\x91\xa1x")], "cannot be read"),
     ],
 )
-def test_invalid_hello_is_rejected(messages: list[Message], words: str) -> None:
-    with pytest.raises(FrameError, match=words):
+def test_invalid_hello_is_rejected(messages: list[Message], message: str) -> None:
+    with pytest.raises(FrameError, match=message):
         decode_hello(messages)
 
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from tests.support.malformed_requests import REFUSED, array
-from tests.unit.formats.request_twin import read_requests
+from tests.unit.formats.reference_parser import read_requests
 
 from comity.formats import requests
 from comity.formats.resp import RequestParser
@@ -205,7 +205,7 @@ def test_every_cut_of_well_formed_requests_gives_the_same_commands(
 # -- limits
 
 
-def memory_of(chunks: list[bytes], parser: RequestParser) -> int:
+def peak_memory(chunks: list[bytes], parser: RequestParser) -> int:
     """Return the peak memory in bytes allocated while `parser` consumes `chunks`."""
     gc.collect()
     tracemalloc.start()
@@ -218,7 +218,7 @@ def memory_of(chunks: list[bytes], parser: RequestParser) -> int:
 
 
 @pytest.mark.parametrize(
-    "claim",
+    "header",
     [
         b"*1048576\r\n",
         b"*9999\r\n",
@@ -237,27 +237,27 @@ def memory_of(chunks: list[bytes], parser: RequestParser) -> int:
     ],
 )
 @pytest.mark.parametrize("size", [1, 3, 7, 1000])
-def test_declared_length_does_not_allocate_memory(claim: bytes, size: int) -> None:
+def test_declared_length_does_not_allocate_memory(header: bytes, size: int) -> None:
     parser = RequestParser()
-    chunks = [claim[at : at + size] for at in range(0, len(claim), size)]
-    assert memory_of(chunks, parser) < 16_384
-    assert parser.pending_bytes <= len(claim)
+    chunks = [header[at : at + size] for at in range(0, len(header), size)]
+    assert peak_memory(chunks, parser) < 16_384
+    assert parser.pending_bytes <= len(header)
 
 
 def test_nested_arrays_take_memory_in_proportion_to_their_bytes() -> None:
     for one in (b"*1\r\n", b"*9\r\n", b"*1\r\n*0\r\n", b"*2\r\n$0\r\n\r\n"):
         data = one * (65536 // len(one))
         parser = RequestParser()
-        assert memory_of([data], parser) < 64 * len(data)
+        assert peak_memory([data], parser) < 64 * len(data)
         assert str(parser.error) == "Protocol error: expected '$', got '*'"
 
 
 def test_split_header_cannot_bypass_argument_limit() -> None:
-    claim = b"*2147483647\r\n"
-    for cut in range(1, len(claim)):
+    header = b"*2147483647\r\n"
+    for cut in range(1, len(header)):
         parser = RequestParser()
-        parser.feed(array(b"PING") + claim[:cut])
-        parser.feed(claim[cut:])
+        parser.feed(array(b"PING") + header[:cut])
+        parser.feed(header[cut:])
         assert str(parser.error) == "Protocol error: invalid multibulk length"
 
 
@@ -304,11 +304,11 @@ def test_the_request_limit_is_exact(spare: int) -> None:
 
 
 def test_the_argument_limit_is_exact() -> None:
-    for most in (1, 2, 9, 10, 11, 99, 100, 9999, 10000, 10001, 20000):
-        whole = array(*[b"a"] * most)
-        over = array(*[b"a"] * (most + 1))
-        assert feed_all([whole], max_arguments=most) == ([[b"a"] * most], None)
-        assert feed_all([over], max_arguments=most) == ([], "Protocol error: invalid multibulk length")
+    for limit in (1, 2, 9, 10, 11, 99, 100, 9999, 10000, 10001, 20000):
+        whole = array(*[b"a"] * limit)
+        over = array(*[b"a"] * (limit + 1))
+        assert feed_all([whole], max_arguments=limit) == ([[b"a"] * limit], None)
+        assert feed_all([over], max_arguments=limit) == ([], "Protocol error: invalid multibulk length")
 
 
 def test_large_value_in_small_chunks_is_parsed_only_twice(

@@ -46,28 +46,28 @@ def test_chunk_round_trips(pairs: list[tuple[bytes, bytes]]) -> None:
     assert decode_chunk(encode_chunk(pairs)) == (pairs, None)
 
 
-@pytest.mark.parametrize("piece", [GOLDEN, GOLDEN_PART])
-def test_every_bit_flip_is_detected(piece: bytes) -> None:
-    for bit in range(len(piece) * 8):
-        damaged = bytearray(piece)
+@pytest.mark.parametrize("chunk", [GOLDEN, GOLDEN_PART])
+def test_every_bit_flip_is_detected(chunk: bytes) -> None:
+    for bit in range(len(chunk) * 8):
+        damaged = bytearray(chunk)
         damaged[bit // 8] ^= 1 << bit % 8
         with pytest.raises(CorruptSnapshot):
             decode_chunk(bytes(damaged))
 
 
-@pytest.mark.parametrize("piece", [GOLDEN, GOLDEN_PART])
-def test_every_truncation_is_detected(piece: bytes) -> None:
-    for length in range(len(piece)):
+@pytest.mark.parametrize("chunk", [GOLDEN, GOLDEN_PART])
+def test_every_truncation_is_detected(chunk: bytes) -> None:
+    for length in range(len(chunk)):
         with pytest.raises(CorruptSnapshot):
-            decode_chunk(piece[:length])
+            decode_chunk(chunk[:length])
     with pytest.raises(CorruptSnapshot):
-        decode_chunk(piece + b"\0")
+        decode_chunk(chunk + b"\0")
 
 
 @given(st.binary(max_size=60))
 def test_arbitrary_bytes_raise_only_corrupt_snapshot(body: bytes) -> None:
-    seal = crc32c(body).to_bytes(4, "big")
-    for data in (body, b"\1" + seal + body, b"\2" + seal + body):
+    checksum = crc32c(body).to_bytes(4, "big")
+    for data in (body, b"\1" + checksum + body, b"\2" + checksum + body):
         try:
             pairs, part = decode_chunk(data)
         except CorruptSnapshot:

@@ -18,16 +18,16 @@ PLACES = [("a", "A"), ("a", "A"), ("a", "B"), ("b", "C"), ("b", "C"), ("c", "D")
 
 def placed(count: int, nodes: int, replicas: int, commands: float = 10) -> list[GroupLoad]:
     """Return `count` groups assigned to the nodes round-robin."""
-    everyone = tuple(range(1, nodes + 1))
+    all_nodes = tuple(range(1, nodes + 1))
     return [
         GroupLoad(
-            f"g{number}", tuple((number + step) % nodes + 1 for step in range(replicas)), everyone, commands
+            f"g{number}", tuple((number + step) % nodes + 1 for step in range(replicas)), all_nodes, commands
         )
         for number in range(count)
     ]
 
 
-def busy_of(groups: Sequence[GroupLoad], speeds: dict[int, float]) -> dict[int, float]:
+def utilization(groups: Sequence[GroupLoad], speeds: dict[int, float]) -> dict[int, float]:
     """Return each node's utilization, given its groups and its relative speed."""
     work = dict.fromkeys(speeds, 0.0)
     for group in groups:
@@ -45,11 +45,11 @@ def balanced(groups: Sequence[GroupLoad], speeds: dict[int, float]) -> list[Grou
     """Apply rebalancing plans until none is proposed, and return the resulting groups."""
     found = list(groups)
     for _ in range(5):
-        steps = plan(found, busy_of(found, speeds), {})
+        steps = plan(found, utilization(found, speeds), {})
         if not steps:
             return found
         found = after(found, steps)
-    raise AssertionError(f"there is always another plan: {steps}")
+    raise AssertionError(f"rebalancing does not converge: {steps}")
 
 
 def test_replicas_spread_across_zones_and_prefer_less_loaded_nodes() -> None:
@@ -90,7 +90,7 @@ def test_idle_groups_are_spread_evenly() -> None:
 def test_node_with_a_third_of_the_speed_gets_a_third_of_the_work(nodes: int, replicas: int) -> None:
     speeds = {node: 1.0 if node < nodes else 1 / 3 for node in range(1, nodes + 1)}
     groups = placed(12 * nodes, nodes, replicas)
-    busy = busy_of(balanced(groups, speeds), speeds)
+    busy = utilization(balanced(groups, speeds), speeds)
     work = {node: busy[node] * speeds[node] for node in speeds}
     others = sum(work[node] for node in speeds if node < nodes) / (nodes - 1)
     assert 0.25 < work[nodes] / others < 0.42
@@ -99,11 +99,11 @@ def test_node_with_a_third_of_the_speed_gets_a_third_of_the_work(nodes: int, rep
 
 def test_load_noise_causes_no_moves_once_balanced() -> None:
     speeds = {1: 1.0, 2: 1.0, 3: 1.0, 4: 1 / 3}
-    drawn = random.Random(7)
+    rng = random.Random(7)
     groups = balanced(placed(48, nodes=4, replicas=3), speeds)
     for _ in range(300):
-        busy = {node: part * drawn.uniform(0.9, 1.1) for node, part in busy_of(groups, speeds).items()}
-        seen = [group._replace(commands=group.commands * drawn.uniform(0.9, 1.1)) for group in groups]
+        busy = {node: part * rng.uniform(0.9, 1.1) for node, part in utilization(groups, speeds).items()}
+        seen = [group._replace(commands=group.commands * rng.uniform(0.9, 1.1)) for group in groups]
         assert plan(seen, busy, {}) == []
 
 
@@ -136,8 +136,8 @@ def test_plan_limits_number_of_moves() -> None:
 
 
 def test_idle_overhead_does_not_make_new_node_look_slow() -> None:
-    everyone = (1, 2, 3, 4)
-    groups = [GroupLoad("default", everyone, (), 2.0)]
-    groups += [GroupLoad(f"shard{at}", (1, 2, 3, 1, 2)[at % 3 :][:3], everyone, 100.0) for at in range(12)]
+    all_nodes = (1, 2, 3, 4)
+    groups = [GroupLoad("default", all_nodes, (), 2.0)]
+    groups += [GroupLoad(f"shard{at}", (1, 2, 3, 1, 2)[at % 3 :][:3], all_nodes, 100.0) for at in range(12)]
     steps = plan(groups, {1: 0.3, 2: 0.3, 3: 0.3, 4: 0.02}, {})
     assert sum(step.target == 4 for step in steps) >= 3

@@ -17,13 +17,13 @@ from tests.support.state_machines import SMALL, Log, Replica
 
 from comity.store.engines.rocksdb import RocksEngine
 
-ENTRIES_PER_LIFE = 25
+ENTRIES_PER_RUN = 25
 
 
-def main(directory: str, life: int, durable: int) -> None:
+def main(directory: str, restarts: int, durable: int) -> None:
     stream = random.Random(11)
     log = Log()
-    for _ in range((life + 1) * ENTRIES_PER_LIFE):
+    for _ in range((restarts + 1) * ENTRIES_PER_RUN):
         log.now_ms += stream.randrange(2000)
         key, other = (b"%d" % stream.randrange(300) for _ in range(2))
         log.commands(
@@ -34,9 +34,9 @@ def main(directory: str, life: int, durable: int) -> None:
         )
     quiet = Replica(Log(), limits=SMALL)
     busy = Replica(Log(), RocksEngine(directory, flush_bytes=20_000), SMALL)
-    assert durable <= busy.machine.applied <= life * ENTRIES_PER_LIFE
+    assert durable <= busy.machine.applied <= restarts * ENTRIES_PER_RUN
     recovered = busy.machine.applied
-    luck = random.Random(life)
+    rng = random.Random(restarts)
     for index, entry in enumerate(log.entries, 1):
         quiet.log.entries.append(entry)
         busy.log.entries.append(entry)
@@ -46,9 +46,9 @@ def main(directory: str, life: int, durable: int) -> None:
                 assert busy.catch_up() == answers
             assert busy.machine.digest() == quiet.machine.digest()
             assert busy.machine.next_expiry_ms() == quiet.machine.next_expiry_ms()
-            if luck.random() < 0.5:
+            if rng.random() < 0.5:
                 busy.flush()
-            if luck.random() < 0.1:
+            if rng.random() < 0.1:
                 busy.sync()
     print(busy.machine.durable, flush=True)
     os._exit(9)

@@ -34,7 +34,7 @@ REQUIRED = """
 """
 
 
-def every() -> list[Command]:
+def all_commands() -> list[Command]:
     return [each for entry in TABLE.values() for each in (entry, *entry.subcommands)]
 
 
@@ -48,7 +48,7 @@ def test_all_required_commands_exist() -> None:
     assert [name for name in words(REQUIRED) if name not in TABLE] == []
 
 
-@pytest.mark.parametrize("entry", every(), ids=lambda entry: entry.title)
+@pytest.mark.parametrize("entry", all_commands(), ids=lambda entry: entry.title)
 def test_entries_are_consistent(entry: Command) -> None:
     assert entry.name == entry.name.upper()
     assert entry.arity != 0

@@ -199,10 +199,10 @@ def test_memtables_are_flushed_only_between_writes(tmp_path: Path) -> None:
 
 
 @contextmanager
-def limited(kind: int, most: int) -> Iterator[None]:
+def limited(kind: int, limit: int) -> Iterator[None]:
     """Temporarily lower the soft resource limit `kind` of this process."""
     before = resource.getrlimit(kind)
-    resource.setrlimit(kind, (most, before[1]))
+    resource.setrlimit(kind, (limit, before[1]))
     try:
         yield
     finally:
@@ -210,13 +210,13 @@ def limited(kind: int, most: int) -> Iterator[None]:
 
 
 @contextmanager
-def no_room_in_files() -> Iterator[None]:
+def file_size_exhausted() -> Iterator[None]:
     with limited(resource.RLIMIT_FSIZE, 100_000):
         yield
 
 
 @contextmanager
-def no_descriptors() -> Iterator[None]:
+def descriptors_exhausted() -> Iterator[None]:
     taken = []
     with limited(resource.RLIMIT_NOFILE, 200):
         try:
@@ -230,9 +230,9 @@ def no_descriptors() -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("trouble", [no_room_in_files, no_descriptors])
+@pytest.mark.parametrize("exhaustion", [file_size_exhausted, descriptors_exhausted])
 def test_pending_writes_persist_after_resource_exhaustion_ends(
-    tmp_path: Path, trouble: Callable[[], AbstractContextManager[None]]
+    tmp_path: Path, exhaustion: Callable[[], AbstractContextManager[None]]
 ) -> None:
     engine = RocksEngine(str(tmp_path / "state"))
     engine.write([(b"old", b"1"), (b"gone", b"1")])
@@ -240,12 +240,12 @@ def test_pending_writes_persist_after_resource_exhaustion_ends(
     many = {b"%06d" % number: os.urandom(500) for number in range(1000)}
     engine.write(many.items(), clear=[(b"go", b"gp")])
     view = engine.view()
-    with trouble():
+    with exhaustion():
         for attempt in (engine.sync, engine.sync, lambda: engine.write([(b"new", b"1")]), engine.recover):
             with pytest.raises(EngineError) as caught:
                 attempt()
             assert not caught.value.damage
-        assert content(engine) == {b"old": b"1", **many}, "it can be read all the time"
+        assert content(engine) == {b"old": b"1", **many}, "reads must keep working"
         assert engine.get_many([b"old", b"000000", b"new"]) == [b"1", many[b"000000"], None]
     engine.recover()
     assert content(engine) == {b"old": b"1", **many}
@@ -281,7 +281,7 @@ def test_failed_large_write_is_discarded_and_can_be_retried(tmp_path: Path) -> N
     engine = RocksEngine(str(tmp_path))
     large = os.urandom(3 << 20)
     engine.write([(b"small", b"1")])
-    with no_room_in_files(), pytest.raises(EngineError):
+    with file_size_exhausted(), pytest.raises(EngineError):
         engine.write([(b"large", large)])
     engine.recover()
     assert content(engine) == {b"small": b"1"}

@@ -106,28 +106,28 @@ def test_least_recently_used_session_is_evicted() -> None:
     assert replica.machine.stats()["clients"] == 2
 
 
-FEW = StoreLimits(replicated=ReplicatedLimits(clients=2, forgotten_ms=4000, forgotten_clients=5))
+TWO_SESSIONS = StoreLimits(replicated=ReplicatedLimits(clients=2, forgotten_ms=4000, forgotten_clients=5))
 
 
-def crowd_out(replica: Replica, *names: str) -> None:
+def evict_with(replica: Replica, *names: str) -> None:
     for name in names:
         assert once(replica, f"{name} 1 INCR crowd")[:1] == b":"
 
 
 def test_retry_from_evicted_client_is_not_treated_as_new() -> None:
-    replica = Replica(Log(), limits=FEW)
+    replica = Replica(Log(), limits=TWO_SESSIONS)
     assert once(replica, "pay-42 1 INCR balance") == b":1\r\n"
-    crowd_out(replica, "a", "b", "c")
+    evict_with(replica, "a", "b", "c")
     assert once(replica, "pay-42 1 INCR balance").startswith(b"-INDETERMINATE this client id is not known")
     assert replica.run(words("GET balance")) == [b"$1\r\n1\r\n"]
-    assert once(replica, "pay-43 1 INCR balance") == b":2\r\n", "new clients are served all the same"
+    assert once(replica, "pay-43 1 INCR balance") == b":2\r\n", "new clients are still accepted"
 
 
 @pytest.mark.parametrize("flushed", ["before", "after", "never"])
 def test_eviction_record_survives_flushall_restart_and_snapshot(flushed: str) -> None:
-    replica = Replica(Log(), limits=FEW)
+    replica = Replica(Log(), limits=TWO_SESSIONS)
     assert once(replica, "pay-42 1 INCR balance") == b":1\r\n"
-    crowd_out(replica, "a", "b", "c")
+    evict_with(replica, "a", "b", "c")
     if flushed == "before":
         replica.flush()
     replica.run(words("FLUSHALL"))
@@ -138,7 +138,7 @@ def test_eviction_record_survives_flushall_restart_and_snapshot(flushed: str) ->
     replica.catch_up()
     assert once(replica, "pay-42 1 INCR balance").startswith(b"-INDETERMINATE ")
     replica.flush()
-    copy = Replica(replica.log, limits=FEW)
+    copy = Replica(replica.log, limits=TWO_SESSIONS)
     copy.copy_from(replica)
     assert copy.machine.digest() == replica.machine.digest()
     assert once(copy, "pay-42 1 INCR balance").startswith(b"-INDETERMINATE ")
@@ -146,9 +146,9 @@ def test_eviction_record_survives_flushall_restart_and_snapshot(flushed: str) ->
 
 
 def test_eviction_record_expires_and_is_deleted() -> None:
-    replica = Replica(Log(), limits=FEW)
+    replica = Replica(Log(), limits=TWO_SESSIONS)
     once(replica, "old 1 INCR n")
-    crowd_out(replica, "a", "b")
+    evict_with(replica, "a", "b")
     replica.flush()
     replica.log.now_ms += 4000
     assert once(replica, "old 1 INCR n").startswith(b"-INDETERMINATE ")
@@ -156,15 +156,17 @@ def test_eviction_record_expires_and_is_deleted() -> None:
     assert once(replica, "old 1 INCR n") == b":2\r\n"
     replica.flush()
     family = layout.family_prefix(layout.generation_prefix(7, 2), layout.FAMILY_FORGOTTEN)
-    assert len(list(replica.engine.scan(family, layout.prefix_end(family)))) == 1, "a, when old came again"
+    assert len(list(replica.engine.scan(family, layout.prefix_end(family)))) == 1, (
+        "only the eviction record of a remains"
+    )
 
 
 def test_new_clients_are_rejected_while_eviction_records_are_full() -> None:
-    replica = Replica(Log(), limits=FEW)
-    crowd_out(replica, *"abcdefg")
+    replica = Replica(Log(), limits=TWO_SESSIONS)
+    evict_with(replica, *"abcdefg")
     assert replica.machine.stats()["forgotten_clients"] == 5
     assert once(replica, "h 1 INCR n").startswith(b"-TRYAGAIN too many clients that number their requests")
-    assert once(replica, "g 2 INCR n") == b":1\r\n", "those that are known go on"
+    assert once(replica, "g 2 INCR n") == b":1\r\n", "existing sessions keep working"
     replica.log.now_ms += 5001
     assert once(replica, "h 1 INCR n") == b":2\r\n"
 

@@ -20,7 +20,7 @@ def read(replica: Replica, text: str) -> bytes:
 
 def test_field_expires_only_when_log_time_advances(replica: Replica) -> None:
     replica.log.now_ms += 2000
-    assert read(replica, "HGET h a") == b"$1\r\n1\r\n", "no entry has told the time yet"
+    assert read(replica, "HGET h a") == b"$1\r\n1\r\n", "log time has not advanced yet"
     replica.run(words("SET other v"))
     assert read(replica, "HGET h a") == b"$-1\r\n"
     assert read(replica, "HGETALL h") == b"*2\r\n$1\r\nb\r\n$1\r\n2\r\n"

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from comity.store.glob import matcher
 
 
-def plainly(pattern: bytes, text: bytes) -> bool:
+def reference_match(pattern: bytes, text: bytes) -> bool:
     if not pattern:
         return not text
     if not text and pattern != b"*":
@@ -64,7 +64,7 @@ patterns = st.text(alphabet="ab-*?[]^\\\n", max_size=8).map(str.encode)
 @given(patterns, texts)
 @settings(max_examples=1500)
 def test_matcher_agrees_with_reference(pattern: bytes, text: bytes) -> None:
-    assert bool(matcher(pattern)(text)) == plainly(pattern, text)
+    assert bool(matcher(pattern)(text)) == reference_match(pattern, text)
 
 
 @pytest.mark.parametrize("byte", range(256))

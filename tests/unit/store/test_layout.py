@@ -56,7 +56,9 @@ def test_engine_content_matches_golden_bytes_in_each_format(number: int) -> None
     assert content == CONTENT | CELLS[number]
     assert meta.startswith(f"9e{number:02}{META}")
     assert len(meta) == len("9e01" + META) + 2 * 8 * 1024 + len("00c40090")
-    assert decode_meta(bytes.fromhex("9d" + meta[2:-2]), 7).applied == 2, "as it was before `forgotten`"
+    assert decode_meta(bytes.fromhex("9d" + meta[2:-2]), 7).applied == 2, (
+        "a meta record without `forgotten` must decode"
+    )
 
 
 CELLS = {

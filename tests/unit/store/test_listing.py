@@ -74,44 +74,44 @@ class Cells:
                 yield place, key, b"gone" if key.endswith(b"7") else b"there"
 
 
-def there(cell: bytes) -> bool:
+def is_live(cell: bytes) -> bool:
     return cell == b"there"
 
 
-def list_cells(words, cells):
+def list_cells(args, cells):
     """Return the reply to a KEYS or SCAN command, paging through a single replica."""
 
     def describe(place, key, cell):
-        return ListedKey(place, key, (0, 0), b"string" if there(cell) else b"", 0)
+        return ListedKey(place, key, (0, 0), b"string" if is_live(cell) else b"", 0)
 
-    route = SimpleNamespace(name=words[0].decode().lower())
+    route = SimpleNamespace(name=args[0].decode().lower())
     try:
-        walk = KeyWalk(SimpleNamespace(route=route, commands=[words], arrived_ns=0), 1)
+        walk = KeyWalk(SimpleNamespace(route=route, commands=[args], arrived_ns=0), 1)
     except CommandError as error:
         return replies.error(error.text)
     while True:
-        asked = PageRequest(1, 1, 1, walk.position, walk.count, walk.pattern)
-        page = read_page(SimpleNamespace(peek_walk=cells.walk), asked, describe)
+        request = PageRequest(1, 1, 1, walk.position, walk.count, walk.pattern)
+        page = read_page(SimpleNamespace(peek_walk=cells.walk), request, describe)
         if reply := walk.take(*merge_pages([page], 0)):
             return reply
 
 
-def answer(data: bytes) -> object:
+def parse_reply(data: bytes) -> object:
     reader = hiredis.Reader()
     reader.feed(data)
     return reader.gets()
 
 
-WANTED = {b"a:%d" % number for number in range(100) if number % 10 != 7}
+EXPECTED_KEYS = {b"a:%d" % number for number in range(100) if number % 10 != 7}
 
 
 def test_keys_omits_deleted_and_internal_keys() -> None:
     cells = Cells(100)
-    found = answer(list_cells([b"KEYS", b"a:*"], cells))
+    found = parse_reply(list_cells([b"KEYS", b"a:*"], cells))
     assert isinstance(found, list)
     assert len(found) == 90
-    assert set(found) == WANTED
-    assert answer(list_cells([b"KEYS", b"a:1?"], cells)) != []
+    assert set(found) == EXPECTED_KEYS
+    assert parse_reply(list_cells([b"KEYS", b"a:1?"], cells)) != []
 
 
 @pytest.mark.parametrize("bits", [2, 4, 64])
@@ -121,32 +121,32 @@ def test_full_scan_returns_every_key_once(bits: int, count: bytes) -> None:
     cursor = b"0"
     found: list[bytes] = []
     for _ in range(200):
-        words = [b"SCAN", cursor, b"MATCH", b"a:*", b"COUNT", count]
-        following: Any = answer(list_cells(words, cells))
+        args = [b"SCAN", cursor, b"MATCH", b"a:*", b"COUNT", count]
+        following: Any = parse_reply(list_cells(args, cells))
         cursor = following[0]
         found += following[1]
         if cursor == b"0":
             break
     assert len(found) == 90
-    assert set(found) == WANTED
+    assert set(found) == EXPECTED_KEYS
 
 
 @pytest.mark.parametrize(
-    ("words", "error"),
+    ("args", "error"),
     [
         ((b"SCAN", b"x", b"MATCH", b"a:*"), "ERR invalid cursor"),
         ((b"SCAN", b"0", b"MATCH", b"a:*", b"COUNT", b"0"), "ERR syntax error"),
         ((b"SCAN", b"0", b"MATCH", b"a:*", b"COUNT", b"x"), "ERR value is not an integer or out of range"),
     ],
 )
-def test_malformed_scan_gives_redis_error(words: tuple[bytes, ...], error: str) -> None:
-    assert str(answer(list_cells(words, Cells(3)))) == error
+def test_malformed_scan_gives_redis_error(args: tuple[bytes, ...], error: str) -> None:
+    assert str(parse_reply(list_cells(args, Cells(3)))) == error
 
 
 def test_key_count_is_exact_below_limit_and_estimated_above() -> None:
     cells = Cells(10_000)
-    assert count_cells(cells.walk, there, limit=20_000) == (9_000, True)
-    estimated, exact = count_cells(cells.walk, there, limit=2_000)
+    assert count_cells(cells.walk, is_live, limit=20_000) == (9_000, True)
+    estimated, exact = count_cells(cells.walk, is_live, limit=2_000)
     assert not exact
     assert abs(estimated - 9_000) < 500
-    assert count_cells(Cells(0).walk, there) == (0, True)
+    assert count_cells(Cells(0).walk, is_live) == (0, True)

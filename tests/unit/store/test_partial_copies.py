@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 from tests.support.state_machines import SMALL, Log, Replica, words
-from tests.support.type_commands import made, templates
+from tests.support.type_commands import fill_template, templates
 
 from comity.node.control.migration.log_source import LogSource
 from comity.store.command_table import TABLE, keys_of
@@ -37,7 +37,7 @@ def tiny_pieces(monkeypatch):
 def random_commands(kind, chooser):
     choices = [*templates(kind), *GROWTH[kind] * 6, "PEXPIRE K 300", "PERSIST K", "RENAME K K"]
     while True:
-        yield made(chooser, chooser.choice(choices))
+        yield fill_template(chooser, chooser.choice(choices))
 
 
 def content(replica, key):
@@ -110,15 +110,15 @@ def test_key_that_waits_for_an_earlier_patch_keeps_its_changes():
     assert content(target, b"k1") == content(origin, b"k1")
 
 
-def run_across(shard_of, args, now_ms):
+def run_cross_shard(shard_of, args, now_ms):
     """Run a command as a coordinator does. Return its reply and the number of patches."""
-    found, lacking = FetchedKeys(now_ms, 1), list(dict.fromkeys(keys_of(TABLE[args[0]], args)))
+    found, missing = FetchedKeys(now_ms, 1), list(dict.fromkeys(keys_of(TABLE[args[0]], args)))
     while True:
-        for key in lacking:
+        for key in missing:
             request = excerpts.encode_fetch(1 << 20, 0, {key: found.wanted_rows(key, 1 << 20)})
             found.add([key], shard_of[key].machine.read([request], 2)[0].partition(b"\r\n")[2][:-2])
         _, reply, outcome = run_on(found, lambda trial: trial.do(args), 2)
-        if not (lacking := found.keys_to_fetch()):
+        if not (missing := found.keys_to_fetch()):
             break
     for key, _, commands in outcome:
         assert not commands or all(answer[:1] != b"-" for answer in shard_of[key].run(*commands))
@@ -136,7 +136,7 @@ def test_command_on_excerpts_has_the_reply_and_effect_of_one_shard(kind):
         if not keys_of(TABLE[args[0]], args):
             continue
         tick(whole.log.now_ms + chooser.randrange(5), whole, left, right)
-        reply, count = run_across(shard_of, args, whole.log.now_ms)
+        reply, count = run_cross_shard(shard_of, args, whole.log.now_ms)
         patched += count
         assert [reply] == whole.run(args), args
         assert [content(shard_of[key], key) for key in KEYS] == [content(whole, key) for key in KEYS], args

@@ -22,18 +22,18 @@ def parsed(reply: bytes) -> Any:
     return reader.gets()
 
 
-def ask(replica: Replica, *args: bytes) -> Any:
+def read_range(replica: Replica, *args: bytes) -> Any:
     return parsed(replica.machine.read([[b"COMITY.RANGE", *args]], 2)[0])
 
 
-def everything(
+def list_range(
     replica: Replica, start: bytes = b"", end: bytes = b"\xff", limit: int = 3, *, backwards: bool = False
 ) -> list[bytes]:
     """Return all keys in the range, following the cursor until the end."""
     found: list[bytes] = []
     while True:
         options = [b"LIMIT", b"%d" % limit, *([b"REV"] if backwards else [])]
-        following, some = ask(replica, start, end, *options)
+        following, some = read_range(replica, start, end, *options)
         assert len(some) <= limit
         found += some
         if following is None:
@@ -99,11 +99,11 @@ def test_range_matches_model_across_flushes_crashes_and_snapshots(
                 fresh.copy_from(replica, chunk_bytes=50)
             fresh.log = replica.log
             replica = fresh
-    assert everything(replica, limit=limit) == sorted(expected)
-    assert everything(replica, limit=limit, backwards=True) == sorted(expected, reverse=True)
+    assert list_range(replica, limit=limit) == sorted(expected)
+    assert list_range(replica, limit=limit, backwards=True) == sorted(expected, reverse=True)
     between = sorted(key for key in expected if bounds[0] <= key < bounds[1])
-    assert everything(replica, *bounds, limit) == between
-    assert everything(replica, *bounds, limit, backwards=True) == between[::-1]
+    assert list_range(replica, *bounds, limit) == between
+    assert list_range(replica, *bounds, limit, backwards=True) == between[::-1]
     order = replica.machine.context.order
     assert order is not None
     assert len(order) == replica.machine.stats()["keys"]
@@ -118,19 +118,19 @@ def test_range_omits_expired_keys_and_respects_ttl_changes() -> None:
     replica.log.now_ms += 10
     replica.run(words("PING"))
     assert replica.machine.stats()["keys"] > 3
-    assert everything(replica) == [b"3", b"4", b"5"]
-    assert ask(replica, b"0", b"9", b"LIMIT", b"1") == [b"3\0", [b"3"]]
+    assert list_range(replica) == [b"3", b"4", b"5"]
+    assert read_range(replica, b"0", b"9", b"LIMIT", b"1") == [b"3\0", [b"3"]]
 
 
 def test_reply_includes_continuation_cursor() -> None:
     replica = ordered()
     replica.run(*([b"SET", key, b"v"] for key in words("o:1 o:2 o:3 p:1")))
-    assert ask(replica, b"o:", b"o;") == [None, words("o:1 o:2 o:3")]
-    assert ask(replica, b"o:", b"o;", b"limit", b"3") == [None, words("o:1 o:2 o:3")]
-    assert ask(replica, b"o:", b"o;", b"LIMIT", b"2") == [b"o:2\0", words("o:1 o:2")]
-    assert ask(replica, b"o:", b"o;", b"REV", b"LIMIT", b"2") == [b"o:2", words("o:3 o:2")]
-    assert ask(replica, b"o:1", b"o:3") == [None, words("o:1 o:2")]
-    assert ask(replica, b"z", b"a") == [None, []]
+    assert read_range(replica, b"o:", b"o;") == [None, words("o:1 o:2 o:3")]
+    assert read_range(replica, b"o:", b"o;", b"limit", b"3") == [None, words("o:1 o:2 o:3")]
+    assert read_range(replica, b"o:", b"o;", b"LIMIT", b"2") == [b"o:2\0", words("o:1 o:2")]
+    assert read_range(replica, b"o:", b"o;", b"REV", b"LIMIT", b"2") == [b"o:2", words("o:3 o:2")]
+    assert read_range(replica, b"o:1", b"o:3") == [None, words("o:1 o:2")]
+    assert read_range(replica, b"z", b"a") == [None, []]
 
 
 def test_scanned_keys_and_reply_size_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,11 +140,11 @@ def test_scanned_keys_and_reply_size_are_bounded(monkeypatch: pytest.MonkeyPatch
     replica.log.now_ms += 10
     replica.run(words("PING"))
     monkeypatch.setattr(ranges, "MAX_SCANNED", 5)
-    following, found = ask(replica, b"", b"a")
+    following, found = read_range(replica, b"", b"a")
     assert (following is None, found) == (False, [])
-    assert everything(replica) == [b"50", b"51"]
+    assert list_range(replica) == [b"50", b"51"]
     monkeypatch.setattr(ranges, "MAX_REPLY_BYTES", 1)
-    assert ask(replica, b"5", b"6") == [b"50\0", [b"50"]]
+    assert read_range(replica, b"5", b"6") == [b"50\0", [b"50"]]
 
 
 @pytest.mark.parametrize(
@@ -157,13 +157,13 @@ def test_scanned_keys_and_reply_size_are_bounded(monkeypatch: pytest.MonkeyPatch
     ],
 )
 def test_invalid_options_are_rejected(options: str, error: str) -> None:
-    assert str(ask(ordered(), b"a", b"b", *words(options))) == error
+    assert str(read_range(ordered(), b"a", b"b", *words(options))) == error
 
 
 def test_unordered_keyspace_error_suggests_range_partitioning() -> None:
-    said = str(ask(Replica(Log()), b"orders:1", b"orders:2"))
-    assert "KEYSPACE ALTER orders PARTITION range puts them in their own" in said
-    assert "KEYSPACE ALTER default " in str(ask(Replica(Log()), b"a", b"b"))
+    error = str(read_range(Replica(Log()), b"orders:1", b"orders:2"))
+    assert "KEYSPACE ALTER orders PARTITION range puts them in their own" in error
+    assert "KEYSPACE ALTER default " in str(read_range(Replica(Log()), b"a", b"b"))
 
 
 class Cipher:
@@ -189,7 +189,7 @@ def test_order_is_preserved_with_encrypted_key_names() -> None:
         replica.run([b"SET", name, b"v"])
         replica.flush()
     again = Replica(replica.log, EncryptedEngine(engine, Cipher()), SMALL, ordered=True)
-    assert everything(again) == sorted(names)
+    assert list_range(again) == sorted(names)
 
 
 def test_unordered_keyspace_stores_no_index() -> None:

@@ -25,7 +25,7 @@ def scan(replica: Replica, cursor: bytes, *options: bytes) -> tuple[bytes, list[
     return following, found
 
 
-def everything(replica: Replica, *options: bytes) -> list[bytes]:
+def scan_all(replica: Replica, *options: bytes) -> list[bytes]:
     cursor, seen = b"0", []
     while True:
         cursor, found = scan(replica, cursor, *options)
@@ -63,7 +63,7 @@ def test_every_key_is_listed_once_in_every_phase_of_a_flush(
             job.run()
             replica.machine.end_flush(job)
             job = None
-    assert sorted(everything(replica, b"COUNT", b"%d" % count)) == sorted(expected)
+    assert sorted(scan_all(replica, b"COUNT", b"%d" % count)) == sorted(expected)
     assert sorted(parsed(replica.machine.read([[b"KEYS", b"*"]], 2)[0])) == sorted(expected)
     assert replica.machine.stats()["keys"] == len(expected)
 
@@ -102,9 +102,9 @@ def test_scan_returns_every_key_present_throughout_the_iteration(
 def test_match_and_type_filter_after_count_is_applied() -> None:
     replica = Replica(Log())
     replica.run(*([b"SET", b"%s:%d" % (kind, number), b"v"] for kind in (b"a", b"b") for number in range(20)))
-    assert len(everything(replica, b"MATCH", b"a:*")) == 20
-    assert len(everything(replica, b"TYPE", b"STRING")) == 40
-    assert everything(replica, b"TYPE", b"hash") == []
+    assert len(scan_all(replica, b"MATCH", b"a:*")) == 20
+    assert len(scan_all(replica, b"TYPE", b"STRING")) == 40
+    assert scan_all(replica, b"TYPE", b"hash") == []
     cursor, found = scan(replica, b"0", b"COUNT", b"7", b"MATCH", b"nothing")
     assert (cursor == b"0", found) == (False, [])
     assert scan(replica, b"0", b"COUNT", b"40")[0] == b"0"
@@ -118,7 +118,7 @@ def test_expired_keys_are_not_listed_even_before_they_are_reclaimed() -> None:
     replica.log.now_ms += 10
     replica.run([b"PING"])
     assert replica.machine.stats()["keys"] > 1
-    assert everything(replica) == [b"stays"]
+    assert scan_all(replica) == [b"stays"]
     assert parsed(replica.machine.read([[b"KEYS", b"*"]], 2)[0]) == [b"stays"]
     assert replica.machine.read([[b"RANDOMKEY"]] * 20, 2) == [b"$5\r\nstays\r\n"] * 20
 

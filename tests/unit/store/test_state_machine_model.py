@@ -34,7 +34,7 @@ def bulk(value: bytes | None) -> bytes:
     return b"$-1\r\n" if value is None else b"$%d\r\n%b\r\n" % (len(value), value)
 
 
-class Plain:
+class ReferenceStore:
     """A minimal reference model of strings with TTLs."""
 
     def __init__(self) -> None:
@@ -104,7 +104,7 @@ class Replicas(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.log = Log()
-        self.plain = Plain()
+        self.reference = ReferenceStore()
         self.quiet = Replica(self.log, limits=self.limits)
         self.busy = Replica(self.log, limits=self.limits)
         self.job: FlushJob | None = None
@@ -127,8 +127,8 @@ class Replicas(RuleBasedStateMachine):
         self.sent.append(self.log.batch(run, origin=origin, protocol=protocol))
         self.log.propose(self.sent[-1])
         (answer,) = self.follow()
-        self.plain.now_ms = self.log.now_ms
-        assert answer.replies == [self.plain.run(args) for args in run]
+        self.reference.now_ms = self.log.now_ms
+        assert answer.replies == [self.reference.run(args) for args in run]
 
     @rule(data=st.data(), run=st.lists(commands, max_size=4))
     def transaction(self, data: st.DataObject, run: list[list[bytes]]) -> None:
@@ -142,7 +142,7 @@ class Replicas(RuleBasedStateMachine):
         (answer,) = self.follow()
         assert answer.replies is not None
         if answer.replies[0] != b"*-1\r\n":
-            assert answer.replies[0] == b"*%d\r\n" % len(run) + b"".join(map(self.plain.run, run))
+            assert answer.replies[0] == b"*%d\r\n" % len(run) + b"".join(map(self.reference.run, run))
 
     @rule(
         client=st.sampled_from([b"x", b"y", b"z", b"w"]),
@@ -152,14 +152,14 @@ class Replicas(RuleBasedStateMachine):
     def once(self, client: bytes, step: int, key: bytes) -> None:
         sequence = max(1, self.sequences.get(client, 0) + step)
         self.sequences[client] = max(sequence, self.sequences.get(client, 0))
-        before = self.plain.get(key)
+        before = self.reference.get(key)
         args = [b"CLIENT", b"ONCE", client, b"%d" % sequence, b"APPEND", key, b"."]
         self.log.commands(args)
         self.follow()
         (after,) = self.quiet.machine.read([[b"GET", key]], 2)
         if after != bulk(before):
             assert after == bulk((before or b"") + b".")
-            self.plain.run([b"APPEND", key, b"."])
+            self.reference.run([b"APPEND", key, b"."])
 
     @rule(which=st.integers(0, 1000))
     def duplicate(self, which: int) -> None:
@@ -240,7 +240,7 @@ class Replicas(RuleBasedStateMachine):
         self.catch_up_busy()
 
     @invariant()
-    def same(self) -> None:
+    def replicas_agree(self) -> None:
         quiet, busy = self.quiet.machine, self.busy.machine
         assert busy.applied == quiet.applied
         assert busy.members == quiet.members
@@ -253,12 +253,12 @@ class Replicas(RuleBasedStateMachine):
             assert busy.stats()[name] == quiet.stats()[name], name
 
     @invariant()
-    def reads_are_right(self) -> None:
-        asked = [[b"GET", key] for key in KEYS]
-        expected = [bulk(self.plain.get(key)) for key in KEYS]
+    def reads_match_reference(self) -> None:
+        reads = [[b"GET", key] for key in KEYS]
+        expected = [bulk(self.reference.get(key)) for key in KEYS]
         digest = self.busy.machine.digest()
-        assert self.busy.machine.read(asked, 2) == expected
-        listed = [key for key in KEYS if self.plain.get(key) is not None]
+        assert self.busy.machine.read(reads, 2) == expected
+        listed = [key for key in KEYS if self.reference.get(key) is not None]
         assert sorted(self.scanned()) == listed
         assert self.busy.machine.digest() == digest
 
@@ -282,9 +282,9 @@ TestSmallReplicas.settings = settings(max_examples=100, stateful_step_count=40)
 def test_rocksdb_replica_recovers_after_abrupt_exits(tmp_path: Path) -> None:
     program = Path(__file__).with_name("die_with_rocksdb.py")
     durable = 0
-    for life in range(6):
+    for restarts in range(6):
         result = subprocess.run(
-            [sys.executable, str(program), str(tmp_path / "state"), str(life), str(durable)],
+            [sys.executable, str(program), str(tmp_path / "state"), str(restarts), str(durable)],
             cwd=Path(__file__).parents[3],
             capture_output=True,
             text=True,

@@ -84,7 +84,7 @@ def test_timestamps_increase_across_nodes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [
         ({"loss": float("nan")}, "loss must be from 0 to 1"),
         ({"faults": ("fire",)}, "choose from partition, kill, pause"),
@@ -94,6 +94,6 @@ def test_timestamps_increase_across_nodes() -> None:
         ({"schedule": (Fault("kill", 1, 2, ("n0",)),) * 2}, "must start after"),
     ],
 )
-def test_invalid_settings_are_rejected(options: dict[str, Any], words: str) -> None:
-    with pytest.raises(Unusable, match=words):
+def test_invalid_settings_are_rejected(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(Unusable, match=message):
         Settings(**options)

@@ -42,9 +42,11 @@ class Store:
             case {"type": "send", "key": key}:
                 self.lists[key].append([3 * len(self.lists[key]), body["msg"]])
                 return {"offset": self.lists[key][-1][0]}
-            case {"type": "poll", "offsets": asked}:
+            case {"type": "poll", "offsets": offsets}:
                 return {
-                    "msgs": {k: [each for each in self.lists[k] if each[0] >= asked[k]][:5] for k in asked}
+                    "msgs": {
+                        k: [each for each in self.lists[k] if each[0] >= offsets[k]][:5] for k in offsets
+                    }
                 }
             case {"type": "commit_offsets" | "list_committed_offsets"}:
                 self.committed |= body.get("offsets", {})
@@ -62,7 +64,7 @@ class Store:
         return (values[:] if "list" in self.workload else values[-1]) if values else None
 
 
-def played(workload: str, answer: Callable[[str, Body], Body | None], **options: Any) -> Result:
+def run_workload(workload: str, answer: Callable[[str, Body], Body | None], **options: Any) -> Result:
     """Run a workload in-process, with `answer` standing in for the node programs."""
     options.setdefault("seconds", 2)
     settings = Settings(**options)
@@ -92,7 +94,7 @@ def test_correct_store_passes_despite_lost_requests_and_replies(workload: str) -
         reply = store.answer(node, body)
         return stream.pick([None, {"type": "error", "code": 1000}]) if stream.chance(0.1) else reply
 
-    result = played(workload, answer, timeout_seconds=0.1, seconds=4)
+    result = run_workload(workload, answer, timeout_seconds=0.1, seconds=4)
     assert result.valid, result
     assert all(result.history.outcomes().values())
 
@@ -100,7 +102,7 @@ def test_correct_store_passes_despite_lost_requests_and_replies(workload: str) -
 @pytest.mark.parametrize("workload", sorted(WORKLOADS.keys() - {"echo"}))
 def test_unreplicated_nodes_fail_with_a_diagram(workload: str, tmp_path: Path) -> None:
     stores = {node: Store(workload) for node in Settings().names}
-    result = played(workload, lambda node, body: stores[node].answer(node, body))
+    result = run_workload(workload, lambda node, body: stores[node].answer(node, body))
     assert (result.status, result.exit_status) == ("violation", 1)
     report.write(result, tmp_path)
     assert "Messages starting at the" in (tmp_path / "report.html").read_text()
@@ -108,7 +110,7 @@ def test_unreplicated_nodes_fail_with_a_diagram(workload: str, tmp_path: Path) -
 
 
 def test_wrong_echo_fails_and_is_escaped_in_report(tmp_path: Path) -> None:
-    result = played("echo", lambda *_: {"echo": "<script>"})
+    result = run_workload("echo", lambda *_: {"echo": "<script>"})
     report.write(result, tmp_path)
     page = (tmp_path / "report.html").read_text()
     assert (result.status, "<script>" in page, "&lt;script&gt;" in page) == ("violation", False, True)
@@ -116,8 +118,8 @@ def test_wrong_echo_fails_and_is_escaped_in_report(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_silent_program_or_empty_replies_do_not_pass(workload: str) -> None:
-    assert played(workload, lambda *_: None).status == "untested"
-    assert " is missing" in played(workload, lambda *_: {}).explanation
+    assert run_workload(workload, lambda *_: None).status == "untested"
+    assert " is missing" in run_workload(workload, lambda *_: {}).explanation
 
 
 @pytest.mark.parametrize(
@@ -131,7 +133,7 @@ def test_silent_program_or_empty_replies_do_not_pass(workload: str) -> None:
     ],
 )
 def test_malformed_reply_is_shown_with_its_request(workload: str, fields: Body, words: str) -> None:
-    explanation = played(workload, lambda *_: fields).explanation
+    explanation = run_workload(workload, lambda *_: fields).explanation
     assert words in explanation
     assert "The request was" in explanation
 
@@ -139,13 +141,17 @@ def test_malformed_reply_is_shown_with_its_request(workload: str, fields: Body, 
 def test_unresponsive_node_gives_unknown_or_availability_violation() -> None:
     def run(**options: Any) -> str:
         store = Store("g-set")
-        return played("g-set", lambda n, body: None if n == "n1" else store.answer(n, body), **options).status
+        return run_workload(
+            "g-set", lambda n, body: None if n == "n1" else store.answer(n, body), **options
+        ).status
 
     assert (run(), run(availability=1)) == ("unknown", "violation")
 
 
 def test_history_limit_stops_clients_and_message_log_is_bounded() -> None:
-    result = played("g-set", Store("g-set").answer, bounds=Bounds(history_bytes=9000, journal_bytes=3000))
+    result = run_workload(
+        "g-set", Store("g-set").answer, bounds=Bounds(history_bytes=9000, journal_bytes=3000)
+    )
     assert (result.status, "stopped early" in result.explanation) == ("untested", True)
     assert len(result.messages) < 15 < len(result.history) < 30
 
@@ -160,16 +166,16 @@ def test_history_limit_stops_clients_and_message_log_is_bounded() -> None:
     ],
 )
 def test_services_provide_exactly_their_named_consistency(service: str, model: str, status: str) -> None:
-    assert played("lin-kv", Store("lin-kv", service).answer, model=model, clients=3).status == status
+    assert run_workload("lin-kv", Store("lin-kv", service).answer, model=model, clients=3).status == status
 
 
-def anomalies(workload: str, story: str) -> list[str]:
+def anomalies(workload: str, scenario: str) -> list[str]:
     """Return the anomalies in a sequential history of `f argument result` steps.
 
     A result of ? means an unknown outcome, and ! a failure.
     """
     events, process = [], 0
-    for step in story.split("; "):
+    for step in scenario.split("; "):
         if step == "final":
             events.append(Event(NEMESIS, EventType.INFO, step))
             continue
@@ -187,7 +193,7 @@ def anomalies(workload: str, story: str) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("workload", "story", "found"),
+    ("workload", "scenario", "found"),
     [
         ("g-set", "add 1 -; read - []; add 2 ?; add 3 ?; final; read - [3,1]", ""),
         ("g-set", "add 1 -; final; read - [1]; read - []", "lost"),
@@ -214,18 +220,18 @@ def anomalies(workload: str, story: str) -> list[str]:
         ("kafka", "commit_offsets 2 -; list_committed_offsets - 4", "commit-ahead"),
     ],
 )
-def test_checker_reports_exactly_the_expected_anomaly(workload: str, story: str, found: str) -> None:
-    assert anomalies(workload, story) == found.split()
+def test_checker_reports_exactly_the_expected_anomaly(workload: str, scenario: str, found: str) -> None:
+    assert anomalies(workload, scenario) == found.split()
 
 
 def test_counter_may_include_any_subset_of_unknown_adds() -> None:
-    story = "add 1 -; add -5 ?; add 3 ?; add 3 ?; add -1 ?; final; read - "
-    passing = {total for total in range(-10, 12) if not anomalies("pn-counter", f"{story}{total}")}
+    scenario = "add 1 -; add -5 ?; add 3 ?; add 3 ?; add -1 ?; final; read - "
+    passing = {total for total in range(-10, 12) if not anomalies("pn-counter", f"{scenario}{total}")}
     assert passing == {1 + sum(some) for count in range(5) for some in combinations((-5, 3, 3, -1), count)}
 
 
 def test_control_characters_are_sanitized_and_explanation_appears_in_diagram(tmp_path: Path) -> None:
-    result = played("unique-ids", lambda node, body: {"id": "\x9b2J"})
+    result = run_workload("unique-ids", lambda node, body: {"id": "\x9b2J"})
     assert "\ufffd2J" in result.explanation
     report.write(result, tmp_path)
     assert "generated the ID" in (tmp_path / "why.svg").read_text("utf-8")

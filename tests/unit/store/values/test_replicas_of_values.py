@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from tests.support.state_machines import SMALL, Log, Replica
-from tests.support.type_commands import GRAMMAR, OTHERS, made, templates
+from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
 from comity.store import layout
 from comity.store.flush import FlushJob
@@ -36,7 +36,7 @@ class Replicas(RuleBasedStateMachine):
             for _ in range(count)
         ]
         self.log.now_ms += passed_ms
-        self.log.commands(*[made(chooser, template) for template in chosen])
+        self.log.commands(*[fill_template(chooser, template) for template in chosen])
         assert self.quiet.catch_up() == self.busy.catch_up()
 
     @rule()

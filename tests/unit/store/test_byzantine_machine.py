@@ -6,7 +6,7 @@ import random
 
 import pytest
 from tests.support.state_machines import SMALL
-from tests.support.type_commands import GRAMMAR, OTHERS, made, templates
+from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
 from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Batch
@@ -40,16 +40,16 @@ def copy_of(machine: ByzantineStateMachine) -> ByzantineStateMachine:
 
 @pytest.mark.parametrize("seed", [*range(20), 113])
 def test_replies_and_checkpoints_are_identical_despite_flushes_and_snapshots(seed: int) -> None:
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     quiet, busy = (ByzantineStateMachine(1, MemoryEngine(), SMALL, (node, 1), UNWATCHED) for node in (1, 2))
     for index in range(1, 60):
-        stock, signed = ([made(draw, draw.choice(ALL)) for _ in range(5)] for _ in range(2))
-        stock.append([b"CLIENT", b"ONCE", b"%d" % draw.randrange(20), b"1", b"INCR", b"once"])
+        stock, signed = ([fill_template(rng, rng.choice(ALL)) for _ in range(5)] for _ in range(2))
+        stock.append([b"CLIENT", b"ONCE", b"%d" % rng.randrange(20), b"1", b"INCR", b"once"])
         batches = [Batch(1, 1, index, 0, 0, 2, stock), Batch(FIRST_SESSION_ORIGIN, 0, index, 0, 0, 2, signed)]
         first, second = (each.apply_block(index, 1, 300 * index, batches)[-1] for each in (quiet, busy))
         assert first == second, signed
-        if draw.random() < 0.3:
+        if rng.random() < 0.3:
             chunks(busy)
-        if draw.random() < 0.1:
+        if rng.random() < 0.1:
             busy = copy_of(busy)
     assert chunks(quiet) == chunks(busy)

@@ -11,112 +11,112 @@ from tests.unit.checkers.collection_histories import OBJECTS, concurrent_events,
 from comity.checkers import Event, EventType, History, Limits, Report, Status, check_history
 
 OPERATIONS = 10_000
-FEW_STATES = 1000
-LIMITS = Limits(clock_ns=lambda: 0, states=FEW_STATES)
+MAX_STATES = 1000
+LIMITS = Limits(clock_ns=lambda: 0, states=MAX_STATES)
 """Limits only the number of cached search states."""
 
 Plant = Callable[[list[Event]], tuple[list[Event], set[int]]]
 """A function that injects one error into events. It returns the new events and the values involved."""
 
 
-def answers(events: list[Event], f: str) -> list[int]:
+def response_indexes(events: list[Event], f: str) -> list[int]:
     """Return the indexes of the successful non-nil responses to `f` in the last quarter of the history."""
     return [
-        place
-        for place in range(len(events) * 3 // 4, len(events))
-        if events[place].type is EventType.OK and events[place].f == f and events[place].value is not None
+        index
+        for index in range(len(events) * 3 // 4, len(events))
+        if events[index].type is EventType.OK and events[index].f == f and events[index].value is not None
     ]
 
 
-def answered(event: Event, value: object) -> Event:
+def with_result(event: Event, value: object) -> Event:
     return Event(event.process, event.type, event.f, None, value)
 
 
-def two_come_out_of_turn(f: str) -> Plant:
+def swap_results(f: str) -> Plant:
     def plant(events: list[Event]) -> tuple[list[Event], set[int]]:
-        places = answers(events, f)
-        first, later = places[0], places[60]
+        indexes = response_indexes(events, f)
+        first, later = indexes[0], indexes[60]
         events[first], events[later] = (
-            answered(events[first], events[later].value),
-            answered(events[later], events[first].value),
+            with_result(events[first], events[later].value),
+            with_result(events[later], events[first].value),
         )
         return events, {events[first].value}
 
     return plant
 
 
-def one_comes_out_twice(f: str) -> Plant:
+def duplicate_result(f: str) -> Plant:
     def plant(events: list[Event]) -> tuple[list[Event], set[int]]:
-        first, later = answers(events, f)[0], answers(events, f)[60]
-        events[later] = answered(events[later], events[first].value)
+        first, later = response_indexes(events, f)[0], response_indexes(events, f)[60]
+        events[later] = with_result(events[later], events[first].value)
         return events, {events[first].value}
 
     return plant
 
 
-def found_empty(f: str) -> Plant:
+def add_false_empty(f: str) -> Plant:
     """Return an injector that adds a removal which finds the collection empty although it is not."""
 
     def plant(events: list[Event]) -> tuple[list[Event], set[int]]:
-        place = answers(events, f)[0]
+        index = response_indexes(events, f)[0]
         invented = [Event(77_777, EventType.INVOKE, f), Event(77_777, EventType.OK, f)]
-        return [*events[:place], *invented, *events[place:]], set()
+        return [*events[:index], *invented, *events[index:]], set()
 
     return plant
 
 
-def an_element_is_missed(events: list[Event]) -> tuple[list[Event], set[int]]:
-    place = answers(events, "read")[0]
-    found = events[place].value
+def drop_element(events: list[Event]) -> tuple[list[Event], set[int]]:
+    index = response_indexes(events, "read")[0]
+    found = events[index].value
     missed = found[len(found) // 2]
-    events[place] = answered(events[place], tuple(element for element in found if element != missed))
+    events[index] = with_result(events[index], tuple(element for element in found if element != missed))
     return events, {missed}
 
 
-def an_element_is_from_nowhere(events: list[Event]) -> tuple[list[Event], set[int]]:
-    place = answers(events, "read")[0]
-    events[place] = answered(events[place], (*events[place].value, 77_777))
+def add_phantom_element(events: list[Event]) -> tuple[list[Event], set[int]]:
+    index = response_indexes(events, "read")[0]
+    events[index] = with_result(events[index], (*events[index].value, 77_777))
     return events, {77_777}
 
 
-def a_question_is_answered_wrong(events: list[Event]) -> tuple[list[Event], set[int]]:
-    place = answers(events, "contains")[0]
-    events[place] = answered(events[place], not events[place].value)
-    process = events[place].process
-    asked = next(event for event in reversed(events[:place]) if event.process == process)
-    return events, {asked.value}
+def flip_contains(events: list[Event]) -> tuple[list[Event], set[int]]:
+    index = response_indexes(events, "contains")[0]
+    events[index] = with_result(events[index], not events[index].value)
+    process = events[index].process
+    invocation = next(event for event in reversed(events[:index]) if event.process == process)
+    return events, {invocation.value}
 
 
-def two_have_the_lock(events: list[Event]) -> tuple[list[Event], set[int]]:
+def add_second_lock_holder(events: list[Event]) -> tuple[list[Event], set[int]]:
     release = next(
-        place
-        for place in range(len(events) * 3 // 4, len(events))
-        if events[place].type is EventType.INVOKE and events[place].f == "release"
+        index
+        for index in range(len(events) * 3 // 4, len(events))
+        if events[index].type is EventType.INVOKE and events[index].f == "release"
     )
     intruder = [Event(77_777, EventType.INVOKE, "acquire"), Event(77_777, EventType.OK, "acquire")]
     return [*events[:release], *intruder, *events[release:]], {77_777}
 
 
-def a_token_is_old(events: list[Event]) -> tuple[list[Event], set[int]]:
-    place = answers(events, "acquire")[0]
-    events[place] = answered(events[place], events[place].value // 2)
-    return events, {events[place].value}
+def use_stale_token(events: list[Event]) -> tuple[list[Event], set[int]]:
+    index = response_indexes(events, "acquire")[0]
+    events[index] = with_result(events[index], events[index].value // 2)
+    return events, {events[index].value}
 
 
 PLANTS: list[tuple[str, Plant]] = [
-    ("queue, growing", two_come_out_of_turn("dequeue")),
-    ("queue", two_come_out_of_turn("dequeue")),
-    ("queue, often empty", two_come_out_of_turn("dequeue")),
-    ("queue, growing", found_empty("dequeue")),
-    ("queue", one_comes_out_twice("dequeue")),
-    ("stack", two_come_out_of_turn("pop")),
-    ("stack, often empty", one_comes_out_twice("pop")),
-    ("stack, growing", found_empty("pop")),
-    ("set, read as a whole", an_element_is_missed),
-    ("set, read as a whole", an_element_is_from_nowhere),
-    ("set, asked by element", a_question_is_answered_wrong),
-    ("mutex", two_have_the_lock),
-    ("mutex with fencing tokens", a_token_is_old),
+    ("queue, growing", swap_results("dequeue")),
+    ("queue", swap_results("dequeue")),
+    ("queue, often empty", swap_results("dequeue")),
+    ("queue, growing", add_false_empty("dequeue")),
+    ("queue", duplicate_result("dequeue")),
+    ("stack", swap_results("pop")),
+    ("stack, often empty", duplicate_result("pop")),
+    ("stack, growing", add_false_empty("pop")),
+    ("set, read as a whole", drop_element),
+    ("set, read as a whole", add_phantom_element),
+    ("set, asked by element", flip_contains),
+    ("mutex", add_second_lock_holder),
+    ("mutex with fencing tokens", use_stale_token),
 ]
 
 
@@ -127,7 +127,7 @@ def planted(name: str, plant: Plant, operations: int, unknown: float = 0.0) -> t
     return check_history(History.of(events), data_type, LIMITS), values
 
 
-def assert_it_is_named(report: Report, values: set[int]) -> None:
+def assert_witness_locates_error(report: Report, values: set[int]) -> None:
     assert report.status is Status.VIOLATION
     verdict = report.verdicts[0]
     assert verdict.smallest
@@ -146,7 +146,7 @@ def test_large_valid_history_needs_almost_no_search(name: str) -> None:
     data_type, history = concurrent_history(name, "valid", OPERATIONS)
     report = check_history(history, data_type, LIMITS)
     assert report.valid, report.explanation
-    assert report.statistics["states"] < FEW_STATES
+    assert report.statistics["states"] < MAX_STATES
     assert report.statistics["by_rules"] == (name != "set, asked by element")
 
 
@@ -160,24 +160,24 @@ def test_many_lost_responses_stay_within_state_limit(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", range(len(PLANTS)))
-def test_one_wrong_result_in_1000_is_located(place: int) -> None:
-    name, plant = PLANTS[place]
-    assert_it_is_named(*planted(name, plant, 1000))
+@pytest.mark.parametrize("index", range(len(PLANTS)))
+def test_one_wrong_result_in_1000_is_located(index: int) -> None:
+    name, plant = PLANTS[index]
+    assert_witness_locates_error(*planted(name, plant, 1000))
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("place", range(len(PLANTS)))
-def test_one_wrong_result_in_10000_is_located(place: int) -> None:
-    name, plant = PLANTS[place]
-    assert_it_is_named(*planted(name, plant, OPERATIONS))
+@pytest.mark.parametrize("index", range(len(PLANTS)))
+def test_one_wrong_result_in_10000_is_located(index: int) -> None:
+    name, plant = PLANTS[index]
+    assert_witness_locates_error(*planted(name, plant, OPERATIONS))
 
 
 def test_out_of_order_dequeue_has_a_four_operation_witness() -> None:
     report, _ = planted(*PLANTS[0], 1000)
-    words = report.explanation
-    assert "These 4 operations are enough to show the violation:" in words
-    assert "These operations must come next, but conflict with it:" in words
+    explanation = report.explanation
+    assert "These 4 operations are enough to show the violation:" in explanation
+    assert "These operations must come next, but conflict with it:" in explanation
     assert len(report.verdicts[0].witness) == 4
 
 

@@ -13,13 +13,13 @@ from comity.checkers import Event, EventType, HistoryError, freeze, read_events,
 from comity.checkers.inputs import LINE_LIMIT_BYTES
 from comity.checkers.inputs.json_lines import encode_event, parse_event
 
-SOUND = b'{"process":0,"type":"invoke","f":"write","key":"x","value":[1,2],"time":5}\n'
+VALID_LINE = b'{"process":0,"type":"invoke","f":"write","key":"x","value":[1,2],"time":5}\n'
 
 
 def test_event_encoding_matches_documented_schema() -> None:
     event = Event(0, EventType.INVOKE, "cas", "x", (1, 2), 5)
-    assert encode_event(event) == SOUND.replace(b"write", b"cas")
-    assert parse_event(SOUND) == Event(0, EventType.INVOKE, "write", "x", (1, 2), 5)
+    assert encode_event(event) == VALID_LINE.replace(b"write", b"cas")
+    assert parse_event(VALID_LINE) == Event(0, EventType.INVOKE, "write", "x", (1, 2), 5)
 
 
 def test_optional_fields_may_be_missing_and_unknown_fields_are_ignored() -> None:
@@ -57,14 +57,14 @@ def test_history_round_trips_through_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "line", "reason"),
     [
-        (SOUND + b'{"process":0,"type":"ok","f":"wri', 2, "not JSON"),
-        (SOUND + b'{"process":0,"type":"okay","f":"write"}\n', 2, "not an event"),
-        (SOUND + b'{"type":"ok","f":"write"}\n', 2, "process"),
-        (SOUND + b'{"process":0,"type":"ok","f":"write","time":"now"}\n', 2, "time"),
-        (SOUND + b"\n\n" + SOUND, 4, "while its write is still pending"),
-        (SOUND + b'{"process":1,"type":"ok","f":"read"}\n', 2, "without having invoked"),
-        (SOUND + b'{"process":0,"type":"ok","f":"w\xff"}\n', 2, "not "),
-        (SOUND + b"[1]\n", 2, "not an event"),
+        (VALID_LINE + b'{"process":0,"type":"ok","f":"wri', 2, "not JSON"),
+        (VALID_LINE + b'{"process":0,"type":"okay","f":"write"}\n', 2, "not an event"),
+        (VALID_LINE + b'{"type":"ok","f":"write"}\n', 2, "process"),
+        (VALID_LINE + b'{"process":0,"type":"ok","f":"write","time":"now"}\n', 2, "time"),
+        (VALID_LINE + b"\n\n" + VALID_LINE, 4, "while its write is still pending"),
+        (VALID_LINE + b'{"process":1,"type":"ok","f":"read"}\n', 2, "without having invoked"),
+        (VALID_LINE + b'{"process":0,"type":"ok","f":"w\xff"}\n', 2, "not "),
+        (VALID_LINE + b"[1]\n", 2, "not an event"),
         (b"\x00\x01\x02", 0, "unrecognized history format"),
     ],
 )
@@ -83,7 +83,7 @@ def test_malformed_input_is_rejected_with_file_line_and_reason(
 def test_corrupted_line_parses_consistently_or_raises_history_error(seed: int) -> None:
     # A corrupted line is an event, blank or a HistoryError. No other exception may escape.
     random_ = random.Random(seed)
-    damaged = bytearray(SOUND)
+    damaged = bytearray(VALID_LINE)
     for _ in range(random_.randint(1, 3)):
         damaged[random_.randrange(len(damaged))] = random_.randrange(256)
     try:
@@ -108,7 +108,7 @@ def test_an_empty_file_is_an_empty_history(tmp_path: Path) -> None:
 
 def test_unknown_format_name_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
-    path.write_bytes(SOUND)
+    path.write_bytes(VALID_LINE)
     with pytest.raises(HistoryError, match="json-lines"):
         read_history(path, "edn")
 

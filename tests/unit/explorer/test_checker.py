@@ -26,7 +26,7 @@ TYPES = {INVOKED: EventType.INVOKE, ANSWERED: EventType.OK, REFUSED: EventType.F
 def test_monitor_and_checker_agree_on_linearizability() -> None:
     broken = 0
     for seed in range(300):
-        stream, history, judge, valid = SeededRng(seed, "history"), HistoryBuilder(), SafetyMonitor(), True
+        stream, history, monitor, valid = SeededRng(seed, "history"), HistoryBuilder(), SafetyMonitor(), True
         begun: dict[int, Operation] = {}
         for number in stream.shuffled([1, 2, 3, 4, 5] * 2):
             stage = stream.pick([*[ANSWERED] * 4, REFUSED, UNKNOWN]) if number in begun else INVOKED
@@ -35,7 +35,7 @@ def test_monitor_and_checker_agree_on_linearizability() -> None:
             value = number if operation.kind == "write" else read if stage == ANSWERED else 0
             history.add(Event(process=number, type=TYPES[stage], f=operation.kind, value=value or None))
             try:
-                judge = judge.after(Call(operation, stage, value))
+                monitor = monitor.after(Call(operation, stage, value))
             except Violation:
                 valid = False
         assert (check_history(history.build(), "register").status is Status.VALID) == valid, seed
@@ -52,9 +52,9 @@ class Abort(NamedTuple):
 
 
 def test_named_tuples_of_different_types_are_distinct_values_and_keys() -> None:
-    judge = SafetyMonitor().after(Decision("outcome", Commit(1))).after(Decision("outcome", Commit(1)))
+    monitor = SafetyMonitor().after(Decision("outcome", Commit(1))).after(Decision("outcome", Commit(1)))
     with pytest.raises(Violation, match="agreement violated"):
-        judge.after(Decision("outcome", Abort(1)))
+        monitor.after(Decision("outcome", Abort(1)))
     assert (
         len(SafetyMonitor().after(Decision(Commit(1), "yes")).after(Decision(Abort(1), "no")).decisions) == 2
     )

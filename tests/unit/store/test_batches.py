@@ -64,17 +64,17 @@ def test_new_incarnation_resets_sequence_and_fences_the_old_one() -> None:
 def test_only_the_proposing_node_builds_replies() -> None:
     """Other replicas apply the writes of a batch but skip its reads."""
     log = Log()
-    asked, other = Replica(log), Replica(log)
-    asked.machine.answers_for, other.machine.answers_for = (1, 1), (2, 1)
+    proposer, other = Replica(log), Replica(log)
+    proposer.machine.answers_for, other.machine.answers_for = (1, 1), (2, 1)
     log.commands(
         *map(words, ("SET k v", "GET k", "gEt k", "MGET k k", "TTL k", "INCR n")),
         encode_exec([], [words("GET k"), words("INCR n")]),
     )
     value = b"$1\r\nv\r\n"
     replies = [b"+OK\r\n", value, value, b"*2\r\n" + 2 * value, b":-1\r\n", b":1\r\n"]
-    assert asked.catch_up()[-1][0].replies == [*replies, b"*2\r\n" + value + b":2\r\n"]
+    assert proposer.catch_up()[-1][0].replies == [*replies, b"*2\r\n" + value + b":2\r\n"]
     assert other.catch_up()[-1] == []
-    assert asked.machine.digest() == other.machine.digest()
+    assert proposer.machine.digest() == other.machine.digest()
 
 
 def test_least_recently_used_origin_is_evicted() -> None:

@@ -6,14 +6,14 @@ import re
 
 LINE_BYTES = 65536
 NUMBER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
-LEAST_ARGUMENT = len(b"$0\r\n\r\n")
+MIN_ARGUMENT_BYTES = len(b"$0\r\n\r\n")
 
 
-class _Refused(Exception):
+class _ProtocolError(Exception):
     pass
 
 
-class _Waiting(Exception):
+class _Incomplete(Exception):
     pass
 
 
@@ -23,31 +23,31 @@ def read_requests(data: bytes, max_request: int, max_arguments: int) -> tuple[li
     try:
         while data:
             if data[:1] == b"*":
-                command, taken = _array(data, max_request, max_arguments)
+                command, consumed = _array(data, max_request, max_arguments)
             else:
-                command, taken = _inline(data, max_request, max_arguments)
+                command, consumed = _inline(data, max_request, max_arguments)
             if command:
                 commands.append(command)
-            data = data[taken:]
-    except _Waiting:
+            data = data[consumed:]
+    except _Incomplete:
         return commands, None
-    except _Refused as refused:
-        return commands, f"Protocol error: {refused}"
+    except _ProtocolError as error:
+        return commands, f"Protocol error: {error}"
     return commands, None
 
 
-def _line(data: bytes, start: int, stop: bytes, most: int, complaint: str) -> bytes:
+def _line(data: bytes, start: int, stop: bytes, max_bytes: int, message: str) -> bytes:
     end = data.find(stop, start)
-    if (len(data) if end < 0 else end) - start > most:
-        raise _Refused(complaint)
+    if (len(data) if end < 0 else end) - start > max_bytes:
+        raise _ProtocolError(message)
     if end < 0 or (stop == b"\r" and end + 1 == len(data)):
-        raise _Waiting
+        raise _Incomplete
     return data[start:end]
 
 
-def _number(digits: bytes, complaint: str) -> int:
+def _number(digits: bytes, message: str) -> int:
     if NUMBER.fullmatch(digits) is None or not -(2**63) <= int(digits) < 2**63:
-        raise _Refused(complaint)
+        raise _ProtocolError(message)
     return int(digits)
 
 
@@ -55,23 +55,23 @@ def _array(data: bytes, max_request: int, max_arguments: int) -> tuple[list[byte
     line = _line(data, 0, b"\r", LINE_BYTES, "too big mbulk count string")
     count = _number(line[1:], "invalid multibulk length")
     position = len(line) + 2
-    if count > max_arguments or (count > 0 and position + count * LEAST_ARGUMENT > max_request):
-        raise _Refused("invalid multibulk length")
+    if count > max_arguments or (count > 0 and position + count * MIN_ARGUMENT_BYTES > max_request):
+        raise _ProtocolError("invalid multibulk length")
     command = []
     for left in range(count - 1, -1, -1):
         line = _line(data, position, b"\r", LINE_BYTES, "too big bulk count string")
         if line[:1] != b"$":
             # If the line is empty, Redis reports the carriage return itself.
             found = data[position : position + 1].decode("utf-8", "surrogateescape")
-            raise _Refused(f"expected '$', got '{found}'")
+            raise _ProtocolError(f"expected '$', got '{found}'")
         length = _number(line[1:], "invalid bulk length")
         if not 0 <= length <= max(max_request, 512 << 20):
-            raise _Refused("invalid bulk length")
+            raise _ProtocolError("invalid bulk length")
         position += len(line) + 2
-        if position + length + 2 + left * LEAST_ARGUMENT > max_request:
-            raise _Refused(f"request larger than {max_request} bytes")
+        if position + length + 2 + left * MIN_ARGUMENT_BYTES > max_request:
+            raise _ProtocolError(f"request larger than {max_request} bytes")
         if position + length + 2 > len(data):
-            raise _Waiting
+            raise _Incomplete
         command.append(data[position : position + length])
         position += length + 2
     return command, position
@@ -82,11 +82,11 @@ def _inline(data: bytes, max_request: int, max_arguments: int) -> tuple[list[byt
     text = line[:-1] if line.endswith(b"\r") else line
     words = split_words(text)
     if words is None:
-        raise _Refused("unbalanced quotes in request")
+        raise _ProtocolError("unbalanced quotes in request")
     if len(words) > max_arguments:
-        raise _Refused("too big inline request")
+        raise _ProtocolError("too big inline request")
     if words and (words[0].upper() == b"POST" or words[0].upper()[:5] == b"HOST:"):
-        raise _Refused("the request is HTTP, and this is a Redis port")
+        raise _ProtocolError("the request is HTTP, and this is a Redis port")
     return words, len(line) + 1
 
 

@@ -59,13 +59,13 @@ def test_deadline_is_never_later_than_next_status_change(make: Make) -> None:
     beat(detector, 3, 1, 2, last_ns)
     detector.drain(0)
     while detector.state(2) is not Status.DEAD or detector.state(3) is not Status.DEAD:
-        due_ns = detector.deadline_ns
-        levels = [detector.level(due_ns - 1, node) for node in (2, 3)]
+        deadline_ns = detector.deadline_ns
+        levels = [detector.level(deadline_ns - 1, node) for node in (2, 3)]
         states = [detector.state(node) for node in (2, 3)]
-        assert [int(level) for level in levels] == states, "asking tells no more than waking would"
-        detector.on_timer(due_ns)
+        assert [int(level) for level in levels] == states, "levels must match states until the deadline"
+        detector.on_timer(deadline_ns)
         detector.check()
-        assert due_ns < 30 * SECOND
+        assert deadline_ns < 30 * SECOND
 
 
 @both

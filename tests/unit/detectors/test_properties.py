@@ -38,11 +38,11 @@ messages = st.one_of(
 
 
 @given(st.lists(updates, max_size=12), st.randoms(use_true_random=False))
-def test_membership_converges_regardless_of_update_order(news: list[Update], order: object) -> None:
+def test_membership_converges_regardless_of_update_order(gossip: list[Update], order: object) -> None:
     tables = []
-    shuffled = list(news)
+    shuffled = list(gossip)
     order.shuffle(shuffled)  # type: ignore[attr-defined]
-    for each in (news, shuffled):
+    for each in (gossip, shuffled):
         swim = Swim(1, range(1, 7), SeededRng(1, "node 1"))
         swim.start(0)
         for update in each:
@@ -54,8 +54,8 @@ def test_membership_converges_regardless_of_update_order(news: list[Update], ord
 
 
 @given(st.lists(st.tuples(st.integers(0, 2), st.integers(0, 5)), min_size=3, max_size=3))
-def test_overriding_is_a_strict_total_order(news: list[tuple[int, int]]) -> None:
-    (a, i), (b, j), (c, k) = news
+def test_overriding_is_a_strict_total_order(gossip: list[tuple[int, int]]) -> None:
+    (a, i), (b, j), (c, k) = gossip
     assert not overrides(a, i, a, i)
     assert overrides(a, i, b, j) + overrides(b, j, a, i) == ((a, i) != (b, j))
     if overrides(a, i, b, j) and overrides(b, j, c, k):
@@ -64,23 +64,21 @@ def test_overriding_is_a_strict_total_order(news: list[tuple[int, int]]) -> None
 
 @given(st.integers(1, 10**12), st.integers(1, 10), st.integers(0, 10), st.integers(0, 10))
 def test_a_suspicion_timeout_lies_between_its_bounds_and_falls_with_confirmations(
-    least_ns: int, factor: int, confirmations: int, wanted: int
+    min_ns: int, factor: int, confirmations: int, wanted: int
 ) -> None:
-    most_ns = least_ns * factor
-    now, one_more = (
-        timeout(least_ns, most_ns, count, wanted) for count in (confirmations, confirmations + 1)
-    )
-    assert least_ns <= one_more <= now <= most_ns
+    max_ns = min_ns * factor
+    now, one_more = (timeout(min_ns, max_ns, count, wanted) for count in (confirmations, confirmations + 1))
+    assert min_ns <= one_more <= now <= max_ns
 
 
 @given(st.lists(updates, max_size=40), st.integers(64, 200), st.integers(1, 6))
 def test_piggyback_respects_size_limit_and_retransmit_count(
-    news: list[Update], max_bytes: int, times: int
+    gossip: list[Update], max_bytes: int, times: int
 ) -> None:
     buffer = UpdateBuffer(max_bytes)
-    for update in news:
+    for update in gossip:
         buffer.add(update)
-    held = buffer.updates()
+    buffered = buffer.updates()
     sent: list[Update] = []
     for _ in range(1000):
         picked = buffer.pick((), times)
@@ -89,7 +87,7 @@ def test_piggyback_respects_size_limit_and_retransmit_count(
             break
         sent += picked
     assert len(buffer) == 0
-    assert sorted(sent, key=repr) == sorted([update for update in held for _ in range(times)], key=repr)
+    assert sorted(sent, key=repr) == sorted([update for update in buffered for _ in range(times)], key=repr)
 
 
 def test_retransmit_count_is_lambda_log_n() -> None:
@@ -118,7 +116,7 @@ def test_malformed_messages_are_rejected(bad: object) -> None:
         CODEC.decode(msgspec.msgpack.encode(bad))
 
 
-def made(kind: str) -> Detector:
+def make_detector(kind: str) -> Detector:
     members, stream = (1, 2, 3, 4), SeededRng(7, "node 1")
     if kind == "heartbeat":
         return HeartbeatDetector(1, members, stream)
@@ -129,7 +127,7 @@ def made(kind: str) -> Detector:
 
 OPTIONS = {"plain": PLAIN_SWIM, "lifeguard": SwimOptions(), "open": SwimOptions(open_group=True)}
 
-stimuli = st.lists(
+inputs = st.lists(
     st.tuples(
         st.integers(0, 3_000_000_000),
         st.one_of(
@@ -144,23 +142,23 @@ stimuli = st.lists(
 
 
 @settings(max_examples=150)
-@given(stimuli, st.sampled_from(["heartbeat", "phi", "plain", "lifeguard", "open"]))
+@given(inputs, st.sampled_from(["heartbeat", "phi", "plain", "lifeguard", "open"]))
 def test_detector_keeps_invariants_and_is_deterministic_on_arbitrary_input(
     calls: list[tuple[int, tuple[str, int, object]]], kind: str
 ) -> None:
     traces = []
     for _ in range(2):
-        detector = made(kind)
+        detector = make_detector(kind)
         detector.start(0)
         now_ns = 0
         trace = []
-        for gap_ns, (what, node, payload) in calls:
+        for gap_ns, (event, node, payload) in calls:
             now_ns += gap_ns
-            if what == "receive":
+            if event == "receive":
                 detector.receive(now_ns, node, payload)
-            elif what == "wake":
+            elif event == "wake":
                 detector.on_timer(now_ns)
-            elif what == "heard":
+            elif event == "heard":
                 detector.on_contact(now_ns, node)
             else:
                 assert isinstance(payload, set)
@@ -170,7 +168,7 @@ def test_detector_keeps_invariants_and_is_deterministic_on_arbitrary_input(
             for member in detector.members:
                 level = detector.level(now_ns, member)
                 assert 0 <= level <= 2
-                if what == "wake":
+                if event == "wake":
                     assert int(level) == detector.state(member)
         msgspec.json.encode(detector.status())
         traces.append(trace)

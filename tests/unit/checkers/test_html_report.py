@@ -53,7 +53,7 @@ def data(lines: tuple[str, ...], data_type: str, **options: Any) -> dict[str, An
     return found
 
 
-def judged(models: dict[str, Status], strongest: list[str], operations: int = 1) -> str:
+def headline_of(models: dict[str, Status], strongest: list[str], operations: int = 1) -> str:
     analysis = Analysis(
         data_type="register",
         models=models,
@@ -73,7 +73,7 @@ VALID, VIOLATION, UNKNOWN = Status.VALID, Status.VIOLATION, Status.UNKNOWN
 
 
 @pytest.mark.parametrize(
-    ("models", "strongest", "words"),
+    ("models", "strongest", "expected"),
     [
         ({"linearizable": VALID, "sequential": VALID}, ["linearizable"], "Linearizable"),
         (
@@ -97,14 +97,14 @@ VALID, VIOLATION, UNKNOWN = Status.VALID, Status.VIOLATION, Status.UNKNOWN
     ],
 )
 def test_headline_names_strongest_satisfied_and_weakest_violated_model(
-    models: dict[str, Status], strongest: list[str], words: str
+    models: dict[str, Status], strongest: list[str], expected: str
 ) -> None:
-    assert judged(models, strongest) == words
+    assert headline_of(models, strongest) == expected
 
 
 def test_the_headline_of_an_empty_history_claims_no_guarantee() -> None:
     assert (
-        judged({"linearizable": VALID}, ["linearizable"], 0)
+        headline_of({"linearizable": VALID}, ["linearizable"], 0)
         == "Nothing was tested: no operation received a response"
     )
 
@@ -121,8 +121,10 @@ def test_lattice_links_only_immediately_weaker_models() -> None:
     assert weaker["linearizable"] == ["sequential"]
     assert weaker["sequential"] == ["causal", "causal-convergence"]
     chosen = history(*STALE)
-    asked = page_data("h", chosen, analyse(chosen, "register", models=["linearizable", "pram", "eventual"]))
-    assert [below for _, _, below, _ in asked["models"]] == [["pram"], ["eventual"], []]
+    requested = page_data(
+        "h", chosen, analyse(chosen, "register", models=["linearizable", "pram", "eventual"])
+    )
+    assert [below for _, _, below, _ in requested["models"]] == [["pram"], ["eventual"], []]
 
 
 def test_operations_are_rendered_as_text() -> None:
@@ -161,8 +163,8 @@ def test_empty_strings_and_strings_with_spaces_are_quoted() -> None:
 
 def test_finding_shared_by_several_models_is_listed_once() -> None:
     lines = ("0 invoke read x -", "0 ok read x 7")
-    told = data(lines, "register")["verdicts"]
-    thin = [finding for finding in told if finding["anomaly"] == "thin-air read"]
+    findings = data(lines, "register")["verdicts"]
+    thin = [finding for finding in findings if finding["anomaly"] == "thin-air read"]
     assert len(thin) == 1
     assert {"sequential", "causal", "pram"} <= set(thin[0]["models"])
 

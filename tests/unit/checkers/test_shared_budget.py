@@ -70,9 +70,9 @@ def test_parallel_check_does_not_wait_for_hard_key_after_violation() -> None:
 
 
 @pytest.mark.parametrize("unknown", [0.0, 0.1])
-@pytest.mark.parametrize("trouble", [0.0, 1.0])
-def test_twenty_concurrent_appenders_need_little_search(unknown: float, trouble: float) -> None:
-    rng = random.Random(f"{unknown} {trouble}")
+@pytest.mark.parametrize("corruption", [0.0, 1.0])
+def test_twenty_concurrent_appenders_need_little_search(unknown: float, corruption: float) -> None:
+    rng = random.Random(f"{unknown} {corruption}")
     count = 0
 
     def draw(rng: random.Random) -> tuple[str, Any]:
@@ -86,10 +86,18 @@ def test_twenty_concurrent_appenders_need_little_search(unknown: float, trouble:
         )
 
     history = random_history(
-        rng, key_value, None, draw, stale, operations=2_000, processes=20, trouble=trouble, unknown=unknown
+        rng,
+        key_value,
+        None,
+        draw,
+        stale,
+        operations=2_000,
+        processes=20,
+        corruption=corruption,
+        unknown=unknown,
     )
     report = check_history(history, "kv", LIMITS)
-    assert report.status is (Status.VIOLATION if trouble else Status.VALID)
+    assert report.status is (Status.VIOLATION if corruption else Status.VALID)
     assert report.statistics["nodes"] < 4_000
 
 

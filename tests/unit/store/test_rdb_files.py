@@ -24,12 +24,12 @@ VALUES = {
         ("zset", [b"a", b"1", b"b", b"inf"]),
     ),
 }
-AROUND = b"\xfa" + string(b"redis-ver") + string(b"7.2.0") + b"\xfe\x00\xfb\x06\x01"
+METADATA = b"\xfa" + string(b"redis-ver") + string(b"7.2.0") + b"\xfe\x00\xfb\x06\x01"
 
 
 def file_of(values: list[bytes]) -> bytes:
     body = b"".join([VALUES[key][0][:1] + string(key) + VALUES[key][0][1:] for key in values])
-    return b"REDIS0011" + AROUND + body + b"\xff" + b"\0" * 8
+    return b"REDIS0011" + METADATA + body + b"\xff" + b"\0" * 8
 
 
 def test_every_key_is_read_with_its_value() -> None:
@@ -51,9 +51,9 @@ def test_expiry_database_and_function_library_are_reported() -> None:
 
 @pytest.mark.parametrize("seed", range(200))
 def test_corrupt_file_raises_only_format_error(seed: int) -> None:
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     data = bytearray(file_of(list(VALUES)))
-    for _ in range(draw.randrange(1, 4)):
-        data[draw.randrange(9, len(data))] = draw.randrange(256)
+    for _ in range(rng.randrange(1, 4)):
+        data[rng.randrange(9, len(data))] = rng.randrange(256)
     with suppress(FormatError):
-        assert len(list(entries(bytes(data[: draw.randrange(9, len(data) + 1)])))) < len(data)
+        assert len(list(entries(bytes(data[: rng.randrange(9, len(data) + 1)])))) < len(data)
