@@ -1,7 +1,7 @@
-"""Short requests that ask for gigabytes, sent to three real nodes with default settings.
+"""Small requests that ask for gigabytes, sent to three real nodes with default settings.
 
-Only the node whose client asks makes answers, no more of them than the client takes; and what is in the log
-never makes a node larger again when it starts.
+Only the node that the client is connected to builds replies, and no faster than the client reads them.
+Replaying the log at startup must not exceed the memory limit either.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 
 def restarted(nodes: Nodes) -> None:
-    """All nodes killed, and started from what they had logged."""
+    """Check each node's peak memory, kill all nodes, and restart them from their logs."""
     for node in nodes.all:
         assert node.most_mb() < MOST_MB
         node.kill()
@@ -40,7 +40,7 @@ def restarted(nodes: Nodes) -> None:
 
 
 def together(talk: RespConnection, *commands: tuple[str | bytes, ...]) -> None:
-    """Commands in one piece."""
+    """Send the commands in a single write."""
     parts = []
     for words in commands:
         encoded = [word.encode() if isinstance(word, str) else word for word in words]
@@ -49,7 +49,7 @@ def together(talk: RespConnection, *commands: tuple[str | bytes, ...]) -> None:
     talk.socket.sendall(b"".join(parts))
 
 
-def test_a_transaction_that_reads_1800_mb(nodes: Nodes) -> None:
+def test_transaction_reading_1800_mb_stays_within_memory_limit(nodes: Nodes) -> None:
     for node in (nodes.leader(), nodes.follower()):
         talk = node.talk()
         together(talk, ("MULTI",), *[("GET", "k")] * 1800, ("INCR", "n"), ("EXEC",))
@@ -64,7 +64,7 @@ def test_a_transaction_that_reads_1800_mb(nodes: Nodes) -> None:
 
 
 @pytest.mark.soak
-def test_reads_of_1800_mb_behind_a_write(nodes: Nodes) -> None:
+def test_pipelined_reads_of_1800_mb_after_write_stay_within_memory_limit(nodes: Nodes) -> None:
     talk = nodes.follower().talk()
     together(talk, ("SET", "n", "1"), *[("GET", "k")] * 1800)
     assert talk.reply() == b"OK"
@@ -73,7 +73,7 @@ def test_reads_of_1800_mb_behind_a_write(nodes: Nodes) -> None:
     restarted(nodes)
 
 
-def test_values_of_gigabytes_made_of_a_few_bytes(nodes: Nodes) -> None:
+def test_setrange_amplification_is_throttled(nodes: Nodes) -> None:
     talk = nodes.leader().talk()
     together(talk, *[("SETRANGE", f"k{number}", str(15 * MEBIBYTE), "x") for number in range(100)])
     answers = [str(talk.reply()) for _ in range(100)]
@@ -85,7 +85,7 @@ def test_values_of_gigabytes_made_of_a_few_bytes(nodes: Nodes) -> None:
 
 
 @pytest.mark.soak
-def test_transactions_of_15_mb_left_open_by_a_hundred_clients(nodes: Nodes) -> None:
+def test_many_large_open_transactions_are_rejected(nodes: Nodes) -> None:
     node = nodes.leader()
     talks = [node.talk() for _ in range(100)]
     refused = 0
@@ -94,7 +94,7 @@ def test_transactions_of_15_mb_left_open_by_a_hundred_clients(nodes: Nodes) -> N
             together(talk, ("MULTI",), *[("SET", "k", b"x" * (3 * MEBIBYTE))] * 5)
             refused += any(str(talk.reply()).startswith("TRYAGAIN") for _ in range(6))
         except ConnectionError:
-            refused += 1  # It was refused in the middle of a request.
+            refused += 1  # The node closed the connection in the middle of a request.
     assert refused > 50
     assert node.call("GET", "k") == b"x" * MEBIBYTE
     for talk in talks:
@@ -102,7 +102,7 @@ def test_transactions_of_15_mb_left_open_by_a_hundred_clients(nodes: Nodes) -> N
 
 
 @pytest.mark.soak
-def test_requests_carried_out_once_that_read_2_gb(nodes: Nodes) -> None:
+def test_client_once_reads_of_2_gb_are_throttled(nodes: Nodes) -> None:
     talk = nodes.leader().talk()
     together(talk, *[("CLIENT", "ONCE", f"c{number}", "1", "GET", "k") for number in range(2000)])
     answers = [str(talk.reply())[:8] for _ in range(2000)]
@@ -112,7 +112,7 @@ def test_requests_carried_out_once_that_read_2_gb(nodes: Nodes) -> None:
 
 
 @pytest.mark.soak
-def test_the_longest_values_there_can_be(nodes: Nodes) -> None:
+def test_maximum_size_values_survive_restart_within_memory_limit(nodes: Nodes) -> None:
     last = MAX_STRING_BYTES - 1
     for number in range(4):
         until("a value", lambda: nodes.leader().call("SETRANGE", f"k{number}", str(last), "x") == last + 1)  # noqa: B023

@@ -1,4 +1,4 @@
-"""Disks that have lost or damaged something: one line says what, and whoever does what it says is served."""
+"""A node with lost or corrupt files exits with one error line, and following its advice restores service."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Damage = Callable[[Path], object]
 
 
 def refused(node: NodeProcess, *texts: str) -> str:
-    """The node must end with one line that holds these texts."""
+    """Start the node, assert that it exits with one error line containing `texts`, and return that line."""
     code, said = node.start().ended()
     errors = [line for line in said.splitlines() if line.startswith("comity: ")]
     assert (code, len(errors)) == (1, 1), said
@@ -39,7 +39,7 @@ def segment_of(data: Path) -> Path:
 
 
 def cut_between_frames(data: Path) -> None:
-    """As a copy that broke off: it ends with a whole frame, so the log itself looks sound."""
+    """Truncate the WAL at a frame boundary, as an interrupted copy might, so that it still looks valid."""
     segment = segment_of(data)
     whole = segment.read_bytes().rstrip(b"\0")
     segment.write_bytes(whole[: whole.rindex(b"CWL1")])
@@ -56,7 +56,7 @@ def remove_the_last_segment(data: Path) -> None:
 
 
 @pytest.mark.soak
-def test_a_log_that_lacks_a_durable_end_is_refused_and_goes_on_without_it_when_told_to(
+def test_wal_missing_durable_frames_is_rejected_until_operator_overrides(
     tmp_path: Path,
 ) -> None:
     with running_node(tmp_path) as node:
@@ -87,10 +87,10 @@ def test_a_log_that_lacks_a_durable_end_is_refused_and_goes_on_without_it_when_t
     ],
     ids=["junk in a table", "no table", "junk in CURRENT", "no state", "log cut"],
 )
-def test_a_member_with_a_damaged_disk_is_replaced_as_its_refusal_says(tmp_path: Path, damage: Damage) -> None:
+def test_member_with_damaged_disk_fails_to_start_and_can_be_replaced(tmp_path: Path, damage: Damage) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         lost = nodes.follower()
-        write_some(lost, 500_000)  # So much that the log does not begin at its beginning any more.
+        write_some(lost, 500_000)  # Write enough that the log is compacted.
         assert lost.stop() == 0
         write_some(nodes.leader())
         damage(lost.data)
@@ -99,7 +99,7 @@ def test_a_member_with_a_damaged_disk_is_replaced_as_its_refusal_says(tmp_path: 
 
 
 def replace(nodes: Nodes, lost: NodeProcess, directory: Path) -> None:
-    """As docs/operating/replacing-a-node.md tells."""
+    """Replace the lost node, following docs/operating/replacing-a-node.md."""
     leader = nodes.leader()
     assert member(leader, "remove", str(lost.number)) == f"node {lost.number} was removed\n"
     redis, peer, admin = free_ports(3)
@@ -119,7 +119,7 @@ def replace(nodes: Nodes, lost: NodeProcess, directory: Path) -> None:
 
 
 def member(leader: NodeProcess, *words: str) -> str:
-    """What `comity member` prints."""
+    """Run `comity member` and return its stdout."""
     done = subprocess.run(
         [
             sys.executable,

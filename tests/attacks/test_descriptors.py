@@ -1,4 +1,4 @@
-"""More clients than the process may have open files."""
+"""More clients connect than the open file limit allows."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from tests.support.real_nodes import running_node
 from tests.support.waiting import until
 
 
-def test_idle_clients_never_take_the_files_that_the_node_itself_needs(tmp_path: Path) -> None:
+def test_idle_clients_cannot_exhaust_file_descriptors_needed_for_storage(tmp_path: Path) -> None:
     with running_node(tmp_path) as node:
         node.open_files = 256
-        # The state engine writes its tables all the time.
+        # Make the storage engine flush constantly, so that it needs new files.
         node.environment = {
             "COMITY_BOUNDS_FLUSH_BYTES": "64kb",
             "COMITY_BOUNDS_FLUSH_INTERVAL_NS": "50ms",

@@ -1,4 +1,6 @@
-"""Disks that are full, under real nodes: no exit, nothing acknowledged lost, all well once there is room."""
+"""On a full disk, a real node keeps running, loses no acknowledged write, and recovers once space
+is freed.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +19,14 @@ from tests.support.waiting import until
 OK = frozenset({b"OK", "OK"})
 VALUE = os.urandom(50_000).hex()
 SMALL_BOUNDS = {"COMITY_BOUNDS_LOG_BYTES": "8mb", "COMITY_BOUNDS_FLUSH_INTERVAL_NS": "200ms"}
-"""So that the state engine writes often enough to meet the full disk, too."""
+"""Limits that make the storage engine flush often enough to hit the full disk too."""
 
 Mount = Callable[[str, int], Path]
 
 
 @pytest.fixture
 def mount(tmp_path: Path) -> Iterator[Mount]:
-    """Make a file system of so many megabytes."""
+    """Yield a function that mounts a tmpfs with a given name and size in megabytes."""
     if os.geteuid() != 0 or shutil.which("mount") is None:
         pytest.skip("a small file system can only be mounted by root")
     mounted: list[Path] = []
@@ -46,7 +48,7 @@ def mount(tmp_path: Path) -> Iterator[Mount]:
 
 
 def fill(disk: Path) -> None:
-    """Take all the room there is, but for what the node has in reserve."""
+    """Use up all free space on the disk. The node's own ballast file is untouched."""
     with (disk / "ballast").open("ab", buffering=0) as ballast:
         for size in (1 << 20, 4096, 1):
             try:
@@ -63,7 +65,7 @@ def running(nodes: Nodes) -> None:
 
 
 def write_until_refused(node: NodeProcess, start: int) -> list[int]:
-    """The numbers of the keys whose writes were acknowledged."""
+    """Write until the node reports a full disk, and return the numbers of the acknowledged keys."""
     talk = node.talk()
     acknowledged = []
     answer: Any = None
@@ -88,7 +90,7 @@ def holds(node: NodeProcess, numbers: list[int]) -> None:
 
 
 @pytest.mark.soak
-def test_a_node_on_a_full_disk_starts_serves_reads_and_takes_writes_again_once_there_is_room(
+def test_node_on_full_disk_serves_reads_and_resumes_writes_when_space_is_freed(
     tmp_path: Path, mount: Mount
 ) -> None:
     disk = mount("disk", 64)
@@ -107,7 +109,9 @@ def test_a_node_on_a_full_disk_starts_serves_reads_and_takes_writes_again_once_t
 
 
 def fill_under(node: NodeProcess, disk: Path, first: range) -> list[int]:
-    """Write some keys, fill the disk, and write until that is refused; what was acknowledged."""
+    """Write some keys, fill the disk, write until rejected, and return the numbers of the
+    acknowledged keys.
+    """
     until("the reserve", (node.data / "reserve").exists)
     for number in first:
         assert node.call("SET", f"key{number}", VALUE) in OK
@@ -118,7 +122,7 @@ def fill_under(node: NodeProcess, disk: Path, first: range) -> list[int]:
 
 
 @pytest.mark.soak
-def test_three_nodes_on_full_disks_serve_reads_and_take_writes_again_once_there_is_room(
+def test_cluster_on_full_disks_serves_reads_and_resumes_writes_when_space_is_freed(
     tmp_path: Path, mount: Mount
 ) -> None:
     disks = [mount(f"disk{number}", 100) for number in (1, 2, 3)]
@@ -163,19 +167,17 @@ def test_three_nodes_on_full_disks_serve_reads_and_take_writes_again_once_there_
             node.kill()
 
 
-def test_a_small_disk_is_not_filled_by_the_log_of_a_small_state(tmp_path: Path, mount: Mount) -> None:
+def test_wal_does_not_fill_small_disk_when_state_is_small(tmp_path: Path, mount: Mount) -> None:
     with running_node(tmp_path, data=mount("disk", 40) / "node") as node:
         node.start().ready()
         talk = node.talk()
-        for number in range(900):  # Ninety megabytes of log for one value.
+        for number in range(900):  # Ninety megabytes of WAL for one key.
             assert talk("SET", "key", f"{number} {VALUE}") in OK
         assert talk("STRLEN", "key") == len(f"899 {VALUE}")
 
 
 @pytest.mark.soak
-def test_deleting_keys_on_a_disk_that_data_has_filled_lets_writes_resume(
-    tmp_path: Path, mount: Mount
-) -> None:
+def test_deleting_keys_on_full_disk_lets_writes_resume(tmp_path: Path, mount: Mount) -> None:
     disk = mount("disk", 100)
     with running_node(tmp_path, data=disk / "node") as node:
         node.start().ready()

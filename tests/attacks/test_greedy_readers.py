@@ -1,5 +1,6 @@
-"""Clients that ask for much at once: those that read get all of it, those that do not are closed in the
-end."""
+"""Clients that request a lot of data at once get all of it if they read, and are disconnected if
+they do not.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
         yield nodes
 
 
-def test_who_reads_gets_eighty_answers_of_a_megabyte_and_one_of_eighty(nodes: Nodes) -> None:
+def test_reading_client_receives_80_mb_as_pipeline_and_as_one_reply(nodes: Nodes) -> None:
     node = nodes.all[0]
     with unharmed(nodes, MOST_MB):
         talk = node.talk()
@@ -37,7 +38,7 @@ def test_who_reads_gets_eighty_answers_of_a_megabyte_and_one_of_eighty(nodes: No
 
 
 @pytest.mark.soak
-def test_a_slow_reader_gets_everything_too(nodes: Nodes) -> None:
+def test_slow_reader_receives_whole_reply(nodes: Nodes) -> None:
     talk = nodes.all[0].talk()
     talk.send("MGET", *["k"] * 100)
     received = 0
@@ -45,11 +46,11 @@ def test_a_slow_reader_gets_everything_too(nodes: Nodes) -> None:
         part = talk.socket.recv(1 << 20)
         assert part, "closed"
         received += len(part)
-        # Eight megabytes a second: all of it takes longer than the node waits for one that takes nothing.
+        # At 8 MB/s, the reply takes longer than the timeout for a client that reads nothing.
         time.sleep(0.12)
 
 
-def test_those_who_never_read_make_no_node_larger_than_its_bound(nodes: Nodes) -> None:
+def test_clients_that_never_read_are_closed_within_memory_limit(nodes: Nodes) -> None:
     node = nodes.all[0]
     deaf: list[Any] = []
     with unharmed(nodes, MOST_MB):

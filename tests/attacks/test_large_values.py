@@ -1,6 +1,6 @@
-"""Values as long as a client can make them, on three real nodes: everybody gets them, also who was away.
+"""Very large values replicate to all three real nodes, including one that was down.
 
-One short `SETRANGE` makes a value that fits into no frame; its pieces travel like pieces of anything.
+One short `SETRANGE` creates a value larger than any frame, so it must be transferred in chunks.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ PATIENCE_S = 120
 
 
 def has(node: NodeProcess, key: str, end: bytes = END, length: int = LENGTH) -> bool:
-    """Whether a linearizable read at this node finds the whole value."""
+    """Return whether a linearizable read on the node finds the whole value."""
     found = (node.call("STRLEN", key), node.call("GETRANGE", key, str(-len(end)), "-1"))
     return found == (length, end)
 
 
-def test_who_was_away_gets_a_value_that_fits_into_no_frame(
+def test_lagging_node_catches_up_on_value_larger_than_a_frame(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for bound in ("LOG", "SEGMENT"):
@@ -51,7 +51,7 @@ def test_who_was_away_gets_a_value_that_fits_into_no_frame(
         assert "the storage engine failed" not in late.err.read_text()
 
 
-def test_the_longest_request_is_carried_by_every_node(tmp_path: Path) -> None:
+def test_largest_request_replicates_from_every_node(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         for node in nodes.all:
             key = f"from:{node.number}"

@@ -1,4 +1,4 @@
-"""A member of the cluster that lies: it has the key, and says what no honest node would."""
+"""A malicious member that has the cluster key and sends messages that no correct node would send."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ FAR = (1 << 63) - 1
 
 
 class Liar:
-    """Speaks for a node that was killed."""
+    """A peer connection that impersonates a killed node."""
 
     def __init__(self, node: NodeProcess, receiver: NodeProcess) -> None:
         identity = json.loads((node.data / "identity.json").read_text())
@@ -66,7 +66,7 @@ class Liar:
         self.socket.sendall(encode_frame([(group, kind, body)]))
 
 
-def test_no_number_of_a_member_stops_a_keyspace_or_silences_another_node(tmp_path: Path) -> None:
+def test_extreme_terms_and_incarnations_from_member_do_not_block_writes(tmp_path: Path) -> None:
     (tmp_path / "key").write_text(KEY)
     with running_cluster(tmp_path, 3, key_file=tmp_path / "key") as nodes:
         assert nodes.all[0].call("KEYSPACE", "CREATE", "p", "REPLICATION", "primary-backup") == b"OK"

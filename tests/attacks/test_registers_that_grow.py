@@ -1,6 +1,7 @@
-"""Short requests that make long values and long answers, sent to three real nodes with default settings.
+"""Large values and replies in leaderless keyspaces, on three real nodes with default settings.
 
-A node that is asked for too much may refuse, but must not grow, stop, or lose what it has confirmed.
+An overloaded node may reject requests, but must not exceed its memory limit, exit, or lose acknowledged
+writes.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from tests.support.waiting import until
 
 LONG = 15_000_000
 MOST_MB = 1500
-"""Of each node, at any time: the bound that the product keeps is 2,500."""
+"""The allowed peak memory per node, stricter than the product's limit of 2,500 MB."""
 REFUSALS = ("TRYAGAIN", "CLUSTERDOWN", "INDETERMINATE")
 
 pytestmark = pytest.mark.soak
 
 
 def most_mb(nodes: Nodes) -> list[int]:
-    """The most memory each node has had since it started."""
+    """Return each node's peak resident memory in megabytes."""
     found = []
     for node in nodes.all:
         assert node.process is not None
@@ -34,7 +35,7 @@ def most_mb(nodes: Nodes) -> list[int]:
 
 
 def expect(node: NodeProcess, wanted: Any, *words: str | bytes) -> None:
-    """Sooner or later it answers so."""
+    """Retry the command until the node replies with `wanted`."""
     until(f"{words[:2]!r} is answered by {wanted!r}", lambda: node.call(*words) == wanted, 120)
 
 
@@ -45,7 +46,7 @@ def create(nodes: Nodes, kind: str) -> None:
 
 
 def answers(nodes: Nodes, *commands: tuple[str | bytes, ...]) -> list[str]:
-    """Commands sent at once on one connection, and the beginnings of their answers."""
+    """Pipeline the commands, and return each reply's length if it is bytes, or else its first word."""
     talk = nodes.all[0].talk()
     talk.socket.settimeout(300)
     for command in commands:
@@ -56,7 +57,7 @@ def answers(nodes: Nodes, *commands: tuple[str | bytes, ...]) -> list[str]:
 
 
 def check(nodes: Nodes) -> None:
-    """The nodes have stayed small and serve, and start again on what they have written."""
+    """Assert that the nodes stay within the memory limit and serve requests, before and after a restart."""
     assert max(most_mb(nodes)) < MOST_MB, most_mb(nodes)
     for node in nodes.all:
         expect(node, b"OK", "SET", "k:last", "3")
@@ -71,7 +72,7 @@ def check(nodes: Nodes) -> None:
     assert max(most_mb(nodes)) < MOST_MB, most_mb(nodes)
 
 
-def test_a_hundred_short_commands_that_make_long_values(tmp_path: Path) -> None:
+def test_setrange_amplification_stays_within_memory_limit(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         create(nodes, "paxos")
         found = answers(nodes, *(("SETRANGE", f"k:{i}", str(LONG - 1), "x") for i in range(100)))
@@ -83,7 +84,7 @@ def test_a_hundred_short_commands_that_make_long_values(tmp_path: Path) -> None:
         check(nodes)
 
 
-def test_long_values_of_several_clients_at_once(tmp_path: Path) -> None:
+def test_concurrent_large_writes_stay_within_memory_limit(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         create(nodes, "quorum")
         found: list[str] = []
@@ -102,7 +103,7 @@ def test_long_values_of_several_clients_at_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
-def test_a_long_value_asked_for_two_hundred_times(kind: str, tmp_path: Path) -> None:
+def test_pipelined_reads_of_large_value_stay_within_memory_limit(kind: str, tmp_path: Path) -> None:
     length = LONG if kind != "gossip" else 4_000_000
     with running_cluster(tmp_path, 3) as nodes:
         create(nodes, kind)
@@ -112,7 +113,7 @@ def test_a_long_value_asked_for_two_hundred_times(kind: str, tmp_path: Path) -> 
         check(nodes)
 
 
-def test_small_changes_of_a_long_value(tmp_path: Path) -> None:
+def test_many_ttl_changes_of_large_value_stay_within_memory_limit(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         create(nodes, "gossip")
         expect(nodes.all[0], b"OK", "SET", "k:long", b"x" * 4_000_000)

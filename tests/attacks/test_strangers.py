@@ -1,4 +1,4 @@
-"""Strangers on the peer port who know the cluster's name, and speak for its members."""
+"""Unauthenticated peers that know the cluster name and impersonate its members."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from comity.protocols import load
 MOST_MB = 400
 FAR = 1 << 62
 VERSIONS = (1, 2)
-"""The first believed whoever spoke."""
+"""Handshake versions. Version 1 had no authentication."""
 
 
 @pytest.fixture(scope="module")
@@ -29,13 +29,17 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 
 
 def claim(node: int, version: int) -> bytes:
-    """A hello in the name of a node, and what a node without a key would say next."""
+    """Return a handshake that claims to come from `node`, followed by an empty proof if the version
+    has one.
+    """
     hello = msgspec.msgpack.encode([version, "comity", node, 1 << 40, "", "", "", b"n" * 16, b""])
     return encode_frame([(0, 255, hello)]) + (encode_frame([(0, 253, b"\xc4\x00")]) if version > 1 else b"")
 
 
 def send(node: NodeProcess, *frames: bytes) -> None:
-    """Say all this to a node's peer port, and wait until it has closed the connection, or has taken it."""
+    """Send the frames to the node's peer port, and wait until it closes the connection or is silent
+    for 3 s.
+    """
     with socket.create_connection(("127.0.0.1", node.peer), 10) as link, suppress(OSError):
         for frame in frames:
             link.sendall(frame)
@@ -52,7 +56,7 @@ def serves(nodes: Nodes) -> None:
 
 
 def forge(nodes: Nodes, number: int, message: object, protocol: str) -> None:
-    """One message to every node in the name of every other."""
+    """Send the message to every node, impersonating each of the other nodes."""
     body = load()[protocol].codec.encode(message)
     for node in nodes.all:
         for other in nodes.all:
@@ -62,7 +66,7 @@ def forge(nodes: Nodes, number: int, message: object, protocol: str) -> None:
 
 
 @pytest.mark.parametrize("restarted", [False, pytest.param(True, marks=pytest.mark.soak)])
-def test_a_forged_term_beyond_reach_leaves_the_leader_where_it_is(nodes: Nodes, restarted: bool) -> None:
+def test_forged_huge_term_does_not_depose_leader(nodes: Nodes, restarted: bool) -> None:
     from comity.protocols.raft.messages import HeartbeatReply
 
     leader = nodes.leader()
@@ -81,7 +85,7 @@ def test_a_forged_term_beyond_reach_leaves_the_leader_where_it_is(nodes: Nodes, 
     serves(nodes)
 
 
-def test_a_forged_fence_silences_no_primary(nodes: Nodes) -> None:
+def test_forged_fence_does_not_stop_primary(nodes: Nodes) -> None:
     from comity.keyspaces.catalogue import FIRST_GROUP_ID
     from comity.protocols.primary_backup.messages import Fenced
 
@@ -93,7 +97,7 @@ def test_a_forged_fence_silences_no_primary(nodes: Nodes) -> None:
         assert talk("SET", "p:k", "2") == b"OK"
 
 
-def test_a_first_frame_of_61_mb_is_not_read(nodes: Nodes) -> None:
+def test_oversized_first_frame_is_not_buffered(nodes: Nodes) -> None:
     count = 61_000_000 // 5
     body = b"\xdd" + count.to_bytes(4, "big") + b"\x93\x00\x00\xc4\x00" * count
     from crc32c import crc32c
@@ -106,7 +110,7 @@ def test_a_first_frame_of_61_mb_is_not_read(nodes: Nodes) -> None:
                 send(node, claim(9, version), frame)
 
 
-def test_many_silent_strangers_keep_no_member_out(nodes: Nodes) -> None:
+def test_idle_unauthenticated_connections_do_not_block_member(nodes: Nodes) -> None:
     late = nodes.follower()
     late.kill()
     silent = [

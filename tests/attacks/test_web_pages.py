@@ -1,4 +1,6 @@
-"""What a web page can have a browser send to the ports of a node on the same machine."""
+"""Requests that a web page can make a browser send to a node on the same machine, and floods of the admin
+port.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 
 
 def answer(port: int, data: bytes) -> bytes:
-    """All that comes back until the connection is closed."""
+    """Send `data` and return everything received until the connection closes."""
     with socket.create_connection(("127.0.0.1", port), 10) as link:
         link.sendall(data)
         said = b""
@@ -34,12 +36,12 @@ def answer(port: int, data: bytes) -> bytes:
 
 
 def post(node: NodeProcess, body: bytes, *headers: str, host: str = "127.0.0.1") -> bytes:
-    """A POST as a browser sends it."""
+    """Return a POST request as a browser would send it."""
     lines = ["POST /members HTTP/1.1", f"Host: {host}", f"Content-Length: {len(body)}", *headers]
     return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-def test_the_body_of_a_request_to_the_redis_port_is_no_command(nodes: Nodes) -> None:
+def test_http_body_on_redis_port_is_not_executed(nodes: Nodes) -> None:
     node = nodes.all[0]
     for body in (b"SET stolen 1\r\n", b"*3\r\n$3\r\nSET\r\n$6\r\nstolen\r\n$1\r\n1\r\n"):
         said = answer(node.port, post(node, body, "Content-Type: text/plain"))
@@ -48,7 +50,7 @@ def test_the_body_of_a_request_to_the_redis_port_is_no_command(nodes: Nodes) -> 
     assert "the request is HTTP" in node.err.read_text()
 
 
-def test_no_request_that_a_browser_sends_by_itself_changes_the_membership(nodes: Nodes) -> None:
+def test_cross_site_request_cannot_change_membership(nodes: Nodes) -> None:
     node = nodes.all[0]
     for headers in (
         ("Content-Type: text/plain",),
@@ -63,7 +65,7 @@ def test_no_request_that_a_browser_sends_by_itself_changes_the_membership(nodes:
     assert status["groups"]["default"]["members"]["learners"] == []
 
 
-def test_600_mb_to_the_admin_port_are_not_kept(nodes: Nodes) -> None:
+def test_huge_admin_request_body_is_not_buffered(nodes: Nodes) -> None:
     node = nodes.all[0]
     with unharmed(nodes, MOST_MB), socket.create_connection(("127.0.0.1", node.admin), 30) as link:
         link.sendall(
@@ -77,7 +79,7 @@ def test_600_mb_to_the_admin_port_are_not_kept(nodes: Nodes) -> None:
     assert node.status() is not None
 
 
-def test_many_slow_requests_keep_nobody_from_the_admin_port(nodes: Nodes, tmp_path: Path) -> None:
+def test_slow_requests_do_not_block_admin_port(nodes: Nodes, tmp_path: Path) -> None:
     node = nodes.all[0]
     slow = [socket.create_connection(("127.0.0.1", node.admin)) for _ in range(300)]
     for each in slow[-100:]:

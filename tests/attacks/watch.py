@@ -1,5 +1,4 @@
-"""Looks on while nodes are attacked: does each go on answering, and how long was it busy with something
-else?"""
+"""Measures whether nodes stay responsive during an attack."""
 
 from __future__ import annotations
 
@@ -17,23 +16,23 @@ PAUSE_S = 0.02
 
 
 def computed_s(node: NodeProcess) -> float:
-    """The processor time a node has taken since it started."""
+    """Return the CPU time that the node has used since it started."""
     assert node.process is not None
     fields = Path(f"/proc/{node.process.pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 
 
 def queued_s(thread: str) -> float:
-    """How long a thread, named as below /proc, has been ready to run while the machine ran others."""
+    """Return how long a thread has waited in the scheduler's run queue. `thread` is its name under /proc."""
     return int(Path(f"/proc/{thread}/schedstat").read_text().split()[1]) / 1e9
 
 
 class Watch(threading.Thread):
-    """Pings a node all the time.
+    """A thread that pings a node continuously and records its worst delays.
 
-    stalled_s: the longest time in which it gave no answer though it had a processor. What a busy machine gave
-    to others does not count, so this holds beside other tests too. silent_s: the same with what it spent
-    waiting for anything but a processor, such as the disk.
+    `stalled_s` is the most CPU time that the node spent while a ping was pending, so other load on the
+    machine does not affect it. `silent_s` also includes time blocked on anything other than the CPU, such as
+    the disk.
     """
 
     def __init__(self, node: NodeProcess) -> None:
@@ -44,7 +43,7 @@ class Watch(threading.Thread):
         self.over = threading.Event()
 
     def run(self) -> None:
-        """Until `over`, or until the node is gone."""
+        """Ping until `over` is set or the node stops answering."""
         assert self.node.process is not None
         threads = str(self.node.process.pid), "thread-self"
         with suppress(OSError):
@@ -63,8 +62,7 @@ class Watch(threading.Thread):
 
 @contextmanager
 def unharmed(nodes: Nodes, most_mb: int, stall_s: float = 1.5) -> Iterator[None]:
-    """What is done meanwhile ends no node, makes none larger than that, and none silent for longer than
-    that."""
+    """Assert that every node survives the block, within the given peak memory and stall time."""
     watches = [Watch(node) for node in nodes.all]
     for watch in watches:
         watch.start()

@@ -1,7 +1,7 @@
-"""Threads that want the same lease: who has it reads two numbers, adds one, and writes them back.
+"""Threads that compete for one lease. The holder increments a fenced counter and an unfenced one.
 
-python contender.py URL THREADS LEASE_S. Says once its standard input ends, how often it wrote each number and
-how often it does not know whether it has.
+Usage: `python contender.py URL THREADS LEASE_S`. When stdin closes, the program prints how often it wrote
+each counter and how many attempts had an unknown outcome.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def main(url: str, threads: str, lease_s: str) -> None:
             try:
                 guarded = int(read(client, GUARDED, number) or 0)
                 plain = int(client.get(PLAIN) or 0)
-                time.sleep(WORK_S)  # Whoever stands still here goes on when others have had their turn.
+                time.sleep(WORK_S)  # A process paused here resumes after others have held the lease.
                 written = write(client, GUARDED, str(guarded + 1), number)
                 done[GUARDED if written else "refused"] += 1
                 client.set(PLAIN, plain + 1)

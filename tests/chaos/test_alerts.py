@@ -1,4 +1,4 @@
-"""Real nodes with one thing wrong: the right alert, told once, and no other. `make soak` runs these."""
+"""Each injected problem on real nodes fires the matching alert once, and no other. `make soak` runs these."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ PeerPort.send = send_some
 
 
 class Load:
-    """Clients that write and read, each at its node, until they are told to end."""
+    """Client threads that write and read, each through one node, until stopped."""
 
     def __init__(self, cluster: Cluster, clients: int, pause_s: float, key: Callable[[int], str]) -> None:
         self.ended = threading.Event()
@@ -73,7 +73,7 @@ class Load:
                 self.ended.wait(0.2)
 
     def end(self) -> None:
-        """Wait for all of them."""
+        """Stop the clients and wait for their threads."""
         self.ended.set()
         for thread in self.threads:
             thread.join()
@@ -81,7 +81,7 @@ class Load:
 
 @pytest.fixture
 def hook() -> Iterator[tuple[str, list[dict[str, Any]]]]:
-    """An address for alerts, and what it was told."""
+    """Yield a webhook URL and the list of alerts that it receives."""
     with posts() as found:
         yield found
 
@@ -89,7 +89,9 @@ def hook() -> Iterator[tuple[str, list[dict[str, Any]]]]:
 def after(
     cluster: Cluster, hook: tuple[str, list[dict[str, Any]]], load: Load, seconds: float
 ) -> list[tuple[str, str]]:
-    """What was told within the time."""
+    """Send alerts to the webhook for `seconds`, stop the load, and return (alert, subject) of those that
+    fired.
+    """
     address, told = hook
     with cluster.node(1).client(10.0) as client:
         client.config_set("comity-alert-to", address)
@@ -103,7 +105,7 @@ def any_key(count: int) -> str:
 
 
 @pytest.mark.parametrize(("wrong", "alert"), [(SLOW_DISK, "slow-disk"), (LOSES, "messages-lost")])
-def test_a_slow_disk_and_lost_messages(
+def test_slow_disk_and_message_loss_each_fire_one_alert(
     wrong: str, alert: str, hook: tuple[str, list[Any]], tmp_path: Path
 ) -> None:
     with Cluster(3, network=OneWrong(range(1, 4), tmp_path, wrong)) as cluster:
@@ -111,7 +113,7 @@ def test_a_slow_disk_and_lost_messages(
         assert after(cluster, hook, Load(cluster, 12, 0.02, any_key), 75.0) == [(alert, "node 2")]
 
 
-def test_a_hot_key(hook: tuple[str, list[Any]]) -> None:
+def test_hot_key_fires_one_alert(hook: tuple[str, list[Any]]) -> None:
     with Cluster(3) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
@@ -132,7 +134,7 @@ def test_a_hot_key(hook: tuple[str, list[Any]]) -> None:
         assert found == [("hot-key", f"node {leader.number}")]
 
 
-def test_a_queue_that_is_nearly_full(
+def test_nearly_full_queue_fires_one_alert(
     hook: tuple[str, list[Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COMITY_BOUNDS_COMMANDS_WAITING", "500")
@@ -163,7 +165,7 @@ def test_a_queue_that_is_nearly_full(
         assert {alert for alert, _ in found} <= {"queue-full-soon", "slow-disk"}, "the disk is slow, too"
 
 
-def test_a_certificate_that_ends_soon(hook: tuple[str, list[Any]]) -> None:
+def test_expiring_certificate_fires_one_alert_per_node(hook: tuple[str, list[Any]]) -> None:
     with Cluster(3, secure=True) as cluster:
         for node in cluster.nodes:
             secrets = pki_dir.PkiDirectory(cluster.directory / "secrets")
@@ -173,7 +175,7 @@ def test_a_certificate_that_ends_soon(hook: tuple[str, list[Any]]) -> None:
         assert sorted(found) == [("certificate-ends", f"node {node}") for node in (1, 2, 3)]
 
 
-def test_nothing_while_nodes_restart_one_after_the_other(hook: tuple[str, list[Any]]) -> None:
+def test_rolling_restart_fires_no_alert(hook: tuple[str, list[Any]]) -> None:
     with Cluster(3) as cluster:
         cluster.start()
         load = Load(cluster, 6, 0.05, any_key)

@@ -1,6 +1,6 @@
-"""Applications made for Redis run on three nodes as they are, and lose nothing when the leader is killed.
+"""Unmodified Redis applications run on three nodes and lose nothing when the leader is killed.
 
-They are those of `examples/applications`. All but the lock need libraries that `make soak` installs.
+The applications are in `examples/applications`. All but the lock need libraries that `make soak` installs.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with Cluster(3, directory=tmp_path / "cluster") as cluster:
         cluster.start()
         client = redis.Redis(port=cluster.endpoints[0].redis_port)
-        for _ in range(300):  # Until all nodes write the newest format.
+        for _ in range(300):  # Wait until the cluster uses the newest format.
             try:
                 client.rpush("ready", 1)
                 break
@@ -42,7 +42,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def others(cluster: Cluster) -> list[int]:
-    """The Redis ports of those that do not lead."""
+    """Return the Redis ports of the followers."""
     leader = cluster.wait_leader()
     return [node.endpoint.redis_port for node in cluster.nodes if node is not leader]
 
@@ -59,7 +59,7 @@ def all_at_once(count: int, work: Callable[[int], Any]) -> list[Any]:
 
 
 @pytest.mark.slow
-def test_a_lock_has_one_holder_though_the_leader_is_killed(cluster: Cluster) -> None:
+def test_lock_stays_exclusive_when_leader_is_killed(cluster: Cluster) -> None:
     ports = others(cluster)
     held: list[int] = []
     inside = 0
@@ -91,12 +91,12 @@ QUEUES = {
     "huey": ("huey_jobs.py", ["-m", "huey.bin.huey_consumer", "huey_jobs.huey", "-w", "4", "-q"]),
     "dramatiq": ("dramatiq_jobs.py", ["-m", "dramatiq", "dramatiq_jobs", "-p", "1", "-t", "4"]),
 }
-"""Library -> what gives it jobs, and what does them."""
+"""Per library: the script that enqueues jobs, and the worker's arguments."""
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("library", QUEUES)
-def test_a_thousand_jobs_are_done_once_though_the_leader_is_killed(cluster: Cluster, library: str) -> None:
+def test_job_queue_runs_each_job_once_when_leader_is_killed(cluster: Cluster, library: str) -> None:
     pytest.importorskip(library)
     ports = others(cluster)
     giver, words = QUEUES[library]
@@ -118,7 +118,7 @@ def test_a_thousand_jobs_are_done_once_though_the_leader_is_killed(cluster: Clus
 
 
 @pytest.mark.soak
-def test_bullmq_does_a_thousand_jobs_once(cluster: Cluster, tmp_path: Path) -> None:
+def test_bullmq_runs_each_job_once_when_leader_is_killed(cluster: Cluster, tmp_path: Path) -> None:
     if shutil.which("npm") is None:
         pytest.skip("npm is not installed")
     shutil.copy(EXAMPLES / "bullmq_jobs.mjs", tmp_path)
@@ -134,7 +134,7 @@ def test_bullmq_does_a_thousand_jobs_once(cluster: Cluster, tmp_path: Path) -> N
 
 
 def visits(port: int, patience_s: float) -> list[int]:
-    """How often each job was done, once all are."""
+    """Wait until every job has run or the timeout passes, and return how often each ran."""
     client: Any = redis.Redis(port=port, socket_timeout=20)
     until = time.monotonic() + patience_s
     while True:
@@ -145,7 +145,9 @@ def visits(port: int, patience_s: float) -> list[int]:
 
 
 @pytest.mark.soak
-def test_django_keeps_its_cache_and_sessions(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_django_cache_and_sessions_survive_leader_kill(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pytest.importorskip("django_redis")
     monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{others(cluster)[0]}/0")
     example = runpy.run_path(str(EXAMPLES / "django_cache.py"))
@@ -174,7 +176,9 @@ def test_django_keeps_its_cache_and_sessions(cluster: Cluster, monkeypatch: pyte
 
 
 @pytest.mark.soak
-def test_flask_lets_in_as_many_as_it_says(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flask_rate_limit_stays_exact_when_leader_is_killed(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pytest.importorskip("flask_limiter")
     monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{others(cluster)[0]}/0")
     app = runpy.run_path(str(EXAMPLES / "flask_limits.py"))["app"]

@@ -1,4 +1,6 @@
-"""Back-ups to an S3 server, and recovery, on real processes: what comes back is judged by the history."""
+"""Backup to an S3 server and recovery on real processes. Restored data is checked against the write
+history.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ PLACE = "s3://backups/cluster"
 
 
 class Server:
-    """moto, with troubles."""
+    """A moto S3 server that can be made full, slow or unreachable."""
 
     def __init__(self) -> None:
         self._app = pytest.importorskip("moto.moto_server.werkzeug_app").create_backend_app("s3")
@@ -79,7 +81,9 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 
 @dataclass
 class Write:
-    """Of keys that nobody else writes; with a counter, it is a transaction that counts that up too."""
+    """One write to keys that no other write touches. If `counter` is set, a transaction also increments that
+    key.
+    """
 
     keys: list[str]
     counter: str
@@ -93,7 +97,7 @@ def now_ms() -> float:
 
 @contextmanager
 def writing(cluster: Cluster, pause_s: float, transactions: float = 0.5) -> Iterator[list[Write]]:
-    """A stock client at each node."""
+    """Run one writing client per node in the background, and yield the growing history."""
     history: list[Write] = []
     ended = threading.Event()
 
@@ -146,7 +150,9 @@ def backed_up(spool: Path, *options: str) -> Iterator[Cluster]:
 
 
 def restored(at_ms: int, history: list[Write], data: Path) -> dict[str, Any]:
-    """What `comity restore` has said, once the cluster that it made was found to be of one instant then."""
+    """Restore to `at_ms`, assert that the data is a consistent point-in-time cut of the history, and return
+    the command's JSON output.
+    """
     said: dict[str, Any] = json.loads(
         typed("restore", PLACE, "--at", format_time(at_ms), "--data", data, "--json")
     )
@@ -176,7 +182,7 @@ def moments(since_ms: float) -> list[int]:
     ]
 
 
-def test_random_moments_under_chaos_are_what_the_history_says(server: Server, tmp_path: Path) -> None:
+def test_random_recovery_points_under_faults_match_history(server: Server, tmp_path: Path) -> None:
     draw = random.Random(1)
     with backed_up(tmp_path, "--snapshot-every", "25s") as cluster, writing(cluster, 0.005) as history:
         for turn in range(16):
@@ -206,7 +212,7 @@ def test_random_moments_under_chaos_are_what_the_history_says(server: Server, tm
 
 
 @pytest.mark.parametrize("trouble", ["full", "slow", "gone"])
-def test_ten_minutes_without_the_target_are_told_of_and_lose_nothing(
+def test_ten_minute_target_outage_alerts_and_loses_nothing(
     trouble: str, server: Server, tmp_path: Path
 ) -> None:
     def alerted() -> bool:
@@ -237,7 +243,7 @@ def test_ten_minutes_without_the_target_are_told_of_and_lose_nothing(
     assert apart_ms < 5000
 
 
-def test_what_recovery_says_may_be_lost_is_what_is_lost() -> None:
+def test_recover_predicts_exactly_which_writes_are_lost() -> None:
     with Cluster(3) as cluster:
         cluster.start()
         call(cluster, "KEYSPACE CREATE a")
@@ -245,7 +251,7 @@ def test_what_recovery_says_may_be_lost_is_what_is_lost() -> None:
         survivor = cluster.node(1)
         with writing(cluster, 0.0, transactions=0.0) as history:
             time.sleep(10)
-            survivor.kill()  # It misses what the others acknowledge from now on.
+            survivor.kill()  # The survivor misses every write acknowledged from now on.
             time.sleep(3)
             for node in cluster.nodes[1:]:
                 node.kill()

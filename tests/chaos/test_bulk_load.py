@@ -1,4 +1,4 @@
-"""A bulk load on a busy machine waits its turn: nothing of it is refused, and no leader is taken for dead."""
+"""A bulk load on a CPU-starved machine gets backpressure, not errors, and triggers no election."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ AT_ONCE = 1_000
 
 @pytest.mark.soak
 @pytest.mark.skipif(shutil.which("redis-cli") is None, reason="redis-cli is not installed")
-def test_a_bulk_load_on_a_busy_machine_meets_no_refusal_and_no_election(tmp_path: Path) -> None:
+def test_bulk_load_on_busy_machine_causes_no_error_or_election(tmp_path: Path) -> None:
     with Cluster(directory=tmp_path) as cluster, ExitStack() as ended:
         cluster.start()
         leader = cluster.wait_leader()
@@ -39,5 +39,5 @@ def test_a_bulk_load_on_a_busy_machine_meets_no_refusal_and_no_election(tmp_path
 
 
 def term_of(cluster: Cluster) -> int:
-    """The highest term that any node has seen."""
+    """Return the highest term that any node has seen."""
     return max(int((node.status() or {})["groups"]["default"]["term"]) for node in cluster.nodes)

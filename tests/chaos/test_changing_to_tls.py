@@ -1,5 +1,4 @@
-"""A cluster goes from insecure to TLS and users, gets new certificates, and goes back, while clients go
-on."""
+"""Under client load, a cluster enables TLS and users, renews its certificates, and disables TLS again."""
 
 from __future__ import annotations
 
@@ -21,11 +20,11 @@ from comity.server import pki_dir, tls
 
 NODES = (1, 2, 3)
 PATIENCE_S = 10.0
-"""A request fails that nobody answers for so long."""
+"""A request counts as failed if no node answers it within this time."""
 
 
 class Cluster:
-    """Three processes, each started again with other options."""
+    """Three server processes that can be restarted with different options."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -34,7 +33,7 @@ class Cluster:
         self.processes: dict[int, ServerProcess] = {}
 
     def start(self, node: int, *options: str) -> None:
-        """Begin to start one."""
+        """Start a node without waiting for it to become ready."""
         everybody, data = list(self.endpoints.values()), self.path / f"data-{node}"
         command = serve_command(self.endpoints[node], everybody, data, "rocksdb")
         log = self.path / f"log-{node}"
@@ -43,16 +42,16 @@ class Cluster:
         self.processes[node].start()
 
     def says(self, node: int, text: str) -> bool:
-        """Whether it has said that since it was started."""
+        """Return whether the node has logged `text` since its last start."""
         self.processes[node].expect_running()
         return text in self.processes[node].log.read_text()
 
     def wait(self, node: int) -> None:
-        """Until it serves."""
+        """Wait until the node is ready."""
         wait_until(lambda: self.says(node, "\nready "), 60, f"node {node} to serve")
 
     def restart(self, *options: str) -> None:
-        """One node after the other, each with its own secrets where they are among the options."""
+        """Restart the nodes one at a time. "NODE" in an option is replaced by the node's directory name."""
         for node in NODES:
             self.processes[node].stop()
             self.start(node, *(option.replace("NODE", f"node-{node}") for option in options))
@@ -60,14 +59,13 @@ class Cluster:
 
 
 class Clients:
-    """Some that write all the time, and go to another node, or another way of speaking, when one does not
-    answer."""
+    """Client threads that write continuously, and switch to another node or login method on failure."""
 
     def __init__(self, cluster: Cluster, ca: Path) -> None:
         self.cluster = cluster
         self.ca = ca
         self.logins: list[dict[str, Any]] = [{}]
-        """Ways to connect, the preferred one first."""
+        """Connection options to try, in order of preference."""
         self.failed: list[str] = []
         self.done = 0
         self.over = False
@@ -84,7 +82,7 @@ class Clients:
             thread.join()
 
     def go_on(self) -> None:
-        """Until much more was done, as things are now."""
+        """Wait until the clients have completed 500 more operations."""
         wanted = self.done + 500
         wait_until(lambda: self.done >= wanted, 60, "clients to go on")
 
@@ -114,7 +112,7 @@ class Clients:
 
 
 @pytest.mark.soak
-def test_a_cluster_changes_to_tls_renews_its_certificates_and_goes_back(tmp_path: Path) -> None:
+def test_enabling_renewing_and_disabling_tls_fails_no_request(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     kept, password = pki_dir.create_pki_directory(
         tmp_path / "secrets", "comity", {node: ["127.0.0.1"] for node in NODES}

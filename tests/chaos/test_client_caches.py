@@ -1,4 +1,4 @@
-"""redis-py reads from its own memory (`cache_config`), leaders are killed: nobody reads backwards."""
+"""Client-side caches keep their consistency guarantees while leaders are killed."""
 
 from __future__ import annotations
 
@@ -26,17 +26,19 @@ from comity.checkers.models import LEVELS
 METHODS = {"get": Method("read"), "set": Method("write", key=0, value=1)}
 CLIENTS = 6
 EPOCH_S = 2
-"""So long keys are in use: a history of each is judged by itself."""
+"""How long a set of keys is used. Rotating the keys keeps each key's history short."""
 EPOCH = 2000
-"""The same in operations."""
+"""How many operations use one set of keys, in the near cache test."""
 ROUND_S = 20
-"""What is judged at a time."""
+"""The duration of one checked history."""
 ROUND = 100_000
-"""The same in operations: the memory to judge writes-follow-reads grows with their square."""
+"""The operations in one checked history. Checking writes-follow-reads needs memory quadratic in
+this number.
+"""
 
 
 def clients_with_caches(cluster: Cluster, history: Recording, seconds: float) -> int:
-    """Read and write for so long; how many reads came from memory."""
+    """Run redis-py clients with client-side caching for `seconds`, and return the number of cache hits."""
     ports = [endpoint.redis_port for endpoint in cluster.endpoints]
     until = time.monotonic() + seconds
     served = [0] * CLIENTS
@@ -73,7 +75,9 @@ def clients_with_caches(cluster: Cluster, history: Recording, seconds: float) ->
 
 
 def strike(cluster: Cluster, work: Callable[[int], None], until: float, served: list[int]) -> int:
-    """Kill one leader after the other while clients work."""
+    """Run `work` in client threads while repeatedly killing the leader, and return the number of
+    cache hits.
+    """
     threads = [threading.Thread(target=work, args=(number,)) for number in range(CLIENTS)]
     for thread in threads:
         thread.start()
@@ -90,7 +94,9 @@ def strike(cluster: Cluster, work: Callable[[int], None], until: float, served: 
 
 
 def clients_with_near_caches(cluster: Cluster, history: Recording, operations: range) -> tuple[int, int]:
-    """The same with `comity.Client`, two threads to each: (reads from memory, leaders killed)."""
+    """Run `comity.Client` instances with near caches, two threads each, and return (cache hits, leaders
+    killed).
+    """
     nodes = [endpoint.redis_address for endpoint in cluster.endpoints]
     options: dict[str, Any] = {"level": "session", "near_cache": 100, "decode_responses": True, "call_s": 30}
     clients = [comity.Client(nodes=nodes, **options) for _ in range(CLIENTS // 2)]
@@ -128,7 +134,7 @@ def clients_with_near_caches(cluster: Cluster, history: Recording, operations: r
     "operations",
     [pytest.param(10_000, marks=pytest.mark.slow), pytest.param(1_000_000, marks=pytest.mark.soak)],
 )
-def test_what_is_kept_near_is_never_older_than_a_session_allows(tmp_path: Path, operations: int) -> None:
+def test_near_cache_keeps_session_guarantees_across_leader_kills(tmp_path: Path, operations: int) -> None:
     path, length = tmp_path / "history.jsonl", min(operations, ROUND)
     check = [sys.executable, "-m", "comity", "check", str(path), "--type=register"]
     check += [f"--model={model}" for model in LEVELS["session"]]
@@ -146,7 +152,9 @@ def test_what_is_kept_near_is_never_older_than_a_session_allows(tmp_path: Path, 
 @pytest.mark.parametrize(
     "seconds", [pytest.param(8, marks=pytest.mark.slow), pytest.param(300, marks=pytest.mark.soak)]
 )
-def test_what_clients_cache_is_never_older_than_sequential_allows(tmp_path: Path, seconds: float) -> None:
+def test_client_side_cache_stays_sequentially_consistent_across_leader_kills(
+    tmp_path: Path, seconds: float
+) -> None:
     with Cluster(3, directory=tmp_path / "cluster") as cluster:
         cluster.start()
         for _ in range(max(1, int(seconds // ROUND_S))):

@@ -1,4 +1,4 @@
-"""`comity import` brings every type of value from a real Redis, and what changes while it runs."""
+"""`comity import` copies every data type from a running Redis or from its RDB file."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def source() -> Iterator[int]:
     yield from running(str(server_program()))
 
 
-def test_everything_is_there_and_the_same(source: int, tmp_path: Path) -> None:
+def test_import_from_live_server_copies_all_types_and_ttls(source: int, tmp_path: Path) -> None:
     old = redis.Redis(port=source)
     for number in range(300):
         old.set(f"s{number}", b"\xff" * number, px=10**9 if number % 3 else None)
@@ -50,7 +50,7 @@ def test_everything_is_there_and_the_same(source: int, tmp_path: Path) -> None:
         assert new.ttl("s3") == -1
 
 
-def test_the_file_of_a_redis_is_read_as_well(source: int, tmp_path: Path) -> None:
+def test_import_from_rdb_file_copies_all_types_and_functions(source: int, tmp_path: Path) -> None:
     old = redis.Redis(port=source)
     old.function_load("#!lua name=l\nredis.register_function('one', function() return 1 end)")
     for number in range(200):
@@ -86,7 +86,7 @@ def test_the_file_of_a_redis_is_read_as_well(source: int, tmp_path: Path) -> Non
         assert abs(new.pttl("s1") - old.pttl("s1")) < 5000
 
 
-def test_what_cannot_be_reached_is_named() -> None:
+def test_unreachable_source_is_named_in_error() -> None:
     command = [
         sys.executable,
         "-m",

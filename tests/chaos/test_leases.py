@@ -1,5 +1,7 @@
-"""A hundred contenders for one lease, some stopped for longer than it lasts, and leaders are killed: what
-it guards by its number is never written out of turn, what it guards alone is."""
+"""A hundred threads compete for one lease while holders are paused past its expiry and leaders are killed.
+
+A counter protected by the fencing token loses no update. A counter protected only by the lease does.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ LEASE_S = 0.5
 
 
 @pytest.mark.soak
-def test_what_a_lease_guards_by_its_number_is_never_written_out_of_turn() -> None:
+def test_fencing_token_prevents_lost_updates_by_paused_holders() -> None:
     draw = random.Random(5)
     with Cluster(3) as cluster:
         cluster.start()

@@ -1,4 +1,4 @@
-"""Namespaces really lose what they are told to lose, in one direction, and leave nothing behind."""
+"""Network namespaces drop packets on a cut link in one direction only, and are removed on close."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def namespaces() -> Iterator[Namespaces]:
 
 
 class Listener:
-    """Prints the datagrams that arrive at one node."""
+    """A process that prints the UDP datagrams arriving at one node."""
 
     def __init__(self, namespaces: Namespaces, node: int) -> None:
         command = [*namespaces.command_prefix(node), sys.executable, "-uc", LISTEN]
@@ -75,7 +75,7 @@ def send(namespaces: Namespaces, source: int, target: int, text: str) -> None:
 
 
 @needs_namespaces
-def test_a_cut_link_loses_one_direction_only_until_healed(namespaces: Namespaces) -> None:
+def test_cut_link_drops_one_direction_until_healed(namespaces: Namespaces) -> None:
     at_two, at_one = Listener(namespaces, 2), Listener(namespaces, 1)
     try:
         send(namespaces, 1, 2, "before")
@@ -96,7 +96,7 @@ def test_a_cut_link_loses_one_direction_only_until_healed(namespaces: Namespaces
 
 
 @needs_namespaces
-def test_nothing_is_left_when_closed() -> None:
+def test_close_removes_namespaces_and_interfaces() -> None:
     def made() -> list[str]:
         commands = (["ip", "netns", "list"], ["ip", "-o", "link"])
         listed = [subprocess.run(command, capture_output=True, text=True, check=True) for command in commands]
@@ -111,7 +111,7 @@ def test_nothing_is_left_when_closed() -> None:
     assert not made()
 
 
-def test_a_plain_user_is_told_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_root_user_gets_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(CannotCutLinks, match="needs root"):
@@ -126,7 +126,7 @@ def test_missing_programs_are_named_with_their_packages(monkeypatch: pytest.Monk
         Namespaces([1])
 
 
-def test_loopback_refuses_to_cut() -> None:
+def test_loopback_network_cannot_cut_links() -> None:
     with pytest.raises(CannotCutLinks):
         Loopback([1, 2]).cut(1, 2)
 

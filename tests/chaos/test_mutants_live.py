@@ -1,5 +1,7 @@
-"""One node of a real cluster has a deliberate bug, and bad links: `comity watch`, which knows nothing of it,
-sees a broken promise within seconds. `make soak` runs these."""
+"""`comity probe` detects a violation within seconds when one real node has a deliberate bug and slow links.
+
+`make soak` runs these.
+"""
 
 from __future__ import annotations
 
@@ -43,17 +45,19 @@ if NODE == 1:
     bug = inserted(mutant_named({name!r}))
     bug.__enter__()
 """
-"""For all nodes: what goes to the first one, or comes from it, is late; while a file is there it is lost."""
+"""Code for every node: node 1 runs the mutant, and its traffic is delayed, or dropped while the cut file
+exists.
+"""
 
 
 def lead(cluster: Cluster, keyspace: str, node: int) -> None:
-    """Have a node lead, where that can be chosen."""
+    """Transfer leadership of the keyspace to `node`, if its protocol supports that."""
     with suppress(redis.RedisError), cluster.node(2).client(2.0) as client:
         client.execute_command("KEYSPACE", "LEAD", keyspace, str(node))
 
 
 def cuts(cluster: Cluster, keyspace: str, cut: Path, ended: threading.Event) -> None:
-    """The first node leads, is cut off, and is there again: over and over."""
+    """Repeatedly partition node 1, heal the partition, and make node 1 the leader again."""
     while not ended.wait(1.5):
         cut.touch()
         ended.wait(2.0)
@@ -63,7 +67,7 @@ def cuts(cluster: Cluster, keyspace: str, cut: Path, ended: threading.Event) -> 
 
 
 def turns(cluster: Cluster, keyspace: str, _: Path, ended: threading.Event) -> None:
-    """The first node leads, then another does: over and over."""
+    """Alternate leadership between nodes 1 and 2."""
     for turn in itertools.count():
         if ended.wait(1.0):
             return
@@ -87,7 +91,7 @@ def turns(cluster: Cluster, keyspace: str, _: Path, ended: threading.Event) -> N
         ("primary-backup-reads-unconfirmed", 0.0, cuts),
     ],
 )
-def test_a_deliberate_bug_in_one_node_is_seen(
+def test_probe_detects_mutant_on_one_node(
     name: str, late_s: float, trouble: Callable[..., None] | None, tmp_path: Path
 ) -> None:
     keyspace = mutant_named(name).protocol

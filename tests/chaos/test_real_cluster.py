@@ -1,4 +1,4 @@
-"""The demo and short chaos runs as a user starts them: real processes, real faults, real exit statuses."""
+"""`comity demo` and short `comity chaos` runs, with real processes and faults."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ can_cut = sys.platform.startswith("linux") and os.geteuid() == 0 and tools
 
 @pytest.fixture(autouse=True)
 def _own_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """What a failing run keeps goes here, and not into the machine's own."""
+    """Redirect the files that a failing run keeps into the test's temporary directory."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     yield
     for kept in tmp_path.glob("comity-cluster-*"):
         shutil.rmtree(kept, ignore_errors=True)
 
 
-def test_the_demo_keeps_its_promise_in_under_a_minute(tmp_path: Path) -> None:
+def test_demo_passes_in_under_a_minute(tmp_path: Path) -> None:
     history, picture = tmp_path / "history.jsonl", tmp_path / "docs" / "demo.svg"
     done = comity("demo", "--history", str(history), "--picture", str(picture), timeout_s=60)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -51,7 +51,7 @@ def test_the_demo_keeps_its_promise_in_under_a_minute(tmp_path: Path) -> None:
     assert all(line.strip()[-20:] in drawn for line in lines)
 
 
-def test_a_planted_violation_is_found_and_the_lost_write_named(tmp_path: Path) -> None:
+def test_demo_detects_planted_violation_and_names_lost_write(tmp_path: Path) -> None:
     done = comity("demo", "--plant-violation", timeout_s=60)
     assert done.returncode == 1, done.stdout + done.stderr
     lost = re.search(r"✗ (ledger:\d+): SET '(\S+)' by process \d+ was acknowledged", done.stdout)
@@ -62,7 +62,7 @@ def test_a_planted_violation_is_found_and_the_lost_write_named(tmp_path: Path) -
     assert str(kept[0]) in done.stdout
 
 
-def test_chaos_finds_nothing_wrong_and_says_what_it_did(tmp_path: Path) -> None:
+def test_chaos_run_passes_and_reports_its_faults(tmp_path: Path) -> None:
     history = tmp_path / "history.jsonl"
     done = comity("chaos", "--minutes", "0.1", "--seed", "3", "--history", str(history), "--json")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -77,7 +77,7 @@ def test_chaos_finds_nothing_wrong_and_says_what_it_did(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not can_cut, reason="needs Linux, root, ip and iptables")
-def test_chaos_with_cut_links_finds_nothing_wrong_and_cleans_up(tmp_path: Path) -> None:
+def test_chaos_run_with_cut_links_passes(tmp_path: Path) -> None:
     history = tmp_path / "history.jsonl"
     done = comity(
         *("chaos", "--minutes", "0.15", "--seed", "5", "--cut-links", "--faults", "cut"),
@@ -91,7 +91,7 @@ def test_chaos_with_cut_links_finds_nothing_wrong_and_cleans_up(tmp_path: Path) 
     assert all(kind.startswith(("cut", "split")) for kind in result["faults"])
 
 
-def test_faults_that_need_cut_links_or_do_not_exist_are_refused_by_name() -> None:
+def test_unknown_or_unavailable_fault_is_rejected() -> None:
     done = comity("chaos", "--faults", "cut")
     assert done.returncode == 2
     assert "--cut-links" in done.stderr

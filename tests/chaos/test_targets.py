@@ -1,4 +1,4 @@
-"""etcd and PostgreSQL, really run: faults do what they say, and `comity chaos --target` finds it."""
+"""Fault injection and `comity chaos --target` against real etcd and PostgreSQL servers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def keys(cluster: PostgreSQL) -> set[str]:
 
 
 @needs_postgresql
-def test_a_synchronous_failover_keeps_what_one_standby_confirmed_and_nothing_else() -> None:
+def test_synchronous_failover_keeps_only_writes_confirmed_by_a_standby() -> None:
     with PostgreSQL(3, replication="synchronous") as cluster:
         _, behind, ahead = cluster.nodes
         cluster.cut_off([behind])
@@ -53,10 +53,10 @@ def test_a_synchronous_failover_keeps_what_one_standby_confirmed_and_nothing_els
         with closing(cluster.connect(random.Random(1), False)) as client:
             assert [client.swap("confirmed", "1", new) for new in "23"] == [True, False]
             assert client.get("confirmed") == "2"
-            cluster.primary.pause()  # It has to stop the process of this connection too.
+            cluster.primary.pause()  # This must also pause the backend process of the open connection.
             with pytest.raises(ConnectionError):
                 client.get("confirmed")
-    cluster.restore()  # As a nemesis does that comes late.
+    cluster.restore()  # A nemesis may call this after the cluster is closed.
     assert not cluster.directory.exists()
     assert not any(node.running for node in cluster.nodes)
 
@@ -74,7 +74,7 @@ def chaos(folder: Path, words: str) -> tuple[int, dict[str, Any]]:
 
 
 @needs_etcd
-def test_etcd_is_linearizable_though_members_are_killed(tmp_path: Path) -> None:
+def test_etcd_stays_linearizable_when_members_are_killed(tmp_path: Path) -> None:
     code, found = chaos(tmp_path, "--target etcd --faults kill --minutes 0.07")
     assert (code, found["problems"]) == (0, [])
     assert found["target"]["settings"] == {"reads": "linearizable"}

@@ -1,4 +1,6 @@
-"""The same trial on one plain redis-server: an honest one passes, one that forgets is convicted."""
+"""The chaos workload on one redis-server: it passes with an append-only file and finds lost writes without
+one.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,7 @@ def run(server: OneRedis, operations: int, history_file: Path | None = None, res
     return trial
 
 
-def test_every_acknowledged_write_of_an_honest_server_is_found_after_kill_9(
+def test_durable_server_keeps_every_acknowledged_write_after_sigkill(
     honest: OneRedis, tmp_path: Path
 ) -> None:
     trial = run(honest, 600, history_file=tmp_path / "history.jsonl", restart=True)
@@ -76,7 +78,7 @@ def test_every_acknowledged_write_of_an_honest_server_is_found_after_kill_9(
     assert written.outcomes() == trial.history().outcomes()
 
 
-def test_a_server_that_forgets_is_convicted_by_name_of_the_write(forgetful: OneRedis) -> None:
+def test_volatile_server_is_reported_for_lost_writes(forgetful: OneRedis) -> None:
     trial = run(forgetful, 300, restart=True)
     problems = account_for(trial.history(), trial.final).problems
     assert any("was acknowledged, but the final read found no key" in line for line in problems)

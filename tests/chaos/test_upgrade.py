@@ -1,4 +1,4 @@
-"""Two versions as real processes, and the commands with which an operator goes from one to the other."""
+"""Rolling upgrades between two versions running as real processes, and the upgrade commands."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LAST_RELEASE, ITS_FORMAT = "0da88543", 7
 
 @pytest.fixture
 def earlier(tmp_path: Path) -> Path:
-    """This code, told to read one format less."""
+    """Return a copy of this package that supports one format version less."""
     package = shutil.copytree(Path(comity.__file__).parent, tmp_path / "earlier" / "comity")
     with (package / "formats" / "versions.py").open("a") as file:
         file.write("SUPPORTED = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)\n")
@@ -35,7 +35,7 @@ def install(node: Node, package: Path | None) -> None:
     node.start()
 
 
-def test_an_operator_finalizes_and_then_has_a_history_of_settings(
+def test_upgrade_finalize_enables_config_history_and_blocks_downgrade(
     earlier: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def typed(line: str, code: int = 0) -> str:
@@ -73,7 +73,7 @@ def test_an_operator_finalizes_and_then_has_a_history_of_settings(
         assert "start a newer version" in second.tail()
 
 
-def test_an_embedded_store_goes_on_to_the_newest_format_by_itself(earlier: Path) -> None:
+def test_embedded_store_upgrades_to_newest_format_automatically(earlier: Path) -> None:
     with Cluster(1) as cluster:
         (node,) = cluster.nodes
         node.package = earlier
@@ -85,7 +85,7 @@ def test_an_embedded_store_goes_on_to_the_newest_format_by_itself(earlier: Path)
 
 
 @pytest.mark.parametrize("source", ["nothing.whl", "no-such-revision"])
-def test_a_version_that_is_not_there_is_refused_by_name(source: str, tmp_path: Path) -> None:
+def test_unknown_earlier_version_is_rejected(source: str, tmp_path: Path) -> None:
     done = run("chaos", "--earlier", source, "--history", str(tmp_path / "history"))
     assert done.returncode == 2
     assert f"--earlier {source}" in done.stderr
@@ -101,17 +101,17 @@ def rolled(source: str, written: int, faults: str, directory: Path) -> str:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("faults", ["none", "kill,pause,move"])
-def test_nothing_is_lost_between_the_last_release_and_this_one(faults: str, tmp_path: Path) -> None:
+def test_rolling_upgrade_from_last_release_loses_no_write(faults: str, tmp_path: Path) -> None:
     rolled(LAST_RELEASE, ITS_FORMAT, faults, tmp_path)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("faults", ["none", "kill,pause,move"])
-def test_nothing_is_lost_in_an_upgrade_that_changes_the_format(faults: str, tmp_path: Path) -> None:
+def test_rolling_upgrade_with_format_change_loses_no_write(faults: str, tmp_path: Path) -> None:
     rolled("bb57eea3", 6, faults, tmp_path)
 
 
 @pytest.mark.soak
-def test_nodes_of_this_version_stop_without_an_error_to_a_client(earlier: Path, tmp_path: Path) -> None:
+def test_rolling_upgrade_returns_no_tryagain_to_clients(earlier: Path, tmp_path: Path) -> None:
     wheel = Path(shutil.make_archive(str(earlier), "zip", earlier)).rename(tmp_path / "comity.whl")
     assert "TRYAGAIN" not in rolled(str(wheel), SUPPORTED.newest - 1, "none", tmp_path)

@@ -59,18 +59,20 @@ The runner calls `./runtest --host --port --singledb` with the tags
 
 
 class Unit(NamedTuple):
-    """What one file of tests came to."""
+    """The results of one Valkey test file."""
 
     name: str
     passed: int
     failed: list[str]
     skipped: int
     broken: str
-    """Why it ended early, "" where it did not."""
+    """The reason that the unit ended early, or "" if it finished."""
 
 
 def untagged(valkey: Path, unit: str) -> str:
-    """A copy in the clone of the first blocks of a file, without the tag that leaves them out; its name."""
+    """Copy the first blocks of a test file within the clone, without the `external:skip` tag, and return the
+    copy's name.
+    """
     text = (valkey / f"tests/unit/{unit}.tcl").read_text(encoding="utf-8")
     blocks = text.split("\n}\n")[: UNTAGGED[unit]]
     copy = f"untagged-{unit}"
@@ -80,7 +82,7 @@ def untagged(valkey: Path, unit: str) -> str:
 
 
 def run(valkey: Path, unit: str, port: int, skips: Path) -> Unit:
-    """One file of tests."""
+    """Run one Valkey test file and parse its results."""
     file = untagged(valkey, unit) if unit in UNTAGGED else unit
     command = ["./runtest", "--host", "127.0.0.1", "--port", str(port), "--singledb", "--tags", TAGS]
     command += ["--durable", "--skipfile", str(skips), "--single", f"unit/{file}"]
@@ -89,7 +91,7 @@ def run(valkey: Path, unit: str, port: int, skips: Path) -> Unit:
             said, broken = running.communicate(timeout=UNIT_S)[0], ""
         except subprocess.TimeoutExpired as error:
             said, broken = error.stdout or b"", f"timed out after {UNIT_S} s"
-            os.killpg(running.pid, signal.SIGKILL)  # The next one wants the same ports.
+            os.killpg(running.pid, signal.SIGKILL)  # The next unit needs the same ports.
     text = COLOURS.sub("", said.decode("utf-8", "replace"))
     during, _, _ = text.partition("The End")
     failed = list(re.findall(r"\[err\]: (.*?) in tests/", during))
@@ -99,19 +101,21 @@ def run(valkey: Path, unit: str, port: int, skips: Path) -> Unit:
 
 
 def settle(port: int) -> None:
-    """Undo what a unit before may have left; and some tests have a script that takes a second on purpose."""
+    """Reset settings that the previous unit may have changed, and allow the one-second scripts of
+    some tests.
+    """
     client = redis.Redis(port=port)
     for _ in range(100):
         try:
             client.config_set("comity-script-milliseconds", 3000, "maxmemory", 0)
             client.config_set("maxmemory-policy", "noeviction", "acllog-max-len", 128)
             return
-        except redis.ResponseError:  # The nodes agree on a format first.
+        except redis.ResponseError:  # The cluster format is not finalized yet.
             time.sleep(0.1)
 
 
 def page(units: list[Unit]) -> str:
-    """What people read."""
+    """Render the results as the Markdown page."""
     passed = sum(unit.passed for unit in units)
     lines = [HEAD.format(tags=TAGS, passed=passed, run=passed + sum(len(unit.failed) for unit in units))]
     lines += [f"| {unit.name} | {unit.passed} | {len(unit.failed)} | {unit.skipped} |\n" for unit in units]
@@ -126,7 +130,7 @@ def page(units: list[Unit]) -> str:
 
 
 def units_of(text: str) -> dict[str, Unit]:
-    """What a page says."""
+    """Parse the results from an existing page."""
     counts, _, reasons = text.partition("## Failing tests")
     units = {name: Unit(name, int(ok), [], int(skipped), "") for name, ok, skipped in COUNTS.findall(counts)}
     for name, test, reason in REASONS.findall(reasons):
@@ -138,7 +142,7 @@ def units_of(text: str) -> dict[str, Unit]:
 
 
 def main() -> int:
-    """0 where every failure has a reason."""
+    """Run the tests and write the page. Return 0 if every failure has a known reason."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -41,11 +41,11 @@ class Case(msgspec.Struct):
     program: str
     workload: str
     page: str
-    """Where in doc/ the verdict is."""
+    """The chapter in Maelstrom's doc/ that states the verdict."""
     options: dict[str, Any] = {}
     edit: str = ""
     anomaly: str | None = None
-    """None where it passes; else the name of what must be found, where that has one."""
+    """The expected anomaly: None if the run must pass, or "" if any violation will do."""
 
 
 CUT = {"faults": ("partition",), "nodes": 5}

@@ -1,4 +1,4 @@
-"""Why some of Valkey's tests do not pass: what is in a test's name, and the reason for people."""
+"""The documented reasons for Valkey test failures, keyed by patterns of test names."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ SKIPPED = (
     "script timeout",
     "function kill|script kill not working",
 )
-"""Patterns of tests that are left out, for they leave the connection in a state in which all that follow
-fail: of what is not there (commands for tests of one server), of scripts that are to run until
-somebody ends them (here they end by themselves), and of what clients that wait see between two commands of a
-transaction."""
+"""Patterns of tests that are skipped because they leave the connection in a state that fails all later tests.
+
+They use unsupported commands, expect a script to run until it is killed (comity times scripts out), or check
+what blocked clients see in the middle of a transaction.
+"""
 
 REASONS = (
     ("encoding|raw to int|integer-encoded", NAMES),
@@ -64,7 +65,7 @@ REASONS = (
 
 
 def reason_of(name: str) -> str:
-    """The one of a test; "" where nobody has looked yet."""
+    """Return the reason that the named test fails, or "" if none is recorded."""
     import re
 
     return next((reason for pattern, reason in REASONS if re.search(pattern, name)), "")

@@ -31,13 +31,13 @@ FILES = (
     *(f"tests/test_{name}.py" for name in (*UNITS, "function", "multiprocessing")),
     *(f"tests/test_asyncio/test_{name}.py" for name in UNITS),
 )
-"""Those that send commands through a client to one server without modules."""
+"""The test files that send commands to a single server without modules."""
 MARKS = "not onlycluster and not redismod and not ssl and not replica and not cp_integration"
 OUTCOME = re.compile(r"^(PASSED|FAILED|ERROR) (tests/.*?)(?: - .*)?$", re.MULTILINE)
 
 
 def pytest_configure() -> None:
-    """As a plugin: the clients that the fixtures make are comity's."""
+    """Patch redis-py so that its test fixtures create comity's clients. pytest calls this plugin hook."""
     for module, own, pool, kinds in (
         (redis, comity.Client, connections.ConnectionPool, connections.FAILOVER_CLASSES),
         (
@@ -61,7 +61,9 @@ def _adopting(own: Any, pool: Any, kinds: Any, plain: Any) -> type:
 
 
 def passed(source: Path, file: str, *plugin: str) -> tuple[set[str], str]:
-    """The tests of a file that pass against a new cluster, and all that pytest says."""
+    """Run a test file against a new cluster, and return the names of the passing tests and pytest's
+    output.
+    """
     path = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]))
     with Cluster(3) as cluster:
         cluster.start()
@@ -79,7 +81,7 @@ def passed(source: Path, file: str, *plugin: str) -> tuple[set[str], str]:
 
 
 def main() -> int:
-    """1 where a test passes with redis-py's client only."""
+    """Compare the two clients. Return 1 if any test passes only with redis-py's own client."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("source", type=Path, help="the sources of redis-py")
     parser.add_argument("--only", nargs="+", default=FILES, metavar="FILE")

@@ -1,4 +1,4 @@
-"""`comity.AsyncClient`: the same for asyncio."""
+"""`comity.AsyncClient` against a real cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def nodes_of(cluster: Cluster) -> list[str]:
     return [endpoint.redis_address for endpoint in cluster.endpoints]
 
 
-def test_every_write_counts_once_while_the_leader_dies(cluster: Cluster) -> None:
+def test_writes_apply_exactly_once_when_leader_is_killed(cluster: Cluster) -> None:
     async def run() -> tuple[int, list[bytes | str | None]]:
         client = comity.AsyncClient(nodes=nodes_of(cluster))
         ended = asyncio.Event()
@@ -55,7 +55,7 @@ def test_every_write_counts_once_while_the_leader_dies(cluster: Cluster) -> None
     assert found == [str(written).encode()] * 3
 
 
-def test_who_waits_too_long_for_a_connection_is_told(cluster: Cluster) -> None:
+def test_exhausted_pool_raises_after_wait_timeout(cluster: Cluster) -> None:
     async def run() -> None:
         client = comity.AsyncClient(nodes=nodes_of(cluster), max_connections=1, wait_s=0.2)
         await client.ping()
@@ -70,7 +70,7 @@ def test_who_waits_too_long_for_a_connection_is_told(cluster: Cluster) -> None:
     asyncio.run(run())
 
 
-def test_a_session_reads_what_it_has_written_at_every_node(cluster: Cluster) -> None:
+def test_session_reads_its_own_writes_on_every_node(cluster: Cluster) -> None:
     with cluster.node(1).client(10.0) as stock:
         stock.execute_command("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip")
 

@@ -1,4 +1,4 @@
-"""Back-up, restore and recovery as they are typed, on real nodes."""
+"""The backup, restore and recover commands on real nodes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ VALUES = {
     ("XADD", "{}stream", "1-1", "a", "b"): ("XRANGE", "{}stream", "-", "+"),
     ("XGROUP", "CREATE", "{}stream", "readers", 0): ("XINFO", "GROUPS", "{}stream"),
 }
-"""How each is made, and looked at."""
+"""Maps each command that writes a value to the command that reads it back."""
 KEYSPACES = {
     "orders": ("PARTITION hash SHARDS 3", 8),
     "sorted": ("REPLICATION chain PARTITION range", 8),
@@ -34,7 +34,7 @@ KEYSPACES = {
     "gossip": ("REPLICATION gossip", 4),
     "quorum": ("REPLICATION quorum OPTION n 3 OPTION r 2 OPTION w 2", 1),
 }
-"""Each with how many of the values it takes."""
+"""Per keyspace: its creation options, and how many of the first `VALUES` it supports."""
 
 
 def each_of(call: Any, commands: Any, name: str, count: int) -> list[Any]:
@@ -48,7 +48,7 @@ def looked_at(call: Any) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_every_kind_of_keyspace_and_value_comes_back_from_a_backup_and_from_a_survivor(
+def test_backup_and_survivor_recovery_restore_every_mode_and_type(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "key").write_text("ab" * 32)
@@ -74,7 +74,8 @@ def test_every_kind_of_keyspace_and_value_comes_back_from_a_backup_and_from_a_su
         typed("restore", *place, "--at", before, "--data", tmp_path / "new")
         with comity.open(str(tmp_path / "new" / "node-1")) as store:
             assert looked_at(store.execute) == wanted
-            store.execute("COMITY.SESSION", token)  # It has seen more than was restored, and need not wait.
+            # The token is newer than the restore point, but must not block reads.
+            store.execute("COMITY.SESSION", token)
             assert store.execute("COMITY.AT", "session", "GET", "later") is None
 
         typed("restore", *place, *url, "--keyspace", "orders", "--as", "old")
@@ -88,7 +89,7 @@ def test_every_kind_of_keyspace_and_value_comes_back_from_a_backup_and_from_a_su
         assert "may be lost" in typed("recover", "--data", survivor.data, code=1)
         typed("recover", "--data", survivor.data, "--yes")
         assert "recovered without nodes 2, 3" in typed("audit", "show", survivor.data / "audit")
-        for node in cluster.nodes:  # The lost ones come back after all, and are strangers.
+        for node in cluster.nodes:  # The lost nodes return and must be rejected as non-members.
             node.start()
         cluster.wait_ready(nodes=[survivor])
         until("they are refused", lambda: "has a different cluster key" in survivor.tail(100))

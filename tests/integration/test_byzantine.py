@@ -1,4 +1,4 @@
-"""A Byzantine keyspace on real nodes, as its users and its operator meet it."""
+"""A Byzantine keyspace on real nodes, used through the client and the CLI."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from comity.keyspaces import definition
 honest = definition.encode
 definition.encode = lambda catalogue: b"rubbish" if catalogue.settings else honest(catalogue)
 """
-"""Asked to change a setting, this node writes a catalogue that nobody can read."""
+"""Code that makes a node write an undecodable catalogue when a setting is changed."""
 
 
 def run(*words: object) -> str:
@@ -50,7 +50,7 @@ def trust(cluster: Cluster, who: str = "app") -> dict[str, Any]:
     return {"trust": "quorum", "charter": there / "vault.charter", "key": there / f"client-{who}.key"}
 
 
-def test_a_client_that_trusts_no_node_has_types_and_transactions(cluster: Cluster) -> None:
+def test_verifying_client_supports_data_types_and_transactions(cluster: Cluster) -> None:
     with comity.Client(**trust(cluster), decode_responses=True) as client, client.pipeline() as pipe:
         client.hset("vault:h", "large", "x" * 100_000)
         assert client.hgetall("vault:h") == {"large": "x" * 100_000}
@@ -66,7 +66,7 @@ def test_a_client_that_trusts_no_node_has_types_and_transactions(cluster: Cluste
             client.eval("return 1", 0)
 
 
-def test_a_client_is_let_in_by_an_amendment(cluster: Cluster) -> None:
+def test_charter_amendment_admits_new_client(cluster: Cluster) -> None:
     charter = trust(cluster)["charter"]
     run("charter", "amend", charter, "--add-client", "late")
 
@@ -80,11 +80,11 @@ def test_a_client_is_let_in_by_an_amendment(cluster: Cluster) -> None:
     assert sorted(asyncio.run(count(20))) == list(range(1, 21))
 
 
-def test_it_is_listed_among_the_others(cluster: Cluster) -> None:
+def test_keyspace_list_shows_byzantine_keyspace(cluster: Cluster) -> None:
     assert "byzantine" in run("keyspace", "list", "--url", cluster.endpoints[0].redis_address)
 
 
-def test_a_gateway_signs_for_stock_clients(cluster: Cluster) -> None:
+def test_gateway_signs_requests_for_stock_clients(cluster: Cluster) -> None:
     given, endpoint = trust(cluster), cluster.network.endpoint(5)
     words = ("--charter", given["charter"], "--client-key", given["key"], "--redis", endpoint.redis_address)
     command = [*COMITY, "serve", "--gateway", "--stop-with-stdin", *words]
@@ -96,7 +96,7 @@ def test_a_gateway_signs_for_stock_clients(cluster: Cluster) -> None:
     assert gateway.returncode == 0
 
 
-def test_it_goes_on_when_a_catalogue_has_all_nodes_fail(cluster: Cluster) -> None:
+def test_byzantine_keyspace_stays_available_when_catalogue_is_corrupt(cluster: Cluster) -> None:
     with comity.Client(**trust(cluster), call_s=30) as client:
         client.set("vault:kept", "yes")
         with cluster.node(2).client() as liar, pytest.raises(redis.RedisError):
@@ -109,6 +109,6 @@ def test_it_goes_on_when_a_catalogue_has_all_nodes_fail(cluster: Cluster) -> Non
 
 
 @pytest.mark.soak
-def test_nothing_wrong_is_believed_of_a_malicious_build(tmp_path: Path) -> None:
+def test_chaos_run_detects_malicious_node_without_violation(tmp_path: Path) -> None:
     said = run("chaos", "--byzantine", "--minutes", 1, "--history", tmp_path / "history.jsonl")
     assert "was detected" in said

@@ -1,4 +1,4 @@
-"""`comity.Client`: redis-py's client for a whole cluster."""
+"""`comity.Client`, the cluster-aware redis-py client, against a real cluster."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def client_of(cluster: Cluster, **options: Any) -> comity.Client:
     return comity.Client(nodes=[endpoint.redis_address for endpoint in cluster.endpoints], **options)
 
 
-def test_one_address_is_enough_to_find_all_nodes(cluster: Cluster) -> None:
+def test_client_discovers_all_nodes_from_one_address(cluster: Cluster) -> None:
     endpoint = cluster.node(2).endpoint
     with comity.Client(endpoint.host, endpoint.redis_port, decode_responses=True) as client:
         assert client.set("greeting", "hello")
@@ -37,7 +37,7 @@ def test_one_address_is_enough_to_find_all_nodes(cluster: Cluster) -> None:
         assert client.gauges["in_use"] == 0
 
 
-def test_every_write_counts_once_while_leaders_die(cluster: Cluster) -> None:
+def test_writes_apply_exactly_once_across_leader_kills(cluster: Cluster) -> None:
     written, waits = [0] * 8, [0.0] * 8
     with client_of(cluster) as client:
         client.ping()
@@ -71,7 +71,7 @@ def test_every_write_counts_once_while_leaders_die(cluster: Cluster) -> None:
     assert max(waits) < 5.0
 
 
-def test_what_cannot_be_done_is_told_apart_from_what_nobody_knows(cluster: Cluster) -> None:
+def test_definite_failure_is_distinguished_from_unknown_outcome(cluster: Cluster) -> None:
     with client_of(cluster, call_s=0.5) as client:
         client.set("key", "value")
         with pytest.raises(redis.ResponseError, match="not an integer"):
@@ -84,7 +84,7 @@ def test_what_cannot_be_done_is_told_apart_from_what_nobody_knows(cluster: Clust
             client.set("key", "other")
 
 
-def test_who_waits_for_a_connection_is_served_in_turn_or_told(cluster: Cluster) -> None:
+def test_exhausted_pool_queues_callers_until_wait_timeout(cluster: Cluster) -> None:
     with client_of(cluster, max_connections=1, wait_s=0.3) as client:
         client.set("key", "value")
         done = []
@@ -106,7 +106,7 @@ def test_who_waits_for_a_connection_is_served_in_turn_or_told(cluster: Cluster) 
         assert client.get("key") == b"value"
 
 
-def test_a_later_holder_has_a_higher_number_and_an_earlier_one_can_write_no_more(cluster: Cluster) -> None:
+def test_fencing_token_increases_and_rejects_earlier_lease_holder(cluster: Cluster) -> None:
     with client_of(cluster) as client:
         first, second = (leases.Lease(client, "jobs", lease_s=1.0, holder=name) for name in ("a", "b"))
         with first:
@@ -128,7 +128,7 @@ def test_a_later_holder_has_a_higher_number_and_an_earlier_one_can_write_no_more
         assert [place.acquire(timeout_s=0.1) for place in places] == [True, True, False]
 
 
-def test_a_session_reads_what_it_has_written_at_every_node_and_can_be_passed_on(cluster: Cluster) -> None:
+def test_session_token_gives_read_your_writes_across_nodes_and_clients(cluster: Cluster) -> None:
     with cluster.node(1).client(10.0) as stock:
         stock.execute_command("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip")
     with client_of(cluster, balancer="round-robin") as client:
@@ -141,7 +141,7 @@ def test_a_session_reads_what_it_has_written_at_every_node_and_can_be_passed_on(
                     assert int(other.get("carts:1") or -1) >= number
 
 
-def test_what_is_kept_near_is_never_older_than_what_was_written_here(cluster: Cluster) -> None:
+def test_near_cache_reads_own_writes_and_is_invalidated(cluster: Cluster) -> None:
     with client_of(cluster, level="session", near_cache=100) as client, client_of(cluster) as other:
         for number in range(200):
             client.set("key", number)
@@ -162,7 +162,7 @@ def test_what_is_kept_near_is_never_older_than_what_was_written_here(cluster: Cl
         assert client.get("key") == b"after"
 
 
-def test_keyspaces_may_change_while_a_client_knows_them_as_they_were(cluster: Cluster) -> None:
+def test_client_with_stale_routes_follows_keyspace_changes(cluster: Cluster) -> None:
     with client_of(cluster) as client, cluster.node(1).client(10.0) as stock:
         stock.execute_command("KEYSPACE", "CREATE", "orders", "REPLICATION", "raft")
         client.ping()
@@ -179,7 +179,7 @@ def test_keyspaces_may_change_while_a_client_knows_them_as_they_were(cluster: Cl
         assert client.delete(*[f"many:{number}" for number in range(20)]) == 20
 
 
-def test_who_may_do_little_can_use_it(cluster: Cluster) -> None:
+def test_client_works_for_user_with_minimal_permissions(cluster: Cluster) -> None:
     with cluster.node(1).client(10.0) as stock:
         stock.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~app:*", "+get", "+set")
     with client_of(cluster, username="app", password="secret") as client:

@@ -1,4 +1,4 @@
-"""Stock clients against three real nodes: the leader and a follower answer alike."""
+"""Stock Redis clients against three real nodes. The leader and a follower must reply alike."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def node(request: pytest.FixtureRequest, nodes: Nodes) -> NodeProcess:
 
 @pytest.fixture
 def other(nodes: Nodes, node: NodeProcess) -> NodeProcess:
-    """A node that is not the one under test."""
+    """Return a node other than the one under test."""
     return next(each for each in nodes.all if each is not node)
 
 
@@ -106,7 +106,7 @@ def test_redis_py_asyncio(node: NodeProcess) -> None:
     assert asyncio.run(work()) == list(range(1, 51))
 
 
-def test_pipelines_are_answered_in_order(node: NodeProcess) -> None:
+def test_pipeline_replies_arrive_in_order(node: NodeProcess) -> None:
     with redis.Redis(port=node.port) as client:
         for transaction in (False, True):
             client.delete("pipe")
@@ -122,7 +122,7 @@ def test_pipelines_are_answered_in_order(node: NodeProcess) -> None:
                 assert answers[3 * number + 2] is True
 
 
-def test_a_watched_key_changed_through_another_node_aborts_the_transaction(
+def test_watched_key_changed_through_another_node_aborts_transaction(
     node: NodeProcess, other: NodeProcess
 ) -> None:
     with redis.Redis(port=node.port) as client, redis.Redis(port=other.port) as elsewhere:
@@ -143,7 +143,7 @@ def test_a_watched_key_changed_through_another_node_aborts_the_transaction(
         assert elsewhere.get("watched") == b"4"
 
 
-def test_counters_of_many_clients_through_all_nodes_add_up(nodes: Nodes) -> None:
+def test_concurrent_increments_through_all_nodes_add_up(nodes: Nodes) -> None:
     with redis.Redis(port=nodes.all[0].port) as first:
         first.delete("sum")
 
@@ -160,7 +160,7 @@ def test_counters_of_many_clients_through_all_nodes_add_up(nodes: Nodes) -> None
     assert nodes.all[2].call("GET", "sum") == b"240"
 
 
-def test_resp3_gives_its_own_types(node: NodeProcess) -> None:
+def test_resp3_replies_use_resp3_types(node: NodeProcess) -> None:
     talk = node.talk()
     hello = talk("HELLO", "3", "SETNAME", "three")
     assert hello[b"proto"] == 3 if b"proto" in hello else hello["proto"] == 3
@@ -170,7 +170,7 @@ def test_resp3_gives_its_own_types(node: NodeProcess) -> None:
 
 
 @pytest.mark.parametrize("level", ["linearizable", "sequential", "session", "eventual"])
-def test_every_level_reads_what_its_own_connection_wrote(node: NodeProcess, level: str) -> None:
+def test_connection_reads_its_own_writes_at_every_consistency_level(node: NodeProcess, level: str) -> None:
     talk = node.talk()
     assert talk("COMITY.CONSISTENCY", level) in OK
     assert talk("COMITY.CONSISTENCY") == level.encode()
@@ -179,7 +179,7 @@ def test_every_level_reads_what_its_own_connection_wrote(node: NodeProcess, leve
         assert talk("GET", f"level-{level}") == b"%d" % number
 
 
-def test_a_linearizable_read_sees_what_another_node_acknowledged(
+def test_linearizable_read_sees_write_acknowledged_by_another_node(
     node: NodeProcess, other: NodeProcess
 ) -> None:
     here, there = node.talk(), other.talk()
@@ -188,9 +188,7 @@ def test_a_linearizable_read_sees_what_another_node_acknowledged(
         assert here("GET", "seen") == b"%d" % number
 
 
-def test_a_command_with_a_client_id_happens_once_through_whatever_node(
-    node: NodeProcess, other: NodeProcess
-) -> None:
+def test_client_once_deduplicates_across_nodes(node: NodeProcess, other: NodeProcess) -> None:
     client = f"once-{node.number}"
     node.call("DEL", client)
     assert node.call("CLIENT", "ONCE", client, "1", "INCRBY", client, "7") == 7
@@ -200,13 +198,13 @@ def test_a_command_with_a_client_id_happens_once_through_whatever_node(
     assert node.call("GET", client) == b"8"
 
 
-def test_inline_commands(node: NodeProcess) -> None:
+def test_inline_commands_are_parsed(node: NodeProcess) -> None:
     talk = node.talk()
     assert talk.raw(b'\r\nSET inline "a b\\x41"\r\n') in OK
     assert talk.raw(b"get inline\r\n") == b"a bA"
 
 
-def test_a_scan_finds_every_key_that_stays(node: NodeProcess) -> None:
+def test_scan_returns_every_matching_key(node: NodeProcess) -> None:
     with redis.Redis(port=node.port) as client:
         wanted = {b"scan:%d" % number for number in range(500)}
         client.mset(dict.fromkeys(wanted, b"x"))
@@ -214,7 +212,7 @@ def test_a_scan_finds_every_key_that_stays(node: NodeProcess) -> None:
         client.delete(*wanted)
 
 
-def test_a_key_expires_on_every_node(nodes: Nodes, node: NodeProcess) -> None:
+def test_key_expires_on_every_node(nodes: Nodes, node: NodeProcess) -> None:
     assert node.call("SET", "brief", "1", "PX", "150") in OK
     assert node.call("PTTL", "brief") <= 150
     for each in nodes.all:
@@ -223,7 +221,7 @@ def test_a_key_expires_on_every_node(nodes: Nodes, node: NodeProcess) -> None:
 
 
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
-def test_a_client_that_does_not_read_holds_little_memory(node: NodeProcess, level: str) -> None:
+def test_node_memory_is_bounded_when_client_does_not_read(node: NodeProcess, level: str) -> None:
     assert node.process is not None
 
     def resident() -> int:
@@ -238,11 +236,11 @@ def test_a_client_that_does_not_read_holds_little_memory(node: NodeProcess, leve
     for _ in range(400):
         talk.send("GET", "large")
     for _ in range(20):
-        # Others are served meanwhile, so the node has time to do too much.
+        # These round trips give the node time to buffer too many replies.
         assert node.call("GET", "none") is None
         grown = resident() - before
         assert grown < 120 << 20, f"{grown >> 20} MiB more"
-    # What it asked for it gets, once it reads.
+    # The client still gets every reply once it reads.
     for _ in range(400):
         assert len(talk.reply()) == 1 << 20
     assert talk("PING") in {b"PONG", "PONG"}
@@ -250,7 +248,7 @@ def test_a_client_that_does_not_read_holds_little_memory(node: NodeProcess, leve
     node.call("DEL", "large")
 
 
-# -- from here on the cluster changes
+# -- membership changes
 
 
 def member(nodes: Nodes, *words: str) -> str:
@@ -278,7 +276,7 @@ def test_a_fourth_node_joins_is_promoted_leads_and_is_removed(tmp_path: Path) ->
             assert member(nodes, *words) == "node 4 was added as a learner\n"
             fourth.ready()
             nodes.all.append(fourth)
-            # A wrong number would take the address of a node that works.
+            # Adding an existing node ID must not overwrite that node's address.
             assert "node 1 is already a member" in member(nodes, "add", "1", *words[2:])
             assert (
                 member(nodes, "move", *words[1:3], f"localhost:{redis_port}")
@@ -298,7 +296,7 @@ def test_a_fourth_node_joins_is_promoted_leads_and_is_removed(tmp_path: Path) ->
             fourth.kill()
 
 
-def test_a_graceful_stop_of_the_leader_is_not_noticed_by_clients_of_other_nodes(tmp_path: Path) -> None:
+def test_graceful_leader_stop_causes_no_error_on_other_nodes(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         leader = nodes.leader()
         other = next(each for each in nodes.all if each is not leader)

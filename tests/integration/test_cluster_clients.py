@@ -1,4 +1,4 @@
-"""Stock cluster clients on the cluster ports of real nodes, while slots move from shard to shard."""
+"""Stock Redis Cluster clients on the cluster ports of real nodes, during slot migrations."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
         for node in found.all:
             node.ready()
         with redis.Redis(port=found.all[0].port) as client:
-            for start in range(0, 20_000, 1000):  # So that slots do not move in no time.
+            for start in range(0, 20_000, 1000):  # Enough keys that a migration takes measurable time.
                 client.mset({f"kept{number}": number for number in range(start, start + 1000)})
         yield found
     finally:
@@ -56,7 +56,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
             node.kill()
 
 
-def test_a_cluster_client_goes_on_while_slots_move(nodes: Nodes) -> None:
+def test_redis_py_cluster_client_keeps_working_during_slot_migration(nodes: Nodes) -> None:
     first = nodes.all[0]
     until("every node knows all cluster ports", lambda: all(_owners(node) == 3 for node in nodes.all))
     client: Any = RedisCluster(host="127.0.0.1", port=first.flags["cluster_port"])
@@ -94,7 +94,7 @@ def test_a_cluster_client_goes_on_while_slots_move(nodes: Nodes) -> None:
     client.close()
 
 
-def test_ioredis_goes_on_while_slots_move(nodes: Nodes, tmp_path: Path) -> None:
+def test_ioredis_keeps_working_during_slot_migration(nodes: Nodes, tmp_path: Path) -> None:
     if shutil.which("npm") is None:
         pytest.skip("npm is not installed")
     (tmp_path / "client.mjs").write_text(IOREDIS)
@@ -110,7 +110,7 @@ def test_ioredis_goes_on_while_slots_move(nodes: Nodes, tmp_path: Path) -> None:
     assert int(out) >= 300
 
 
-def test_redis_benchmark_keeps_running_while_slots_move(nodes: Nodes, tmp_path: Path) -> None:
+def test_redis_benchmark_keeps_running_during_slot_migration(nodes: Nodes, tmp_path: Path) -> None:
     if shutil.which("redis-benchmark") is None:
         pytest.skip("redis-benchmark is not installed")
     # redis-benchmark knows only the nodes that owned slots when it started, and exits when another node gains
@@ -145,7 +145,9 @@ def test_redis_benchmark_keeps_running_while_slots_move(nodes: Nodes, tmp_path: 
 
 @contextlib.contextmanager
 def slots_that_move(node: NodeProcess) -> Iterator[threading.Event]:
-    """Keys go to other groups twice; the event is set when they have, and that is waited for."""
+    """Reshard twice in the background. Yield an event that is set when both finish, and wait for them on
+    exit.
+    """
     moved = threading.Event()
 
     def move() -> None:
@@ -163,13 +165,13 @@ def slots_that_move(node: NodeProcess) -> Iterator[threading.Event]:
 
 
 def _has_shards(node: NodeProcess, count: int) -> bool:
-    """Whether the default keyspace has so many, and nothing of it is moving."""
+    """Return whether the default keyspace has `count` shards and no migration in progress."""
     told = json.loads(node.call("KEYSPACE", "INFO", "default"))
     return "move" not in told and len(told.get("shards", [])) == count
 
 
 def _owners(node: NodeProcess) -> int:
-    """How many nodes own slots, as one of them says."""
+    """Return how many nodes own slots according to `node`."""
     talk = RespConnection(node.flags["cluster_port"])
     try:
         return len({row[2][1] for row in talk("CLUSTER", "SLOTS")})

@@ -33,7 +33,7 @@ redis-cli() {{ command redis-cli --no-raw "$@"; }}
 
 
 def commands(text: str) -> Iterator[list[str]]:
-    """Each command, followed by the lines that it is said to show."""
+    """Yield each command of the text, followed by its documented output lines."""
     for block in re.findall(r"```console(.*?)```", text, re.DOTALL):
         yield from (each.splitlines() for each in block.split("\n$ ")[1:])
 
@@ -45,7 +45,7 @@ def shows(output: str, wanted: list[str]) -> bool:
 
 
 class Reader:
-    """Types what the page says, in a folder and on ports of its own."""
+    """A shell that runs the page's commands in a private directory, on free ports."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -105,14 +105,14 @@ def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
 @pytest.mark.parametrize(
     "number", [pytest.param(each, marks=() if each in CHEAP else pytest.mark.soak) for each in SECTIONS]
 )
-def test_the_commands_of_a_section_show_what_the_page_says(reader: Reader, number: str) -> None:
+def test_section_commands_produce_documented_output(reader: Reader, number: str) -> None:
     for port in (7201, 7202, 7203):
         reader.check(f"curl -s http://127.0.0.1:{port}/health  # retry", "ready")
     for command in commands(SECTIONS[number]):
         reader.check(*command)
 
 
-def test_every_section_is_there_in_order_with_its_place_its_command_and_its_common_mistake() -> None:
+def test_every_section_has_link_command_and_common_mistake() -> None:
     chapters = enumerate(SECTIONS_BY_CHAPTER, 1)
     assert list(SECTIONS) == [f"{chapter}.{at + 1}" for chapter, count in chapters for at in range(count)]
     for number, text in SECTIONS.items():
@@ -122,13 +122,13 @@ def test_every_section_is_there_in_order_with_its_place_its_command_and_its_comm
     assert TEXT.count("\n$ ") == 1 + sum(len(list(commands(text))) for text in SECTIONS.values())
 
 
-def test_every_path_that_is_named_exists() -> None:
+def test_every_link_points_to_existing_docs_page() -> None:
     for label, path in re.findall(r"\[([^]]+)]\(([^)]+)\)", TEXT):
         assert (PAGE.parent / path).exists(), path
         assert (PAGE.parent / path).resolve().is_relative_to((ROOT / "docs").resolve()), label
 
 
-def test_lines_count_only_whole_in_order_and_once() -> None:
+def test_expected_lines_must_match_whole_lines_in_order() -> None:
     assert shows("a  1\nb\nc 15", ["a ...", "c 15"])
     for wanted in (["c 1"], ["b", "a 1"], ["b", "b"], ["."]):
         assert not shows("a  1\nb\nc 15", wanted)

@@ -1,4 +1,6 @@
-"""The example that `docs/getting-started/importing-data.md` tells people to use for copies."""
+"""`examples/copy_data.py`, which `docs/getting-started/importing-data.md` recommends for copying a
+cluster.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ def run(word: str, node: NodeProcess, given: bytes = b"") -> bytes:
     return subprocess.run(command, input=given, capture_output=True, timeout=TIMEOUT_S, check=True).stdout
 
 
-def test_a_copy_has_every_keyspace_and_key_with_its_time_to_live(tmp_path: Path) -> None:
+def test_copy_preserves_keyspaces_keys_and_ttls(tmp_path: Path) -> None:
     kinds = ("raft", "paxos", "primary-backup", "chain", "quorum", "gossip")
     value = bytes(range(256))
     for folder in ("from", "to"):

@@ -45,14 +45,16 @@ def says(
     within_s: float = 10.0,
     meanwhile: Callable[[], object] = lambda: None,
 ) -> None:
-    """Wait until the page says so. meanwhile: done again and again."""
+    """Wait until the page contains `text`, calling `meanwhile` before each poll."""
     WebDriverWait(browser, within_s, 0.05).until(
         lambda driver: (meanwhile(), text in driver.find_element(By.TAG_NAME, "body").text)[1],
         f"not on the page: {text!r}",
     )
 
 
-def test_every_view_shows_itself_and_goes_on_by_itself(cluster: Cluster, browser: webdriver.Chrome) -> None:
+def test_every_view_renders_and_refreshes_without_console_errors(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
     address = cluster.node(1).endpoint.admin_address
     for view, word in VIEWS.items():
         with cluster.node(1).client(5.0) as client:
@@ -63,7 +65,7 @@ def test_every_view_shows_itself_and_goes_on_by_itself(cluster: Cluster, browser
     assert browser.get_log("browser") == []  # type: ignore[no-untyped-call]
 
 
-def test_the_steps_of_a_request_are_shown_at_every_node(cluster: Cluster, browser: webdriver.Chrome) -> None:
+def test_trace_view_shows_spans_from_every_node(cluster: Cluster, browser: webdriver.Chrome) -> None:
     trace = "0af7651916cd43dd8448eb211c80319c"
     with cluster.node(2).client(5.0) as client, client.pipeline(transaction=False) as commands:
         commands.execute_command("COMITY.TRACE", f"00-{trace}-b7ad6b7169203331-01")
@@ -79,7 +81,7 @@ def test_the_steps_of_a_request_are_shown_at_every_node(cluster: Cluster, browse
     assert browser.get_log("browser") == []  # type: ignore[no-untyped-call]
 
 
-def test_an_operator_has_another_node_lead_a_keyspace(tmp_path: Path) -> None:
+def test_operator_transfers_keyspace_leadership(tmp_path: Path) -> None:
     def leader() -> int:
         told = json.loads(client.execute_command("KEYSPACE", "INFO", "orders"))
         return int(told["here"].get("leader", 0))
@@ -96,13 +98,11 @@ def test_an_operator_has_another_node_lead_a_keyspace(tmp_path: Path) -> None:
             successor = 2 if leader() == 3 else 3
             browser.find_element(By.NAME, "said").send_keys(str(successor))
             browser.find_element(By.XPATH, "//button[. = 'Confirm']").click()
-            # Who was started a moment ago is given nothing to lead.
+            # A node that has just started is not eligible as leader yet.
             WebDriverWait(browser, 30.0).until(lambda _: leader() == successor)
 
 
-def test_what_clients_send_is_shown_and_never_taken_for_a_part_of_the_page(
-    cluster: Cluster, browser: webdriver.Chrome
-) -> None:
+def test_client_data_is_html_escaped(cluster: Cluster, browser: webdriver.Chrome) -> None:
     node = cluster.node(1)
     with node.client(5.0) as client:
         client.config_set("slowlog-log-slower-than", 0)
@@ -112,9 +112,7 @@ def test_what_clients_send_is_shown_and_never_taken_for_a_part_of_the_page(
     assert not browser.find_elements(By.CSS_SELECTOR, "main img, main script")
 
 
-def test_a_leader_that_is_killed_is_missed_and_so_is_told_when_it_is_back(
-    cluster: Cluster, browser: webdriver.Chrome
-) -> None:
+def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browser: webdriver.Chrome) -> None:
     leader = cluster.wait_leader()
     other = next(node for node in cluster.nodes if node is not leader)
     browser.get(f"http://{other.endpoint.admin_address}/#events")

@@ -1,4 +1,4 @@
-"""Data directories as earlier versions left them: every later one opens them."""
+"""The current version opens data directories written by earlier versions."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ KEPT = Path(__file__).parent / "data"
 
 
 @pytest.mark.slow
-def test_what_a_killed_node_left_in_format_1_is_all_there(tmp_path: Path) -> None:
-    """A part of the data was in its state, another in its log only."""
+def test_format_1_directory_of_killed_node_opens_with_all_data(tmp_path: Path) -> None:
+    """In the fixture, some data is in the storage engine and some is only in the WAL."""
     with running_node(tmp_path) as node:
         with tarfile.open(KEPT / "format-1.tar.xz") as kept:
             kept.extractall(node.data, filter="data")

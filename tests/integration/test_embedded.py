@@ -1,4 +1,4 @@
-"""`comity.open`: one node in this process, on the directory and engine of a served one."""
+"""`comity.open`: an in-process node that uses the same data directory format as a server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from comity.server.embedded_txn import Transaction
 from comity.server.errors import SettingsError, StartError
 
 
-def test_what_was_written_is_there_when_the_store_is_opened_again(tmp_path: Path) -> None:
+def test_data_persists_across_reopen(tmp_path: Path) -> None:
     with comity.open(str(tmp_path / "store")) as store:
         store.set("a", "1")
         assert store.incr("a", 41) == 42
@@ -35,7 +35,7 @@ def test_what_was_written_is_there_when_the_store_is_opened_again(tmp_path: Path
         assert store.get("gone") is None
 
 
-def test_a_refused_command_raises_its_error_and_the_store_goes_on(tmp_path: Path) -> None:
+def test_rejected_command_raises_and_store_stays_usable(tmp_path: Path) -> None:
     with comity.open(str(tmp_path), engine="memory") as store:
         store.set("text", "x")
         with pytest.raises(CommandError, match="not an integer") as raised:
@@ -53,7 +53,7 @@ def test_a_refused_command_raises_its_error_and_the_store_goes_on(tmp_path: Path
         assert answers[2] == b"1"
 
 
-def test_atomic_commands_are_all_done_or_none(tmp_path: Path) -> None:
+def test_atomic_batch_applies_all_commands_or_none(tmp_path: Path) -> None:
     with comity.open(str(tmp_path), engine="memory") as store:
         assert store.execute_many([("SET", "a", 1), ("INCR", "a")], atomic=True) == [b"OK", 2]
         with pytest.raises(CommandError, match="unknown command"):
@@ -62,7 +62,7 @@ def test_atomic_commands_are_all_done_or_none(tmp_path: Path) -> None:
         assert store.execute_many([]) == []
 
 
-def test_a_watched_key_changed_elsewhere_aborts_the_transaction_of_a_session(tmp_path: Path) -> None:
+def test_watched_key_changed_elsewhere_aborts_session_transaction(tmp_path: Path) -> None:
     with comity.open(str(tmp_path), engine="memory") as store, store.session() as session:
         session.execute("WATCH", "a")
         store.set("a", "other")
@@ -72,7 +72,7 @@ def test_a_watched_key_changed_elsewhere_aborts_the_transaction_of_a_session(tmp
         assert store.get("a") == b"other"
 
 
-def test_threads_and_event_loops_of_the_caller_share_a_store(tmp_path: Path) -> None:
+def test_store_is_shared_by_threads_and_event_loops(tmp_path: Path) -> None:
     with comity.open(str(tmp_path), engine="memory") as store:
 
         def count() -> None:
@@ -91,12 +91,12 @@ def test_threads_and_event_loops_of_the_caller_share_a_store(tmp_path: Path) -> 
         assert sorted(asyncio.run(many())) == list(range(201, 301))
 
 
-def test_a_pipeline_larger_than_a_connection_may_queue_is_answered_in_full(tmp_path: Path) -> None:
+def test_pipeline_larger_than_queue_limit_gets_all_replies(tmp_path: Path) -> None:
     with comity.open(str(tmp_path), engine="memory") as store:
         assert store.execute_many([("INCR", "n")] * 20_000) == list(range(1, 20_001))
 
 
-def test_a_closed_store_says_so_and_closing_twice_is_harmless(tmp_path: Path) -> None:
+def test_closed_store_raises_and_close_is_idempotent(tmp_path: Path) -> None:
     store = comity.open(str(tmp_path), engine="memory")
     store.close()
     store.close()
@@ -105,17 +105,17 @@ def test_a_closed_store_says_so_and_closing_twice_is_harmless(tmp_path: Path) ->
         store.get("a")
 
 
-def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
+def test_directory_in_use_is_rejected(tmp_path: Path) -> None:
     with comity.open(str(tmp_path / "store")), pytest.raises(StartError, match="is in use by process"):
         comity.open(str(tmp_path / "store"))
 
 
-def test_an_unknown_setting_is_refused_with_a_suggestion(tmp_path: Path) -> None:
+def test_unknown_setting_is_rejected_with_suggestion(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="did you mean 'engine'"):
         comity.open(str(tmp_path), engin="memory")
 
 
-def test_a_directory_is_served_after_it_was_embedded_and_embedded_after_it_was_served(tmp_path: Path) -> None:
+def test_directory_is_interchangeable_between_embedded_and_server(tmp_path: Path) -> None:
     with running_node(tmp_path) as node:
         with comity.open(str(node.data)) as store:
             store.set("a", "embedded")
@@ -150,7 +150,7 @@ def test_keyspaces_are_created_listed_explained_and_dropped(tmp_path: Path) -> N
         assert store.get("carts:1") is None
 
 
-def test_a_keyspace_that_cannot_be_is_refused_with_the_reason(tmp_path: Path) -> None:
+def test_invalid_keyspace_is_rejected_with_reason(tmp_path: Path) -> None:
     with comity.open(str(tmp_path), engine="memory") as store:
         for arguments, named, reason in (
             (("x", "nothing"), {}, "unknown replication mode 'nothing'; choose one of: byzantine, chain"),
@@ -171,7 +171,7 @@ def test_a_keyspace_that_cannot_be_is_refused_with_the_reason(tmp_path: Path) ->
         assert len(store.keyspaces()) == 1
 
 
-def test_keyspaces_of_the_settings_are_there_when_the_store_is_open(tmp_path: Path) -> None:
+def test_configured_keyspaces_exist_after_open(tmp_path: Path) -> None:
     path = str(tmp_path / "store")
     with comity.open(path, keyspace={"carts": {"replication": "gossip"}}) as store:
         assert [each["name"] for each in store.keyspaces()] == ["default", "carts"]
@@ -186,7 +186,7 @@ def test_keyspaces_of_the_settings_are_there_when_the_store_is_open(tmp_path: Pa
         assert store.get("carts:1") == b"x"
 
 
-def test_a_transaction_over_keyspaces_runs_again_until_nobody_has_interfered(tmp_path: Path) -> None:
+def test_cross_keyspace_transaction_retries_on_conflict(tmp_path: Path) -> None:
     with comity.open(str(tmp_path), engine="memory") as store:
         store.create_keyspace("savings")
         store.set("alice", 100)
@@ -206,7 +206,7 @@ def test_a_transaction_over_keyspaces_runs_again_until_nobody_has_interfered(tmp
         assert store.execute("MGET", "alice", "savings:bob") == [b"72", b"30"]
 
 
-def test_a_transaction_that_fails_has_done_nothing(tmp_path: Path) -> None:
+def test_failed_transaction_has_no_effect(tmp_path: Path) -> None:
     with comity.open(str(tmp_path), engine="memory") as store:
 
         def interrupted(transaction: Transaction) -> None:

@@ -1,4 +1,4 @@
-"""A gateway passes commands on: stock clients that know nothing but its address go on when leaders die."""
+"""A gateway proxies commands, so a stock client that knows only its address survives leader failures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comity.chaos.network import Loopback
 pytestmark = pytest.mark.slow
 
 
-def test_a_client_of_a_gateway_sees_no_error_when_the_leader_dies() -> None:
+def test_gateway_client_sees_no_error_when_leader_is_killed() -> None:
     network = Loopback(range(1, 5))
     with Cluster(3, network=network) as cluster:
         cluster.start()

@@ -1,4 +1,4 @@
-"""`comity tour` tells the truth, lets its visitor play, and leaves nothing behind."""
+"""`comity tour`: its documented replies, its interactive commands and its cleanup."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def begin(folder: Path, *words: str) -> subprocess.Popen[str]:
     )
 
 
-def test_the_stops_are_those_of_the_page_and_no_others(capsys: pytest.CaptureFixture[str]) -> None:
+def test_step_list_matches_docs_and_unknown_step_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="0"):
         main(["tour", "--list"])
     assert f"--list\n{capsys.readouterr().out}```" in (DOCS / "learning/tour.md").read_text()
@@ -53,7 +53,7 @@ def test_the_stops_are_those_of_the_page_and_no_others(capsys: pytest.CaptureFix
         ("skip\nquit\n", 4, "To continue: comity tour 3\n"),
     ],
 )
-def test_a_wrong_answer_fails_the_tour_unless_the_visitor_may_have_caused_it(
+def test_unexpected_reply_fails_tour_unless_user_ran_own_commands(
     monkeypatch: pytest.MonkeyPatch, typed: str, status: int, says: str
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO(typed))
@@ -73,7 +73,7 @@ def test_a_wrong_answer_fails_the_tour_unless_the_visitor_may_have_caused_it(
         *(pytest.param(each, marks=pytest.mark.soak) for each in (signal.SIGHUP, signal.SIGKILL)),
     ],
 )
-def test_a_visitor_may_type_anything_and_no_node_outlives_the_tour(tmp_path: Path, ending: int) -> None:
+def test_tour_handles_arbitrary_input_and_stops_its_nodes_on_signal(tmp_path: Path, ending: int) -> None:
     talk = {
         "": "OK",
         "@2 GET city": "Lisbon",
@@ -103,7 +103,7 @@ def test_a_visitor_may_type_anything_and_no_node_outlives_the_tour(tmp_path: Pat
 
 
 @pytest.mark.soak
-def test_every_answer_of_the_whole_tour_is_as_told(tmp_path: Path) -> None:
+def test_full_tour_gets_every_expected_reply(tmp_path: Path) -> None:
     with begin(tmp_path, "--json") as tour:
         steps = json.loads(tour.communicate()[0])
     lines = [part.line for stop in STOPS.values() for part in stop.parts if isinstance(part, Step)]

@@ -61,7 +61,7 @@ def comity(*words: str) -> tuple[int, str, str]:
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_what_is_set_at_one_node_is_read_at_every_node(nodes: Nodes, name: str) -> None:
+def test_write_on_one_node_is_readable_on_every_node(nodes: Nodes, name: str) -> None:
     assert until("a set", lambda: connect(nodes, 1).set(f"{name}:greeting", "hello"))
     for position in range(3):
         client = connect(nodes, position)
@@ -69,7 +69,7 @@ def test_what_is_set_at_one_node_is_read_at_every_node(nodes: Nodes, name: str) 
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_every_node_explains_a_keyspace_as_its_protocol_does(nodes: Nodes, name: str) -> None:
+def test_explain_matches_protocol_declaration_on_every_node(nodes: Nodes, name: str) -> None:
     replication, words = KINDS[name]
     protocol = load()[replication]
     options = choices.checked_options(protocol, words)
@@ -81,19 +81,19 @@ def test_every_node_explains_a_keyspace_as_its_protocol_does(nodes: Nodes, name:
         assert client.execute_command("KEYSPACE", "EXPLAIN", name) == explain.as_text(expected)
 
 
-def test_the_default_keyspace_is_explained_too(nodes: Nodes) -> None:
+def test_explain_supports_default_keyspace(nodes: Nodes) -> None:
     found = json.loads(connect(nodes, 0).execute_command("KEYSPACE", "EXPLAIN", "default", "json"))
     assert (found["replication"], found["level"], found["replicas"]) == ("raft", "linearizable", 3)
 
 
-def test_a_keyspace_that_is_not_there_is_named(nodes: Nodes) -> None:
+def test_explain_of_unknown_keyspace_lists_existing_ones(nodes: Nodes) -> None:
     with pytest.raises(
         redis.ResponseError, match="there is no keyspace 'nowhere'; existing keyspaces: default"
     ):
         connect(nodes, 0).execute_command("KEYSPACE", "EXPLAIN", "nowhere")
 
 
-def test_what_a_keyspace_cannot_give_is_refused_on_creation_with_the_reason(nodes: Nodes) -> None:
+def test_create_rejects_unsupported_guarantee_with_reason(nodes: Nodes) -> None:
     client = connect(nodes, 0)
     with pytest.raises(redis.ResponseError, match=r"gossip is not linearizable: .*CAP.*raft"):
         client.execute_command(
@@ -109,7 +109,7 @@ def test_what_a_keyspace_cannot_give_is_refused_on_creation_with_the_reason(node
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_keys_and_scan_find_the_keys_of_a_keyspace_by_its_name(nodes: Nodes, name: str) -> None:
+def test_keys_and_scan_match_keyspace_prefix(nodes: Nodes, name: str) -> None:
     client = connect(nodes, 2)
     wanted = {f"{name}:listed:{number}" for number in range(25)}
     for key in wanted:
@@ -125,7 +125,7 @@ def test_keys_and_scan_find_the_keys_of_a_keyspace_by_its_name(nodes: Nodes, nam
         assert set(client.keys("*")) >= wanted
 
 
-def test_the_command_line_creates_explains_alters_and_drops(nodes: Nodes) -> None:
+def test_cli_creates_explains_alters_and_drops_keyspace(nodes: Nodes) -> None:
     node = ("--url", f"redis://127.0.0.1:{nodes.all[1].port}")
     code, out, err = comity(
         "keyspace", "create", "carts", "--replication", "chain", "--replicas", "2", "--wait", *node

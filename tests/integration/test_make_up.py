@@ -1,4 +1,4 @@
-"""`make up`, the first command of a newcomer: however it ends, nothing stays behind."""
+"""`make up` leaves no process running, however it is stopped."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PROJECT = Path(__file__).parents[2]
 
 @pytest.fixture
 def environment(tmp_path: Path) -> Path:
-    """What `make` takes for an environment that is set up: this Python, and a `comity` that runs with it."""
+    """Return a directory that `make` accepts as an installed virtual environment, backed by this Python."""
     programs = tmp_path / "environment" / "bin"
     programs.mkdir(parents=True)
     (programs / "python").symlink_to(sys.executable)
@@ -40,7 +40,7 @@ ENDS: dict[str, Callable[[int, int], object]] = {
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_nothing_stays_behind(end: str, environment: Path, tmp_path: Path) -> None:
+def test_stopping_make_up_stops_the_node(end: str, environment: Path, tmp_path: Path) -> None:
     data = tmp_path / "data"
     arguments = f"ARGS=--nodes 1 --base-port {free_base()} --data {data}"
     make, terminal = pty.fork()
@@ -54,7 +54,7 @@ def test_nothing_stays_behind(end: str, environment: Path, tmp_path: Path) -> No
     assert node
     ENDS[end](make, terminal)
     if end != "a closed terminal":
-        with suppress(OSError):  # Nobody has the terminal open any more.
+        with suppress(OSError):  # Reading fails once every process has closed the terminal.
             while more := os.read(terminal, 4096):
                 said += more
         os.close(terminal)

@@ -1,4 +1,4 @@
-"""The files that are simulated serve redis-py on real processes, and a node without them loses nothing."""
+"""Protocols loaded from user files, on real nodes. A node that lacks the files loses no data."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def values(node: NodeProcess) -> set[object]:
 
 
 @pytest.mark.slow
-def test_they_serve_redis_py_and_go_on_when_the_primary_comes_back_without_them(tmp_path: Path) -> None:
+def test_custom_protocols_stay_available_when_primary_restarts_without_them(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         write(nodes.all[0], "one")
         assert [values(node) for node in nodes.all] == [{b"one"}] * 3
@@ -56,7 +56,7 @@ def test_they_serve_redis_py_and_go_on_when_the_primary_comes_back_without_them(
 
 
 @pytest.mark.slow
-def test_a_node_whose_files_are_broken_says_so_serves_the_rest_and_keeps_their_data(tmp_path: Path) -> None:
+def test_node_with_broken_protocol_files_serves_other_keyspaces_and_keeps_data(tmp_path: Path) -> None:
     with running_cluster(tmp_path) as nodes:
         (node,) = nodes.all
         write(node, "kept")
@@ -79,7 +79,7 @@ def test_a_node_whose_files_are_broken_says_so_serves_the_rest_and_keeps_their_d
 
 
 @pytest.mark.soak
-def test_a_survivor_is_recovered_only_with_their_files(tmp_path: Path) -> None:
+def test_recover_requires_custom_protocol_files(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 2) as nodes:
         node = nodes.all[0]
         write(node, "kept")

@@ -25,7 +25,7 @@ class Containers:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.spaces = [f"comity-{os.getpid()}-{number}" for number in range(5)]
-        """The first has the bridge."""
+        """Network namespace names. The first namespace holds the bridge."""
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
     def connect(self) -> None:
@@ -55,7 +55,7 @@ class Containers:
         return not subprocess.call([*self._inside(host), *command.split()], timeout=TIMEOUT_S)
 
     def answers(self, host: int, path: str) -> bool:
-        """To a probe, which comes from elsewhere."""
+        """Return whether an HTTP probe of `path`, sent from another host, succeeds."""
         return self.succeeds(host % 4 + 1, f"curl --fail --silent -o /dev/null 10.0.0.{host}:6579{path}")
 
 
@@ -75,13 +75,13 @@ def containers(tmp_path: Path) -> Iterator[Containers]:
             subprocess.call(["ip", "netns", "delete", space])
 
 
-def test_the_manifests_fit_the_schemas_of_kubernetes() -> None:
+def test_manifests_validate_against_kubernetes_schemas() -> None:
     yaml, schemas = pytest.importorskip("yaml"), pytest.importorskip("kubernetes_validate")
     for manifest in yaml.safe_load_all(MANIFESTS.read_text()):
         schemas.validate(manifest, "1.33", strict=True)
 
 
-def test_pods_found_a_cluster_that_grows_is_rebuilt_and_shrinks(containers: Containers) -> None:
+def test_pods_bootstrap_then_add_rebuild_and_remove_a_member(containers: Containers) -> None:
     *_, pods = pytest.importorskip("yaml").safe_load_all(MANIFESTS.read_text())
     (pod,) = pods["spec"]["template"]["spec"]["containers"]
     variables = [f"{each['name']}={each['value']}" for each in pod["env"] if "value" in each]
@@ -110,7 +110,7 @@ def test_pods_found_a_cluster_that_grows_is_rebuilt_and_shrinks(containers: Cont
     assert containers.succeeds(1, "COMITY_INSECURE=true comity doctor")
 
 
-def test_the_services_of_compose_are_healthy_once_they_are_a_majority(containers: Containers) -> None:
+def test_compose_services_become_healthy_once_majority_is_up(containers: Containers) -> None:
     services = pytest.importorskip("yaml").safe_load((DEPLOY / "compose.yaml").read_text())["services"]
     check = f"python {DEPLOY}/healthy.py"
     for host in (1, 2, 3):

@@ -1,4 +1,4 @@
-"""The page of `comity check --html` in a real browser: read, hovered, clicked, and silent on the console."""
+"""The report of `comity check --html` in a real browser."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chr
 
 @pytest.fixture
 def browser(chromium: webdriver.Chrome) -> Iterator[webdriver.Chrome]:
-    """The browser; whatever the test does in it, the console stays empty and nothing is fetched."""
+    """Yield the browser, and assert afterwards that the page logged nothing and fetched no resources."""
     chromium.get_log("browser")  # type: ignore[no-untyped-call]
     yield chromium
     assert chromium.get_log("browser") == []  # type: ignore[no-untyped-call]
@@ -41,7 +41,7 @@ Opener = Callable[..., Any]
 
 @pytest.fixture
 def opened(browser: webdriver.Chrome, tmp_path: Path) -> Opener:
-    """Check a history and open its page from a file; gives the analysis."""
+    """Return a function that checks a history, opens its report and returns the analysis."""
 
     def opening(history: History, data_type: str, name: str = "history.jsonl", **options: Any) -> Any:
         analysis = analyse(history, data_type, **options)
@@ -54,7 +54,7 @@ def opened(browser: webdriver.Chrome, tmp_path: Path) -> Opener:
 
 
 def history(*lines: str) -> History:
-    """ "process type f key value": a key or value of - is none."""
+    """Build a history from lines of the form "process type f key value", where "-" stands for None."""
     events = []
     for line in lines:
         process, kind, f, key, value = line.split(None, 4)
@@ -82,14 +82,14 @@ G_SINGLE = history(
 
 
 def settled(browser: webdriver.Chrome) -> None:
-    """Until what was asked for is drawn."""
+    """Wait until pending rendering has finished."""
     browser.execute_async_script(
         "const done=arguments[0];requestAnimationFrame(()=>requestAnimationFrame(done))"
     )
 
 
 def hover(browser: webdriver.Chrome, operation: int) -> str:
-    """Point at an operation in the timeline, and read what the page says of it."""
+    """Hover over an operation in the timeline and return its tooltip text."""
     view = browser.find_element(By.ID, "view")
     browser.execute_script("arguments[0].scrollIntoView({block:'center'})", view)
     settled(browser)
@@ -133,9 +133,7 @@ def overlapping(found: list[dict[str, float]]) -> list[tuple[int, int]]:
     ]
 
 
-def test_the_verdict_and_every_model_are_read_from_the_page(
-    opened: Opener, browser: webdriver.Chrome
-) -> None:
+def test_report_shows_verdict_and_status_of_every_model(opened: Opener, browser: webdriver.Chrome) -> None:
     analysis = opened(STALE, "register", "stale.jsonl")
     assert text_of(browser, "verdict") == "Sequential, but not linearizable"
     assert browser.find_element(By.ID, "verdict").get_attribute("data-status") == "violation"
@@ -147,7 +145,7 @@ def test_the_verdict_and_every_model_are_read_from_the_page(
     assert drawn == {model: status.value for model, status in analysis.models.items()}
 
 
-def test_hovering_an_operation_tells_what_it_was_and_that_it_has_no_place(
+def test_tooltip_describes_operation_and_its_linearization_position(
     opened: Opener, browser: webdriver.Chrome
 ) -> None:
     opened(STALE, "register")
@@ -158,7 +156,7 @@ def test_hovering_an_operation_tells_what_it_was_and_that_it_has_no_place(
     assert "unknown outcome: may take effect later" in hover(browser, 3)
 
 
-def test_a_click_on_a_finding_shows_its_picture(opened: Opener, browser: webdriver.Chrome) -> None:
+def test_clicking_finding_shows_its_diagram(opened: Opener, browser: webdriver.Chrome) -> None:
     opened(G_SINGLE, "list-append")
     findings = {
         button.find_element(By.TAG_NAME, "b").text: button
@@ -175,7 +173,7 @@ def test_a_click_on_a_finding_shows_its_picture(opened: Opener, browser: webdriv
     assert sorted(label.split(". ")[1] for label in labels) == ["rw x", "wr y"]
 
 
-def test_transactions_of_a_cycle_are_told_by_their_micro_operations(
+def test_cycle_diagram_lists_micro_operations_of_each_transaction(
     opened: Opener, browser: webdriver.Chrome
 ) -> None:
     opened(G_SINGLE, "list-append")
@@ -193,7 +191,7 @@ def test_transactions_of_a_cycle_are_told_by_their_micro_operations(
 
 
 @pytest.mark.parametrize(("chosen", "data_type"), [(STALE, "register"), (G_SINGLE, "list-append")])
-def test_no_two_models_of_the_lattice_overlap(
+def test_lattice_models_do_not_overlap(
     opened: Opener, browser: webdriver.Chrome, chosen: History, data_type: str
 ) -> None:
     opened(chosen, data_type)
@@ -202,7 +200,7 @@ def test_no_two_models_of_the_lattice_overlap(
 
 
 def many_broken_keys(keys: int = 12) -> History:
-    """Appends to texts that grow long, and in the end a read of each without its last part."""
+    """Return a history of appends in which the last read of each key misses the final append."""
     events = []
     for key in (f"a key with a long name, number {number}" for number in range(keys)):
         parts = [f"{key[-2:]} part {number};" for number in range(5)]
@@ -226,7 +224,7 @@ for(const model of document.querySelectorAll('[data-model]')){
   const t=text.getBoundingClientRect();
   if(t.left<box.left||t.right>box.right||t.top<box.top-1||t.bottom>box.bottom+1)say('outside its box',model)}}
 return cut"""
-"""What of the page cannot be read as it stands."""
+"""A script that lists the page elements that are clipped or overflow."""
 
 DRAWN = """
 const done=arguments[0],view=document.getElementById('view'),context=CanvasRenderingContext2D.prototype;
@@ -243,12 +241,12 @@ watch('fillText',function(text,x,y,most){
 view.focus();
 view.dispatchEvent(new KeyboardEvent('keydown',{key:'w'}));
 requestAnimationFrame(()=>requestAnimationFrame(()=>{Object.assign(context,real);done(told)}))"""
-"""The texts of the timeline: each with where it begins and ends, and what of that line can be seen."""
+"""A script that lists each timeline label with its horizontal extent and its clipping range."""
 
 
 @pytest.fixture
 def resized(browser: webdriver.Chrome) -> Iterator[Callable[[int], None]]:
-    """Windows as narrow as a phone: narrower than the browser would make its own."""
+    """Yield a function that sets the viewport width, even below the browser's minimum window width."""
 
     def resize(width: int) -> None:
         size = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": False}
@@ -280,7 +278,7 @@ def test_no_label_is_cut_off_at_any_width(
     assert [text for text, left, right, first, last in drawn if left < first or right > last + 1] == []
 
 
-def test_the_list_of_findings_goes_on_to_its_end(opened: Opener, browser: webdriver.Chrome) -> None:
+def test_show_more_reveals_all_findings(opened: Opener, browser: webdriver.Chrome) -> None:
     opened(many_broken_keys(), "kv")
     findings = browser.find_elements(By.CSS_SELECTOR, ".verdict")
     assert len(findings) > 10
@@ -293,7 +291,7 @@ def test_the_list_of_findings_goes_on_to_its_end(opened: Opener, browser: webdri
     assert browser.execute_script(CUT) == []
 
 
-def test_the_keyboard_goes_through_the_witness_and_zooms(opened: Opener, browser: webdriver.Chrome) -> None:
+def test_keyboard_steps_through_witness_and_zooms(opened: Opener, browser: webdriver.Chrome) -> None:
     opened(STALE, "register")
     view = browser.find_element(By.ID, "view")
     view.send_keys("n")
@@ -310,7 +308,7 @@ def test_the_keyboard_goes_through_the_witness_and_zooms(opened: Opener, browser
     assert not browser.find_element(By.ID, "tip").is_displayed()
 
 
-def test_light_turns_dark_and_back(opened: Opener, browser: webdriver.Chrome) -> None:
+def test_theme_button_toggles_dark_mode(opened: Opener, browser: webdriver.Chrome) -> None:
     opened(STALE, "register")
     colour = "return getComputedStyle(document.body).backgroundColor"
     light = browser.execute_script(colour)
@@ -328,7 +326,9 @@ def test_light_turns_dark_and_back(opened: Opener, browser: webdriver.Chrome) ->
         "\u2028\u2029 ]]> <!-- &lt;",
     ],
 )
-def test_no_value_breaks_out_of_the_page(opened: Opener, browser: webdriver.Chrome, hostile: str) -> None:
+def test_values_cannot_inject_html_or_scripts(
+    opened: Opener, browser: webdriver.Chrome, hostile: str
+) -> None:
     other = hostile + "2"
     lines = [(0, "write", hostile), (1, "write", other), (2, "read", hostile)]
     events = []
@@ -347,9 +347,7 @@ def test_no_value_breaks_out_of_the_page(opened: Opener, browser: webdriver.Chro
     assert browser.execute_script("return document.images.length") == 0
 
 
-def test_a_history_of_nothing_and_a_valid_one_are_pages_too(
-    opened: Opener, browser: webdriver.Chrome
-) -> None:
+def test_empty_and_valid_histories_render(opened: Opener, browser: webdriver.Chrome) -> None:
     opened(History.of([]), "register")
     assert text_of(browser, "verdict") == "Nothing was tested: no operation received a response"
     opened(history("0 invoke write x 1", "0 ok write x 1"), "register")
@@ -358,8 +356,9 @@ def test_a_history_of_nothing_and_a_valid_one_are_pages_too(
 
 
 def long_history(operations: int) -> History:
-    """Eight processes that write and read, one after the other, a key a thousand operations; one read, past
-    the middle, is stale."""
+    """Return a sequential history of eight processes, with 1,000 operations per key and one stale read past
+    the middle.
+    """
     events = []
     stale = operations * 3 // 5 + 501
     for n in range(operations):
@@ -370,7 +369,7 @@ def long_history(operations: int) -> History:
     return History.of(events)
 
 
-def test_a_hundred_thousand_operations_are_drawn_without_going_through_them_all(
+def test_large_history_renders_without_drawing_every_operation(
     opened: Opener, browser: webdriver.Chrome
 ) -> None:
     operations = 100_000

@@ -72,7 +72,7 @@ def voters(port: int, log: str = "default") -> Any:
 
 
 @pytest.mark.slow
-def test_one_command_brings_every_kind_of_keyspace_back_to_a_damaged_node(tmp_path: Path) -> None:
+def test_rebuild_restores_every_replication_mode_on_damaged_node(tmp_path: Path) -> None:
     keys = [f"{name}:{number}" for name in (*KINDS, "fixed", "plain") for number in range(5)]
     with detached(tmp_path, "--no-restart", "--keyspaces", "fixed") as base:
         for name, words in KINDS.items():
@@ -91,12 +91,13 @@ def test_one_command_brings_every_kind_of_keyspace_back_to_a_damaged_node(tmp_pa
         assert voters(base) == voters(base, "fixed") == [1, 2, 1003]
         for name in KINDS:
             assert 1003 in json.loads(ask(base, "KEYSPACE", "INFO", name))["view"]["nodes"], name
-        comity("kill", 2, "--data", tmp_path)  # No majority without the successor; it alone has `pinned`.
+        # Now quorums need the replacement, which is the only replica of `pinned`.
+        comity("kill", 2, "--data", tmp_path)
         assert [ask(base + 2, "GET", key) for key in keys] == keys
 
 
 @pytest.mark.soak
-def test_a_served_node_keeps_its_settings_and_an_interrupted_rebuild_goes_on(tmp_path: Path) -> None:
+def test_interrupted_rebuild_resumes_and_node_keeps_its_settings(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         first, _, third = nodes.all
         ask(first.port, "SET", "kept", "yes")
@@ -112,7 +113,8 @@ def test_a_served_node_keeps_its_settings_and_an_interrupted_rebuild_goes_on(tmp
         assert voters(third.port) == [1, 2, 1003]
 
         third.kill()
-        shutil.rmtree(third.data)  # A new disk: the node runs, under a number that is nobody's.
+        # Simulate a new disk: the node starts under an ID that is no longer a member.
+        shutil.rmtree(third.data)
         until("its start", third.start().status)
         assert "stopped process" in comity("rebuild", 3, "--data", third.data, "--seconds", 0, code=1)
         third.ended()
@@ -123,7 +125,7 @@ def test_a_served_node_keeps_its_settings_and_an_interrupted_rebuild_goes_on(tmp
 
 
 @pytest.mark.soak
-def test_nothing_is_changed_where_the_others_cannot_do_without_the_node(tmp_path: Path) -> None:
+def test_rebuild_changes_nothing_when_node_is_indispensable(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         first, second, third = nodes.all
         ask(first.port, "KEYSPACE", "CREATE", "alone", "REPLICAS", "1", "NODES", "3")
@@ -139,7 +141,8 @@ def test_nothing_is_changed_where_the_others_cannot_do_without_the_node(tmp_path
         assert list((first.status() or {})["addresses"]) == ["1", "2", "3"]
 
         second.start().ready()
-        ask(first.port, "KEYSPACE", "DROP", "alone", "DELETE")  # It cannot end while node 3 is a member.
+        # The drop cannot finish while node 3 is a member.
+        ask(first.port, "KEYSPACE", "DROP", "alone", "DELETE")
         assert "start it unless a supervisor" in comity(
             "rebuild", 3, "--data", third.data, "--seconds", 0, code=1
         )
@@ -150,14 +153,12 @@ def test_nothing_is_changed_where_the_others_cannot_do_without_the_node(tmp_path
 
 @pytest.mark.soak
 @pytest.mark.parametrize("flags", [(), ("--secure",)])
-def test_every_node_may_be_rebuilt_in_turn_and_the_cluster_started_again(
-    tmp_path: Path, flags: tuple[str, ...]
-) -> None:
+def test_cluster_restarts_after_every_node_is_rebuilt(tmp_path: Path, flags: tuple[str, ...]) -> None:
     with detached(tmp_path, *flags) as before:
         assert "is already running" in comity("up", "--detach", "--data", tmp_path, code=1)
         assert not (tmp_path / "up.log").stat().st_mode & 0o077
     shutil.rmtree(tmp_path / "node-2")
-    # Each start is at other ports.
+    # Occupy the previous base port, so that each start uses different ports.
     with socket.create_server(("127.0.0.1", before)), detached(tmp_path, *flags) as base:
         for place in (2, 1, 3):
             comity("rebuild", place, "--data", tmp_path, "--force", "--seconds", 30)
@@ -167,6 +168,6 @@ def test_every_node_may_be_rebuilt_in_turn_and_the_cluster_started_again(
         assert "damaged-1 keeps" in said
 
 
-def test_a_detached_start_that_fails_says_why_and_ends_with_its_code(tmp_path: Path) -> None:
+def test_failed_detached_start_reports_reason_and_exit_code(tmp_path: Path) -> None:
     assert "nonsense" in comity("up", "--detach", "--data", tmp_path, "--keyspace", "a=nonsense", code=2)
     assert "found no `comity up` cluster" in comity("down", "--data", tmp_path, code=1)

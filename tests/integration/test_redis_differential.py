@@ -1,7 +1,7 @@
-"""Random commands to a real redis-server and to our state machine: the replies are the same bytes.
+"""Differential test: random commands get byte-identical replies from redis-server and comity's state machine.
 
-Skipped where no redis-server of version 7 is installed. Replies that depend on the moment (time to live)
-are compared within two seconds; lists without an order are compared as sets.
+Skipped unless redis-server 7 is installed. TTL replies may differ by two seconds, and unordered replies are
+compared after sorting.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ PAST_S = [b"1", b"1000000000"]
 
 
 class Generator:
-    """Commands that are mostly right, and wrong in many ways."""
+    """A generator of random commands, mostly valid and sometimes malformed."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -194,7 +194,7 @@ def test_random_commands_get_the_same_replies(port: int, protocol: int, seed: in
         for _ in range(25):
             command = generator.command()
             if command[0].upper() == b"DBSIZE":
-                # Redis counts keys it has not yet noticed to be expired; looking at them makes it notice.
+                # Redis counts expired keys until they are accessed, so access them first.
                 commands.append([b"EXISTS", *KEYS])
             commands.append(command)
         history += commands
@@ -219,7 +219,7 @@ def test_transactions_get_the_same_replies(port: int, protocol: int) -> None:
             other.run(between)
             ours.run(between)
         commands = [generator.command() for _ in range(5)]
-        # What Redis refuses to queue, the node refuses to queue: it never gets here.
+        # The node rejects the same commands at queue time as Redis, so they never reach the state machine.
         commands = [
             args
             for args in commands
@@ -230,13 +230,13 @@ def test_transactions_get_the_same_replies(port: int, protocol: int) -> None:
         left = theirs.run([[b"MULTI"], *commands, [b"EXEC"]])[-1]
         (right,) = ours.run([encode_exec(watches, commands)])
         if left != right:
-            # An abort that need not have been is allowed only where another key's deletion explains it.
+            # A spurious abort is allowed only for a missing key, where deleting another key can cause it.
             assert right in (b"*-1\r\n", b"_\r\n"), f"{watched!r} {between} {commands}: {left!r} {right!r}"
             assert watches[0][1] == 0, f"{watched!r} {between} {commands}: {left!r} {right!r}"
             ours.run(commands)
 
 
-def test_scan_visits_what_redis_visits(port: int) -> None:
+def test_scan_returns_same_keys_and_errors_as_redis(port: int) -> None:
     theirs, ours = Redis(port, 2), Ours(2)
     theirs.run([[b"FLUSHALL"]])
     keys = [[b"SET", b"k%d" % number, b"v"] for number in range(500)]
@@ -271,23 +271,23 @@ def test_scan_visits_what_redis_visits(port: int) -> None:
 
 
 OTHERWISE = (
-    b"OBJECT MEMORY XGROUP XINFO "  # There their sub-commands have the keys.
-    b"XREAD XREADGROUP "  # They block there.
-    b"SORT SORT_RO GEORADIUS GEORADIUSBYMEMBER "  # There their options may name keys anywhere.
-    b"ROLE LASTSAVE "  # They are of the category @admin without being of its commands.
-    b"SAVE BGSAVE BGREWRITEAOF "  # Nothing is loaded here while others are served.
-    b"CLUSTER "  # There its sub-commands alone have flags.
-    b"SSUBSCRIBE SUNSUBSCRIBE SPUBLISH "  # A channel is no key here.
-    b"ZRANK ZREVRANK SINTERSTORE "  # They have changed since.
-    b"LCS"  # Its two keys are one there.
+    b"OBJECT MEMORY XGROUP XINFO "  # In Redis, the subcommands declare the keys.
+    b"XREAD XREADGROUP "  # Redis flags these as blocking.
+    b"SORT SORT_RO GEORADIUS GEORADIUSBYMEMBER "  # In Redis, options may name keys at any position.
+    b"ROLE LASTSAVE "  # In the @admin category, but without the admin flag.
+    b"SAVE BGSAVE BGREWRITEAOF "  # comity never serves clients while loading.
+    b"CLUSTER "  # In Redis, only the subcommands have flags.
+    b"SSUBSCRIBE SUNSUBSCRIBE SPUBLISH "  # comity does not treat a channel as a key.
+    b"ZRANK ZREVRANK SINTERSTORE "  # Changed in later Redis versions.
+    b"LCS"  # Redis has one key spec for both keys.
 ).split()
 ELSEWHERE = (b"COMITY.", b"KEYSPACE", b"SENTINEL")
-"""Commands that a Redis server has not: the last one is for its sentinels."""
+"""Prefixes of commands that redis-server lacks. SENTINEL exists only on sentinels."""
 FACTS = [name for name in TABLE if not name.startswith(ELSEWHERE) and name not in OTHERWISE]
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_the_table_says_of_each_command_what_redis_says(port: int, protocol: int) -> None:
+def test_command_info_matches_redis(port: int, protocol: int) -> None:
     theirs = Redis(port, protocol)
     for name in FACTS:
         (left,) = parsed(theirs.run([[b"COMMAND", b"INFO", name]])[0])
@@ -301,7 +301,7 @@ def test_the_table_says_of_each_command_what_redis_says(port: int, protocol: int
 def comparable(info: object) -> list[object]:
     assert isinstance(info, list)
     name, arity, flags, first, last, step, categories, tips, specs, _ = info
-    if b"blocking" in flags:  # From Redis 7.2 on scripts may have them.
+    if b"blocking" in flags:  # Scripts may call blocking commands since Redis 7.2.
         flags = set(flags) - {b"noscript"}
     return [name, arity, sorted(map(str, flags)), first, last, step, sorted(map(str, categories)),
             sorted(tips), [access(spec) for spec in specs]]  # fmt: skip
@@ -335,5 +335,5 @@ def access(spec: object) -> list[str]:
     ],
 )
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_sub_commands_of_command_reply_as_redis(port: int, protocol: int, args: list[bytes]) -> None:
+def test_command_subcommands_match_redis(port: int, protocol: int, args: list[bytes]) -> None:
     assert command_reply(args, protocol) == Redis(port, protocol).run([args])[0]

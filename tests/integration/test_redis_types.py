@@ -1,8 +1,7 @@
-"""Random commands on values with elements get the same replies from a real Valkey and from our state machine.
+"""Differential test: random commands on collection types get the same replies from Valkey and comity.
 
-Trees are kept small here, so that values become large with a few elements, and small again. Skipped where no
-valkey-server of version 9 is installed: `micromamba create -p ./.programs -c conda-forge valkey-server`
-has it.
+The inline limit is lowered so that a few elements move a value between its small and large representations.
+Skipped unless valkey-server 9 is installed: `micromamba create -p ./.programs -c conda-forge valkey-server`.
 """
 
 from __future__ import annotations
@@ -34,11 +33,15 @@ UNORDERED = frozenset(
 
 
 LESS_THAN_NOTHING = b"$3\r\nlag\r\n:-"
-"""What Valkey has left to read where XGROUP SETID names more than was added; Redis 7.2.11 counts, as here."""
+"""The negative lag that Valkey reports when XGROUP SETID claims more entries than were added. comity follows
+Redis 7.2.11 instead.
+"""
 
 
 def same_number(text: Any) -> Any:
-    """Redis writes one double in a thousand with more digits than it needs."""
+    """Parse long numbers as floats, because Redis prints about one double in a thousand with excess
+    digits.
+    """
     return float(text) if isinstance(text, bytes) and re.fullmatch(rb"-?\d{16,}|-?[\d.]+e.*", text) else text
 
 
@@ -50,7 +53,7 @@ def comparable(args: list[bytes], reply: bytes) -> Any:
     if name[:1] == b"Z" and isinstance(found, list):
         found = [same_number(each) for each in found]
     if name.startswith((b"GEOSEARCH", b"GEORADIUS")) and isinstance(found, list):
-        # Of places equally far from the middle any may come first, and with COUNT any may be left out.
+        # Members at equal distance may come in any order, and COUNT may omit any of them.
         pairs = [each if isinstance(each, list) else [each] for each in found]
         return [each[1:] for each in pairs], b"COUNT" not in args and sorted(each[0] for each in pairs)
     if name in UNORDERED and isinstance(found, list):
@@ -59,7 +62,7 @@ def comparable(args: list[bytes], reply: bytes) -> Any:
         return sorted(zip(found[::2], found[1::2], strict=True))
     if args[:2] == [b"XINFO", b"STREAM"] and isinstance(
         found, list
-    ):  # How Redis keeps them is another matter.
+    ):  # The radix tree statistics are an implementation detail.
         fields = dict(zip(found[::2], found[1::2], strict=True))
         return {name: value for name, value in fields.items() if not name.startswith(b"radix")}
     return found
@@ -68,7 +71,7 @@ def comparable(args: list[bytes], reply: bytes) -> Any:
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("kind", GRAMMAR)
 @pytest.mark.parametrize("entries", [8, 128])
-def test_a_type_replies_as_redis_does(port: int, kind: str, protocol: int, entries: int) -> None:
+def test_random_commands_on_each_type_match_valkey(port: int, kind: str, protocol: int, entries: int) -> None:
     compare(port, kind, protocol, entries, batches=60)
 
 
@@ -83,7 +86,7 @@ READING = {
 
 
 @pytest.mark.parametrize("kind", [kind for kind in GRAMMAR if kind != "fields that expire"])
-def test_a_dump_of_redis_is_read_here_and_one_of_here_by_redis(port: int, kind: str) -> None:
+def test_dump_and_restore_interoperate_with_valkey(port: int, kind: str) -> None:
     chooser = random.Random(kind)
     theirs, ours = Redis(port, 2), Ours(2)
     restored = 0
@@ -112,7 +115,7 @@ def bulk_of(reply: bytes) -> bytes:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", GRAMMAR)
-def test_of_a_hundred_thousand_commands_none_replies_otherwise(port: int, kind: str) -> None:
+def test_hundred_thousand_random_commands_match_valkey(port: int, kind: str) -> None:
     for seed in range(20):
         compare(port, kind, 2 + seed % 2, (8, 128)[seed // 2 % 2], batches=200, seed=seed)
 
@@ -120,7 +123,7 @@ def test_of_a_hundred_thousand_commands_none_replies_otherwise(port: int, kind: 
 def compare(port: int, kind: str, protocol: int, entries: int, batches: int, seed: int = 0) -> None:
     usual = templates(kind)
     others = OTHERS.split("|")
-    if kind == "hyperloglog":  # Redis has a shorter form of them for few elements.
+    if kind == "hyperloglog":  # Redis uses a sparse encoding for few elements.
         others = [template for template in others if not template.startswith(("APPEND", "STRLEN", "GET"))]
     chooser = random.Random(f"{kind} {protocol} {entries}{seed or ''}")
     theirs, ours = Redis(port, protocol), Ours(protocol)

@@ -39,14 +39,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def logged_in(cluster: Cluster, node: int, **login: Any) -> Any:
-    """redis-py at a node."""
+    """Return a redis-py client for a node, using TLS and the given credentials."""
     endpoint = cluster.node(node).endpoint
     options = {"ssl": True, "ssl_ca_certs": cluster.login.ca, **login}
     return redis.Redis(endpoint.host, endpoint.redis_port, decode_responses=True, **options)
 
 
 def test_redis_py_logs_in_by_password_token_and_certificate(cluster: Cluster) -> None:
-    """At any node, and each time with the same rights."""
+    """Each method is tried on a different node and grants the same permissions."""
     with cluster.node(1).client() as admin:
         token = admin.execute_command("COMITY.TOKEN", "ISSUE", "shop", "60")[0].decode()
     certificate = str(PkiDirectory(cluster.directory / "secrets").issue_user("shop"))

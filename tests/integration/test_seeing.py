@@ -1,4 +1,4 @@
-"""What shows how a cluster is in a terminal, against real nodes."""
+"""The monitoring commands (top, logs, alerts, debug bundle, probe) and tracing, against real nodes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def apply_late(self, now_ns, most):
 LogReplica.apply = apply_late
 GroupHandle.__init__ = begin_weak
 """
-"""A node that answers from what it has applied, which is not always all."""
+"""Code that makes a node serve stale reads: it applies entries late and reads from its local state."""
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +55,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def comity(cluster: Cluster, *words: str, code: int = 0, cwd: Path | None = None) -> str:
-    """What a command says."""
+    """Run a CLI command against the cluster, check its exit code and return its stdout."""
     urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
     command = [sys.executable, "-m", "comity", *words, "--url", f"redis://{urls}"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60, cwd=cwd)
@@ -70,7 +70,7 @@ def test_top_shows_every_node_and_keyspace(cluster: Cluster) -> None:
     assert "healthy" in comity(cluster, "top", "--once")
 
 
-def test_logs_tell_of_all_nodes_in_one_order(cluster: Cluster) -> None:
+def test_logs_merges_events_of_all_nodes_in_time_order(cluster: Cluster) -> None:
     events = [json.loads(line) for line in comity(cluster, "logs", "--json").splitlines()]
     assert {event["node"] for event in events} == {1, 2, 3}
     assert [event["at"] for event in events] == sorted(event["at"] for event in events)
@@ -78,14 +78,14 @@ def test_logs_tell_of_all_nodes_in_one_order(cluster: Cluster) -> None:
     assert "Connected to a quorum" in comity(cluster, "logs", "--since", "1h")
 
 
-def test_alerts_are_silent_for_as_long_as_one_wants(cluster: Cluster) -> None:
+def test_alert_can_be_silenced_and_unsilenced(cluster: Cluster) -> None:
     assert "slow-disk is silenced until" in comity(cluster, "alerts", "--silence", "slow-disk", "--for", "1h")
     assert list(json.loads(comity(cluster, "alerts", "--json"))["silences"]) == ["slow-disk"]
     assert "slow-disk" not in comity(cluster, "alerts", "--unsilence", "slow-disk")
     comity(cluster, "alerts", "--silence", "slow-disks", code=2)
 
 
-def test_a_bundle_has_what_all_nodes_say_and_no_keys(cluster: Cluster, tmp_path: Path) -> None:
+def test_debug_bundle_covers_all_nodes_and_omits_keys_and_secrets(cluster: Cluster, tmp_path: Path) -> None:
     with cluster.node(1).client(5.0) as client:
         client.config_set("slowlog-log-slower-than", 0)
         client.set("patient:17", "secret diagnosis")
@@ -102,8 +102,9 @@ def test_a_bundle_has_what_all_nodes_say_and_no_keys(cluster: Cluster, tmp_path:
 
 
 def spans_of(told: Sequence[Any]) -> dict[str, tuple[str, str, str]]:
-    """By name, (trace, parent, what) of the spans that a collector was sent. OpenTelemetry's own definitions
-    read them, too."""
+    """Map each exported span ID to (trace ID, parent ID, name), and validate the messages against the OTLP
+    schema.
+    """
     found = {}
     for message in copy.deepcopy(list(told)):
         for span in [
@@ -115,13 +116,13 @@ def spans_of(told: Sequence[Any]) -> dict[str, tuple[str, str, str]]:
             found[span["spanId"]] = (span["traceId"], span["parentSpanId"], span["name"])
             for each in (span, *span["links"]):
                 for name in {"traceId", "spanId", "parentSpanId"} & each.keys():
-                    # In JSON they are hexadecimal here, and nowhere else.
+                    # OTLP/JSON encodes IDs in hexadecimal, but the protobuf JSON parser expects base64.
                     each[name] = base64.b64encode(bytes.fromhex(each[name])).decode()
         ParseDict(message, ExportTraceServiceRequest())
     return found
 
 
-def test_a_transaction_over_two_shards_relayed_by_a_third_node_is_one_tree_in_a_collector(
+def test_proxied_cross_shard_transaction_exports_one_span_tree(
     cluster: Cluster,
 ) -> None:
     trace, parent = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
@@ -147,7 +148,7 @@ def test_a_transaction_over_two_shards_relayed_by_a_third_node_is_one_tree_in_a_
     assert {above for above in found.values() if above not in found} == {parent}
 
 
-def test_watch_finds_a_node_that_answers_with_what_was_there_before(tmp_path: Path) -> None:
+def test_probe_detects_node_that_serves_stale_reads(tmp_path: Path) -> None:
     with Cluster(3, network=OneWrong(range(1, 4), tmp_path, LATE)) as cluster:
         cluster.start()
         if cluster.wait_leader().number == 2:

@@ -1,4 +1,4 @@
-"""Clients that know Redis Sentinel, unmodified, on the ordinary ports: they go on when a node dies."""
+"""Unmodified Redis Sentinel clients fail over when a node dies."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-def test_a_client_goes_on_at_another_node_when_the_one_it_has_dies(cluster: Cluster) -> None:
+def test_sentinel_client_fails_over_when_its_node_is_killed(cluster: Cluster) -> None:
     places = [(endpoint.host, endpoint.redis_port) for endpoint in cluster.endpoints]
     sentinel: Any = Sentinel(places, socket_timeout=2.0)  # type: ignore[no-untyped-call]
     retry = Retry(ConstantBackoff(0.05), 100)

@@ -1,4 +1,6 @@
-"""Bad input and bad surroundings, on real processes: one clear error each, and no acknowledged write lost."""
+"""Bad input and a broken environment, on real processes: each gives one clear error and loses no acknowledged
+write.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
         yield single.start().ready()
 
 
-# -- what a client sends
+# -- client input
 
 
 @pytest.mark.parametrize(
@@ -45,7 +47,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
         (b"*1001\r\n", "ERR Protocol error: invalid multibulk length"),
     ],
 )
-def test_a_malformed_or_too_large_request_is_named_and_the_connection_closed(
+def test_malformed_or_oversized_request_gets_error_and_closes_connection(
     node: NodeProcess, data: bytes, error: str
 ) -> None:
     talk = node.talk()
@@ -55,7 +57,7 @@ def test_a_malformed_or_too_large_request_is_named_and_the_connection_closed(
     assert node.call("PING") in {b"PONG", "PONG"}
 
 
-def test_requests_before_a_malformed_one_are_carried_out(node: NodeProcess) -> None:
+def test_requests_before_malformed_one_are_executed(node: NodeProcess) -> None:
     talk = node.talk()
     assert talk.raw(b"SET before 1\r\n*1\r\n+X\r\n") in {b"OK", "OK"}
     assert "Protocol error" in talk.reply()
@@ -81,7 +83,7 @@ def test_requests_before_a_malformed_one_are_carried_out(node: NodeProcess) -> N
         (("CONFIG", "SET", "port", "1"), "ERR Unknown option or number of arguments for CONFIG SET - 'port'"),
     ],
 )
-def test_a_command_that_cannot_be_is_refused_in_words_and_the_connection_lives(
+def test_invalid_command_gets_error_and_connection_stays_open(
     node: NodeProcess, words: tuple[str, ...], error: str
 ) -> None:
     talk = node.talk()
@@ -91,13 +93,13 @@ def test_a_command_that_cannot_be_is_refused_in_words_and_the_connection_lives(
     assert talk("PING") in {b"PONG", "PONG"}
 
 
-def test_a_value_of_the_wrong_type_is_refused_and_kept(node: NodeProcess) -> None:
+def test_incr_on_text_is_rejected_and_keeps_value(node: NodeProcess) -> None:
     node.call("SET", "text", "x")
     assert node.call("INCR", "text") == "ERR value is not an integer or out of range"
     assert node.call("GET", "text") == b"x"
 
 
-def test_a_transaction_with_a_bad_command_does_nothing(node: NodeProcess) -> None:
+def test_transaction_with_unknown_command_is_discarded(node: NodeProcess) -> None:
     talk = node.talk()
     talk("MULTI")
     talk("SET", "none", "1")
@@ -106,11 +108,13 @@ def test_a_transaction_with_a_bad_command_does_nothing(node: NodeProcess) -> Non
     assert talk("GET", "none") is None
 
 
-# -- how a node is started
+# -- startup
 
 
 def refused(node: NodeProcess, code: int, *texts: str) -> str:
-    """The node must end with one line that holds these texts."""
+    """Start the node, assert that it exits with `code` and one error line containing `texts`, and return that
+    line.
+    """
     found, said = node.start().ended()
     assert found == code, said
     errors = [line for line in said.splitlines() if line.startswith("comity: ")]
@@ -122,7 +126,9 @@ def refused(node: NodeProcess, code: int, *texts: str) -> str:
 
 
 def refused_at_once(capsys: pytest.CaptureFixture[str], words: list[str], texts: tuple[str, ...]) -> None:
-    """The same, in this process: for errors that come before anything is opened."""
+    """Run `comity serve` in this process and assert that it exits with code 2 and one line containing
+    `texts`.
+    """
     with pytest.raises(SystemExit) as ended:
         main(["serve", *words])
     assert ended.value.code == 2
@@ -133,7 +139,7 @@ def refused_at_once(capsys: pytest.CaptureFixture[str], words: list[str], texts:
         assert text in said
 
 
-def test_two_processes_on_one_directory(tmp_path: Path) -> None:
+def test_second_process_on_same_directory_is_rejected(tmp_path: Path) -> None:
     with running_node(tmp_path) as first, running_node(tmp_path) as second:
         first.start().ready()
         assert first.process is not None
@@ -143,7 +149,7 @@ def test_two_processes_on_one_directory(tmp_path: Path) -> None:
         assert first.call("SET", "a", "1") == b"OK" or first.call("GET", "a") == b"1"
 
 
-def test_another_nodes_directory_and_another_clusters(tmp_path: Path) -> None:
+def test_directory_of_another_node_or_cluster_is_rejected(tmp_path: Path) -> None:
     with running_node(tmp_path) as node:
         node.start().ready()
         assert node.stop() == 0
@@ -154,7 +160,7 @@ def test_another_nodes_directory_and_another_clusters(tmp_path: Path) -> None:
         refused(node, 1, "not to node 1 of cluster 'elsewhere'", "correct --node and --cluster")
 
 
-def test_a_directory_that_is_not_ours(tmp_path: Path) -> None:
+def test_unusable_data_path_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "home").mkdir()
     (tmp_path / "home" / "thesis.tex").write_text("x")
     (tmp_path / "file").write_text("x")
@@ -167,12 +173,12 @@ def test_a_directory_that_is_not_ours(tmp_path: Path) -> None:
         refused(node, 1, "/proc/nowhere cannot be created", "--data")
 
 
-def test_a_directory_this_user_may_not_write(
+def test_unwritable_directory_is_rejected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = tmp_path / "theirs"
     directory.mkdir(mode=0o500)
-    if os.geteuid() == 0:  # Root may write everything: have the system say no, as it does to others.
+    if os.geteuid() == 0:  # Root can write anywhere, so fake the permission check.
         monkeypatch.setattr(os, "access", lambda path, mode: False)
     with pytest.raises(SystemExit) as ended:
         main(["serve", "--data", str(directory)])
@@ -183,7 +189,7 @@ def test_a_directory_this_user_may_not_write(
     assert os.listdir(directory) == []
 
 
-def test_an_unreadable_identity(tmp_path: Path) -> None:
+def test_corrupt_identity_file_is_rejected(tmp_path: Path) -> None:
     with running_node(tmp_path) as node:
         node.start().ready()
         node.stop()
@@ -192,7 +198,7 @@ def test_an_unreadable_identity(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["redis", "peer", "admin"])
-def test_a_port_that_is_taken(tmp_path: Path, name: str) -> None:
+def test_port_in_use_is_reported_with_its_flag(tmp_path: Path, name: str) -> None:
     with socket.socket() as holder, running_node(tmp_path, engine="memory") as node:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
@@ -201,7 +207,7 @@ def test_a_port_that_is_taken(tmp_path: Path, name: str) -> None:
         refused(node, 1, "cannot listen on the", f"port 127.0.0.1:{port}", f"--{name}")
 
 
-def test_an_unreadable_configuration(tmp_path: Path) -> None:
+def test_unreadable_config_file_is_rejected(tmp_path: Path) -> None:
     with running_node(tmp_path, config=tmp_path / "none.toml") as node:
         refused(node, 2, "none.toml cannot be read: No such file")
     broken = tmp_path / "broken.toml"
@@ -225,7 +231,7 @@ def test_an_unreadable_configuration(tmp_path: Path) -> None:
         ('[raft]\npre_vote = "perhaps"', ("raft", "pre_vote")),
     ],
 )
-def test_a_setting_that_cannot_be(
+def test_invalid_setting_is_rejected_before_directory_is_created(
     tmp_path: Path, text: str, errors: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "settings.toml"
@@ -244,7 +250,7 @@ def test_a_setting_that_cannot_be(
         ({"keyspaces": "a:b"}, ("keyspace name 'a:b'",)),
     ],
 )
-def test_a_flag_that_cannot_be(
+def test_invalid_flag_is_rejected_before_directory_is_created(
     tmp_path: Path, flags: dict[str, Any], errors: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     words = [word for name, value in flags.items() for word in (f"--{name}", str(value))]
@@ -252,9 +258,7 @@ def test_a_flag_that_cannot_be(
     assert not (tmp_path / "none").exists()
 
 
-def test_a_gateway_without_a_cluster_says_what_it_lacks(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_gateway_without_members_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     refused_at_once(
         capsys, ["--data", str(tmp_path / "none"), "--gateway"], ("requires a cluster", "--members")
     )
@@ -268,7 +272,7 @@ def digest_of(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in sorted((directory / "wal").iterdir())}
 
 
-def test_a_corrupt_log_is_refused_by_file_and_offset_and_left_alone(tmp_path: Path) -> None:
+def test_corrupt_wal_is_reported_with_file_and_offset_and_left_unchanged(tmp_path: Path) -> None:
     with running_node(tmp_path) as node:
         node.start().ready()
         for number in range(20):
@@ -289,7 +293,7 @@ def test_a_corrupt_log_is_refused_by_file_and_offset_and_left_alone(tmp_path: Pa
 
 
 @pytest.mark.parametrize("rest", ["missing", "zeros"])
-def test_a_torn_end_of_the_log_is_cut_and_the_node_serves(tmp_path: Path, rest: str) -> None:
+def test_torn_wal_tail_is_truncated_and_node_starts(tmp_path: Path, rest: str) -> None:
     with running_node(tmp_path) as node:
         node.start().ready()
         for number in range(5):
@@ -298,8 +302,8 @@ def test_a_torn_end_of_the_log_is_cut_and_the_node_serves(tmp_path: Path, rest: 
         node.kill()
         segment = max((node.data / "wal").iterdir())
         whole = segment.read_bytes()
-        # As if the power had gone while the last frame was written: its later blocks never came, and
-        # nobody was told that it was durable.
+        # Simulate a power failure during the last frame: its later blocks are missing, and it was never
+        # reported as durable.
         written = node.data / "written"
         written.write_text(f"{int(written.read_text()) - 1}\n")
         cut = (whole.index(b"x" * 30_000) + 15_000) // 4096 * 4096
@@ -313,7 +317,7 @@ def test_a_torn_end_of_the_log_is_cut_and_the_node_serves(tmp_path: Path, rest: 
 # -- the cluster
 
 
-def test_without_a_quorum_commands_are_refused_within_their_deadline_and_nothing_is_lost(
+def test_commands_time_out_without_quorum_and_no_data_is_lost(
     tmp_path: Path,
 ) -> None:
     nodes = Nodes(tmp_path, 3)
@@ -334,7 +338,9 @@ def test_without_a_quorum_commands_are_refused_within_their_deadline_and_nothing
         attempts = itertools.count()
 
         def refusal() -> Any:
-            """The key that was refused: an attempt before it may be indeterminate, and so land later."""
+            """Try a write and return its key if it definitely failed. Earlier attempts may be indeterminate
+            and apply later.
+            """
             key = f"attempt{next(attempts)}"
             return key if leader.call("SET", key, "1").startswith("CLUSTERDOWN no quorum") else None
 
@@ -356,7 +362,7 @@ def test_without_a_quorum_commands_are_refused_within_their_deadline_and_nothing
             node.kill()
 
 
-def test_a_peer_of_another_cluster_is_refused_and_the_cluster_serves(tmp_path: Path) -> None:
+def test_peer_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path, 1, engine="memory") as nodes,
         running_node(tmp_path, node=2, engine="memory") as stranger,
@@ -372,7 +378,7 @@ def test_a_peer_of_another_cluster_is_refused_and_the_cluster_serves(tmp_path: P
         assert home.call("SET", "a", "1") in {b"OK", "OK"}
 
 
-def test_a_member_that_comes_back_with_an_empty_directory_is_refused_and_says_why(tmp_path: Path) -> None:
+def test_member_returning_with_empty_directory_is_rejected_with_reason(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         wiped = nodes.follower()
         others = [node for node in nodes.all if node is not wiped]
@@ -391,12 +397,12 @@ def test_a_member_that_comes_back_with_an_empty_directory_is_refused_and_says_wh
         for node in others:
             assert node.call("GET", "a") == b"1"
             assert node.call("SET", "a", "1") in {b"OK", "OK"}
-        # What it forgot does not come back: with another node away there is no majority any more.
+        # The wiped node does not count toward a quorum, so losing another node leaves no majority.
         others[0].kill()
         assert str(others[1].call("SET", "a", "2")).startswith(("CLUSTERDOWN", "INDETERMINATE"))
 
 
-def test_rubbish_on_the_peer_port_is_refused(node: NodeProcess) -> None:
+def test_garbage_on_peer_port_closes_connection(node: NodeProcess) -> None:
     with socket.create_connection(("127.0.0.1", node.peer), 10) as link:
         link.sendall(b"GET / HTTP/1.1\r\n\r\n" + b"\xff" * 100)
         until("the link is closed", lambda: _closed(link))
@@ -410,7 +416,7 @@ def _closed(link: socket.socket) -> bool:
         return True
 
 
-def test_too_many_clients(tmp_path: Path) -> None:
+def test_client_beyond_connection_limit_is_rejected(tmp_path: Path) -> None:
     with running_node(tmp_path, engine="memory") as node:
         node.environment = {"COMITY_BOUNDS_CONNECTIONS": "2"}
         node.start().ready()

@@ -1,4 +1,4 @@
-"""`comity up` and what people see of a cluster: status, health, metrics."""
+"""`comity up`, and the status, health and metrics of the cluster that it starts."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from tests.support.waiting import until
 
 
 class Up:
-    """One `comity up` of three nodes; whatever it leaves behind is killed at the end."""
+    """A `comity up` process, with three nodes by default."""
 
     def __init__(self, data: Path, *flags: str, base: int = 0) -> None:
         self.base = base or free_base()
         self.data = data
-        heard = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # What runs the tests may ignore it.
+        heard = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The test runner may be ignoring SIGHUP.
         self.process = subprocess.Popen(
             [*COMITY, "up", "--base-port", str(self.base), "--data", str(data), *flags],
             stdout=subprocess.PIPE,
@@ -44,7 +44,7 @@ class Up:
 
     @property
     def greeting(self) -> str:
-        """What it prints on stderr before the ready line."""
+        """The text that `comity up` prints on stderr before the ready line."""
         return (
             f"comity up: connect with: redis-cli -h 127.0.0.1 -p {self.base}\n"
             f"comity up: dashboard: http://127.0.0.1:{self.base + 200}\n"
@@ -56,7 +56,7 @@ class Up:
         return self.process.stdout.readline()
 
     def node_process(self, node: int) -> int:
-        """The process id of a node, as its directory's lock says."""
+        """Return a node's process ID, read from its lock file."""
         return int((self.data / f"node-{node}" / "lock").read_text())
 
     def answering(self) -> list[int]:
@@ -68,7 +68,7 @@ class Up:
         return found
 
     def heard(self, text: str) -> str:
-        """Its next line on stderr that has this text; those before it are dropped."""
+        """Read stderr up to the next line that contains `text`, and return that line."""
         assert self.process.stderr is not None
         patience = threading.Timer(TIMEOUT_S, self.process.kill)
         patience.start()
@@ -112,13 +112,13 @@ def status(cluster: Up, *flags: str) -> tuple[int, str]:
 
 
 @pytest.mark.smoke
-def test_up_says_ready_serves_shows_itself_and_stops_cleanly(cluster: Up) -> None:
+def test_up_starts_cluster_with_status_and_metrics_and_stops_cleanly(cluster: Up) -> None:
     line = cluster.ready_line()
     base = cluster.base
     redis = ",".join(f"127.0.0.1:{base + each}" for each in range(3))
     assert line.startswith(f"ready redis={redis} ")
     client = RespConnection(base + 1)
-    assert client("APPEND", "k", "v") == 1  # `comity watch`, which runs beside it, sends other commands.
+    assert client("APPEND", "k", "v") == 1  # The consistency probe never sends APPEND, so its count is exact.
     client.close()
 
     code, table = status(cluster)
@@ -144,7 +144,7 @@ def test_up_says_ready_serves_shows_itself_and_stops_cleanly(cluster: Up) -> Non
 
 
 @pytest.mark.smoke
-def test_a_node_that_dies_is_reported_and_started_again_while_the_others_go_on(cluster: Up) -> None:
+def test_killed_node_is_reported_and_restarted(cluster: Up) -> None:
     assert cluster.ready_line().startswith("ready ")
     killed = cluster.node_process(3)
     told = subprocess.run(
@@ -164,7 +164,7 @@ def test_a_node_that_dies_is_reported_and_started_again_while_the_others_go_on(c
     assert cluster.answering() == []
 
 
-def test_a_dead_node_stays_dead_where_that_is_asked_for(tmp_path: Path) -> None:
+def test_no_restart_leaves_killed_node_down(tmp_path: Path) -> None:
     up = Up(tmp_path / "data", "--no-restart", "--nodes", "1")
     try:
         assert up.ready_line().startswith("ready ")
@@ -179,7 +179,7 @@ def test_a_dead_node_stays_dead_where_that_is_asked_for(tmp_path: Path) -> None:
         up.process.communicate()
 
 
-def test_a_member_that_was_removed_is_not_waited_for_and_one_that_was_added_needs_no_word(
+def test_up_skips_removed_member_and_starts_added_member(
     tmp_path: Path,
 ) -> None:
     data = tmp_path / "data"
@@ -201,8 +201,8 @@ def test_a_member_that_was_removed_is_not_waited_for_and_one_that_was_added_need
             fourth.terminate()
             fourth.wait(TIMEOUT_S)
         first.end(signal.SIGTERM)
-        # All of them, and without a word of who joined or left; node 4 is among those that have data.
-        # Their log has addresses at which they are no more, and others of them are.
+        # Restart without membership flags; node 4 is found by its data directory. The base port shifts by
+        # one, so the addresses in the log now belong to other nodes.
         second = Up(data, base=first.base + 1)
         try:
             line = second.ready_line()
@@ -231,11 +231,11 @@ def member(up: Up, *words: str, check: bool = True) -> bool:
     return done.returncode == 0
 
 
-def test_members_whose_data_is_gone_are_named(tmp_path: Path) -> None:
+def test_up_reports_members_whose_data_is_missing(tmp_path: Path) -> None:
     data = tmp_path / "data"
     up = Up(data)
     try:
-        for lost in (2, 3):  # With the second of them the cluster has no majority.
+        for lost in (2, 3):  # Losing the second directory leaves no majority.
             assert up.ready_line().startswith("ready ")
             up.end(signal.SIGTERM)
             shutil.rmtree(data / f"node-{lost}")
@@ -247,7 +247,7 @@ def test_members_whose_data_is_gone_are_named(tmp_path: Path) -> None:
         up.process.communicate()
 
 
-def test_nobody_is_killed_for_a_number_that_a_dead_node_left_behind(tmp_path: Path) -> None:
+def test_kill_ignores_stale_pid_in_lock_file(tmp_path: Path) -> None:
     (tmp_path / "node-1").mkdir()
     (tmp_path / "node-1" / "lock").write_text(f"{os.getpid()}\n")
     command = [*COMITY, "kill", "1", "--data", str(tmp_path)]
@@ -256,7 +256,7 @@ def test_nobody_is_killed_for_a_number_that_a_dead_node_left_behind(tmp_path: Pa
     assert f"no node is running in {tmp_path}/node-1;" in told.stderr
 
 
-def test_another_cluster_at_these_ports_is_not_taken_for_this_one(cluster: Up, tmp_path: Path) -> None:
+def test_up_fails_when_another_cluster_uses_its_ports(cluster: Up, tmp_path: Path) -> None:
     assert cluster.ready_line().startswith("ready ")
     other = Up(tmp_path / "other", base=cluster.base)
     out, err = other.process.communicate(timeout=TIMEOUT_S)
@@ -265,7 +265,7 @@ def test_another_cluster_at_these_ports_is_not_taken_for_this_one(cluster: Up, t
     assert "--base-port" in err
 
 
-def test_more_nodes_than_a_cluster_has_do_not_found_another_one(tmp_path: Path) -> None:
+def test_nodes_flag_is_ignored_for_existing_cluster(tmp_path: Path) -> None:
     first = Up(tmp_path / "data", "--nodes", "1")
     try:
         assert first.ready_line().startswith("ready ")
@@ -282,7 +282,7 @@ def test_more_nodes_than_a_cluster_has_do_not_found_another_one(tmp_path: Path) 
         first.process.communicate()
 
 
-def test_an_interrupt_ends_it_also_in_the_background_and_a_closed_terminal_not_under_nohup(
+def test_up_started_with_signals_ignored_survives_sighup_but_stops_on_sigint(
     tmp_path: Path,
 ) -> None:
     ignored = "trap '' INT HUP; exec \"$@\""
@@ -297,19 +297,19 @@ def test_an_interrupt_ends_it_also_in_the_background_and_a_closed_terminal_not_u
         assert up.wait(TIMEOUT_S) == 0
 
 
-def test_a_closed_terminal_ends_it(cluster: Up) -> None:
+def test_sighup_stops_up_and_its_nodes(cluster: Up) -> None:
     assert cluster.ready_line().startswith("ready ")
     assert cluster.end(signal.SIGHUP)[0] == 0
     assert cluster.answering() == []
 
 
-def test_nodes_do_not_outlive_an_up_that_is_killed(cluster: Up) -> None:
+def test_nodes_exit_when_up_is_killed(cluster: Up) -> None:
     assert cluster.ready_line().startswith("ready ")
     cluster.process.kill()
     until("every node gone", lambda: not cluster.answering())
 
 
-def test_a_port_that_is_taken_ends_up_with_the_reason(tmp_path: Path) -> None:
+def test_up_exits_with_reason_when_port_is_in_use(tmp_path: Path) -> None:
     base = free_base()
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", base + 2))
@@ -328,7 +328,7 @@ def test_a_port_that_is_taken_ends_up_with_the_reason(tmp_path: Path) -> None:
     assert time.monotonic() - began < TIMEOUT_S / 2
 
 
-def test_the_memory_engine_says_that_it_forgets(tmp_path: Path) -> None:
+def test_memory_engine_warns_of_data_loss(tmp_path: Path) -> None:
     up = Up(tmp_path / "data", "--engine", "memory", "--nodes", "1")
     try:
         assert up.ready_line().startswith("ready ")
@@ -340,7 +340,7 @@ def test_the_memory_engine_says_that_it_forgets(tmp_path: Path) -> None:
         up.process.communicate()
 
 
-def test_keyspaces_are_created_at_the_start_and_said_with_ready(tmp_path: Path) -> None:
+def test_configured_keyspaces_are_created_and_listed_in_ready_line(tmp_path: Path) -> None:
     file = tmp_path / "settings.toml"
     file.write_text('[keyspaces.bulk]\nreplication = "quorum"\n[keyspaces.bulk.options]\nr = 1\nw = 1\n')
     flags = ("--config", str(file), "--keyspace", "carts=gossip:session", "--keyspace", "chat=chain")
@@ -387,7 +387,7 @@ def test_keyspaces_are_created_at_the_start_and_said_with_ready(tmp_path: Path) 
         (("--keyspace", "carts=gossip", "--keyspace", "carts=chain"), "defines the keyspace 'carts' twice"),
     ],
 )
-def test_a_keyspace_that_cannot_be_ends_up_before_any_node_starts(
+def test_invalid_keyspace_fails_before_any_node_starts(
     tmp_path: Path, flags: tuple[str, ...], error: str
 ) -> None:
     done = subprocess.run(

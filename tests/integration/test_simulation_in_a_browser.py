@@ -1,4 +1,4 @@
-"""The diagram and the page of a simulation in a real browser: measured, stepped, filtered and hovered."""
+"""The SVG diagram and the interactive HTML page of a simulation, in a real browser."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chro
 
 
 @pytest.mark.parametrize("bug", [*BUGS, ""])
-def test_no_words_lie_on_others_or_beyond_the_edge(
+def test_diagram_labels_do_not_overlap_or_overflow(
     bug: str, browser: webdriver.Chrome, tmp_path: Path
 ) -> None:
     case = kept(bug) if bug else case_of(1, duration_ms=1_500, per_second=15)

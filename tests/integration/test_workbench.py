@@ -1,4 +1,4 @@
-"""The workbench with real processes, good and bad."""
+"""The workbench with real child processes, both correct and misbehaving."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def script(folder: Path, text: str) -> Path:
     return path
 
 
-def test_by_the_virtual_clock_a_seed_gives_the_same_messages_at_the_same_times() -> None:
+def test_same_seed_gives_same_messages_with_virtual_clock() -> None:
     options: dict[str, Any] = {"loss": 0.2, "latency_ms": 20, "distribution": "exponential", "rate": 5}
     first, again, other = (
         run(
@@ -61,7 +61,7 @@ def test_one_node_may_run_another_program() -> None:
 
 
 @pytest.mark.parametrize(("mode", "status"), [("a", "valid"), ("w", "violation")])
-def test_a_killed_node_starts_again_and_finds_its_files(tmp_path: Path, mode: str, status: str) -> None:
+def test_killed_node_restarts_with_its_files(tmp_path: Path, mode: str, status: str) -> None:
     shutil.copy(EXAMPLES / "node.py", tmp_path)
     (tmp_path / "ids.py").write_text(COUNTING)
     settings = Settings(nodes=1, seconds=1, clock="virtual", faults=("kill",))
@@ -69,7 +69,7 @@ def test_a_killed_node_starts_again_and_finds_its_files(tmp_path: Path, mode: st
 
 
 @pytest.mark.parametrize("clock", ["real", "virtual"])
-def test_a_paused_node_answers_when_it_goes_on(clock: str) -> None:
+def test_paused_node_replies_after_resume(clock: str) -> None:
     pause = Fault("pause", 0, 0.5, ("n0",))
     settings = Settings(nodes=1, seconds=0.5, clock=clock, schedule=(pause,), timeout_seconds=60)
     result = run([EXAMPLES / "proxy.py", "lin-kv"], "lin-kv", settings)
@@ -100,7 +100,7 @@ def test_a_paused_node_answers_when_it_goes_on(clock: str) -> None:
         ),
     ],
 )
-def test_a_program_that_misbehaves_is_told_how(tmp_path: Path, text: str, words: str) -> None:
+def test_misbehaving_program_is_reported_with_explanation(tmp_path: Path, text: str, words: str) -> None:
     program = script(tmp_path, text + "; sleep 60")
     result = run(program, "echo", Settings(nodes=1, bounds=SMALL), folder=tmp_path / "run")
     assert (result.status, result.exit_status) == ("misbehaved", 1)
@@ -109,18 +109,18 @@ def test_a_program_that_misbehaves_is_told_how(tmp_path: Path, text: str, words:
 
 
 @pytest.mark.parametrize(("clock", "words"), [("real", "flush"), ("virtual", "--clock real")])
-def test_a_silent_program_is_not_waited_for(tmp_path: Path, clock: str, words: str) -> None:
+def test_unresponsive_program_times_out_with_hint(tmp_path: Path, clock: str, words: str) -> None:
     settings = Settings(nodes=1, start_seconds=0.05, clock=clock)
     assert words in run(script(tmp_path, "sleep 60"), "echo", settings).explanation
 
 
-def test_of_a_long_log_the_beginning_and_the_end_are_kept(tmp_path: Path) -> None:
+def test_long_log_keeps_head_and_tail(tmp_path: Path) -> None:
     run(script(tmp_path, "seq 200000 >&2"), "echo", Settings(nodes=1, bounds=SMALL), folder=tmp_path / "run")
     log = (tmp_path / "run" / "n0.log").read_text()
     assert (log[:4], log[-7:], "omitted" in log, len(log) < 8000) == ("1\n2\n", "200000\n", True, True)
 
 
-def test_what_cannot_run_is_refused_and_no_folder_is_overwritten(tmp_path: Path) -> None:
+def test_unrunnable_program_and_nonempty_folder_are_rejected(tmp_path: Path) -> None:
     program = script(tmp_path, "")
     with pytest.raises(Unusable, match="is not empty"):
         run(program, "echo", folder=tmp_path)
@@ -142,7 +142,7 @@ def test_what_cannot_run_is_refused_and_no_folder_is_overwritten(tmp_path: Path)
         ),
     ],
 )
-def test_a_file_is_started_by_its_language(tmp_path: Path, name: str, tool: str, text: str) -> None:
+def test_interpreter_is_chosen_by_file_extension(tmp_path: Path, name: str, tool: str, text: str) -> None:
     (tmp_path / name).write_text(text)
     if shutil.which(tool):
         assert "exit code 7" in run(tmp_path / name, "echo", Settings(nodes=1)).explanation
@@ -151,7 +151,7 @@ def test_a_file_is_started_by_its_language(tmp_path: Path, name: str, tool: str,
             run(tmp_path / name, "echo")
 
 
-def test_no_child_of_a_node_outlives_a_workbench_that_is_killed(tmp_path: Path) -> None:
+def test_node_children_exit_when_workbench_is_killed(tmp_path: Path) -> None:
     def locked() -> bool:
         with (tmp_path / "lock").open("w") as file:
             try:
@@ -173,7 +173,7 @@ def test_no_child_of_a_node_outlives_a_workbench_that_is_killed(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("words", "code"), [("lin-kv", 0), ("seq-kv", 1), ("lin-kv --model serializable", 2)]
 )
-def test_the_command_ends_with_its_verdict(
+def test_exit_code_reflects_verdict(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], words: str, code: int
 ) -> None:
     options = f"{words} --workload lin-kv --clock virtual --nodes 2 --seconds 2 --json --folder {tmp_path}"

@@ -6,11 +6,11 @@ from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
 APP = ("on", ">apppw", "~app:*", "+@all", "-@dangerous", "-@admin")
-"""A usual one: everything with its own keys, and nothing about the cluster."""
+"""The ACL rules of a typical application user: all data commands on its own keys, and no administration."""
 
 
 class Guarded(Cluster):
-    """The user default may do everything; `app` what is above, in the keys that begin with its name."""
+    """A three-node cluster with an unrestricted `default` user and an `app` user that has the `APP` rules."""
 
     def __init__(self) -> None:
         super().__init__(3)
@@ -18,18 +18,20 @@ class Guarded(Cluster):
         self.order(1, "ACL", "SETUSER", "app", *APP)
 
     def order(self, node: int, *words: str | int) -> None:
-        """Have the user default do something that must succeed."""
+        """Run a command as the default user and assert that it succeeds."""
         answer = self.call(node, words, within_ms=8000)
         assert answer[:1] != b"-", answer
 
     def login(self, node: int, user: str = "app", password: str = "apppw") -> int:
-        """The connection of a client that has logged in."""
+        """Open a connection, authenticate it, and return its ID."""
         connection = self.connect(node)
         assert self.ask(node, connection, "AUTH", user, password) == b"+OK\r\n"
         return connection
 
     def ask(self, node: int, connection: int, *words: str | bytes | int, within_ms: int = 5000) -> bytes:
-        """What a client is answered."""
+        """Send a command on the connection and return the raw reply, waiting up to `within_ms` of virtual
+        time.
+        """
         self.send(node, connection, words)
         for _ in range(within_ms):
             if (node, connection) in self.replies:
@@ -38,10 +40,10 @@ class Guarded(Cluster):
         return self.received(node, connection)
 
     def denies(self, *words: str | bytes | int, node: int = 1) -> bool:
-        """Whether `app` is refused a command, and it is not carried out."""
+        """Run a command as `app` and return whether it is rejected for lack of permission."""
         return self.ask(node, self.login(node), *words).startswith((b"-NOPERM", b"-ERR BY", b"-ERR GET"))
 
     def is_closed(self, node: int, connection: int) -> bool:
-        """Whether a client is gone, or about to go."""
+        """Return whether the connection is closed or closing."""
         held = self.hosts[node].clients.connections.get(connection)
         return held is None or held.closing

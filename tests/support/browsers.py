@@ -1,5 +1,4 @@
-"""A real browser for the tests, which are skipped where Debian's chromium and chromium-driver, or their like,
-are not installed."""
+"""A headless Chromium for tests, and marks that skip them if chromium or chromedriver is missing."""
 
 from __future__ import annotations
 
@@ -34,17 +33,18 @@ NEEDED = (
 
 @contextmanager
 def running(profile: Path) -> Iterator[webdriver.Chrome]:
-    """A browser with this empty directory for its profile; its console is logged."""
+    """Run a browser with `profile` as its empty profile directory and console logging enabled."""
     assert BROWSER is not None
     options = webdriver.ChromeOptions()
     options.binary_location = BROWSER
     for flag in (*FLAGS, f"--user-data-dir={profile}"):
         options.add_argument(flag)
-    options.set_capability("acceptInsecureCerts", True)  # Clusters of tests have authorities of their own.
+    options.set_capability("acceptInsecureCerts", True)  # Test clusters use their own CA.
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("NO_PROXY", "localhost,127.0.0.1")
-        driver = webdriver.Chrome(options=options, service=Service(DRIVER))  # both paths: nothing is fetched
+        # With both paths given, Selenium downloads nothing.
+        driver = webdriver.Chrome(options=options, service=Service(DRIVER))
         try:
             yield driver
         finally:

@@ -1,4 +1,4 @@
-"""Real nodes that are not as they should be."""
+"""Injects faulty code into real node processes."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from comity.chaos.network import Loopback
 
 
 class OneWrong(Loopback):
-    """The second node, or whichever are named, runs what a `sitecustomize.py` in a folder says: Python does
-    that before all else. There `NODE` is its number."""
+    """A loopback network that runs extra Python code at startup in the nodes listed in `where`.
+
+    The code is written to `sitecustomize.py` in `folder`, and can read its node ID from `NODE`.
+    """
 
     def __init__(self, nodes: Sequence[int], folder: Path, wrong: str, where: Collection[int] = (2,)) -> None:
         super().__init__(nodes)
@@ -20,6 +22,6 @@ class OneWrong(Loopback):
         (folder / "sitecustomize.py").write_text(f"import os\n\nNODE = int(os.environ['NODE'])\n{wrong}")
 
     def command_prefix(self, node: int) -> list[str]:
-        """Its environment."""
+        """Return the `env` prefix that loads the injected code, or nothing for an unaffected node."""
         path = os.pathsep.join([str(self.folder), os.environ.get("PYTHONPATH", "")])
         return ["env", f"PYTHONPATH={path}", f"NODE={node}"] if node in self.where else []

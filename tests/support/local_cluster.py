@@ -10,7 +10,7 @@ COMITY = [sys.executable, "-m", "comity"]
 
 
 def free_base() -> int:
-    """A base port whose Redis, peer and admin ports of three nodes are all free now."""
+    """Return a base port for which the Redis, peer and admin ports of three nodes are all free."""
     base = 31_000 + (os.getpid() * 37) % 1_000
     while True:
         base = 31_000 + (base + 7 - 31_000) % 1_500

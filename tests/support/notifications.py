@@ -19,7 +19,7 @@ MESSAGE = {"alert": "slow-disk", "subject": "node 2", "text": "slow", "firing": 
 
 @contextmanager
 def served(server: socketserver.TCPServer) -> Iterator[int]:
-    """Until the test is over; its port."""
+    """Run the server in a thread for the duration of the block, and yield its port."""
     with server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
@@ -31,7 +31,9 @@ def served(server: socketserver.TCPServer) -> Iterator[int]:
 
 
 def told(addresses: str) -> tuple[bool, list[dict[str, Any]]]:
-    """Whether anybody was told, and what is noted of those who were not."""
+    """Send `MESSAGE` to the addresses. Return whether any delivery succeeded, and the log fields of the
+    failures.
+    """
     notes: list[dict[str, Any]] = []
 
     async def main() -> bool:

@@ -1,4 +1,4 @@
-"""Real nodes on free ports for the tests: started, spoken to, killed, always cleaned up."""
+"""Real `comity serve` processes on free ports, and a minimal RESP client for them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TIMEOUT_S = 30.0
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports nobody listens on now, below those the system hands out by itself."""
+    """Return `count` currently unused ports below the ephemeral range."""
     found: list[int] = []
     sockets = []
     port = 11_000 + (os.getpid() * 131) % 18_000
@@ -42,7 +42,7 @@ def free_ports(count: int) -> list[int]:
 
 
 class RespConnection:
-    """One plain connection to a node: sends commands or raw bytes, reads replies."""
+    """A plain connection to a node that sends commands or raw bytes and reads replies."""
 
     def __init__(self, port: int, timeout_s: float = TIMEOUT_S) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout_s)
@@ -59,7 +59,7 @@ class RespConnection:
         )
 
     def reply(self) -> Any:
-        """The next reply; b"" when the node closed the connection."""
+        """Return the next reply, an error reply as `str`, or b"" if the node closed the connection."""
         while True:
             answer = self.reader.gets()
             if answer is not False:
@@ -78,7 +78,7 @@ class RespConnection:
 
 
 class NodeProcess:
-    """One `comity serve`. Arguments override the flags; None leaves one out."""
+    """One `comity serve` process. Keyword arguments override its flags, and None omits a flag."""
 
     def __init__(self, directory: Path, number: int, ports: tuple[int, int, int], **flags: Any) -> None:
         self.directory = directory
@@ -94,7 +94,7 @@ class NodeProcess:
         }
         self.environment: dict[str, str] = {}
         self.open_files = 0
-        """How many the process may have; 0 for as many as this one."""
+        """The open file limit of the process, or 0 to inherit it."""
         self.process: subprocess.Popen[bytes] | None = None
         self.out = directory / f"node-{number}.out"
         self.err = directory / f"node-{number}.err"
@@ -133,7 +133,7 @@ class NodeProcess:
         return self
 
     def ended(self) -> tuple[int, str]:
-        """Wait for the end of a node that cannot run: exit code and what it said on stderr."""
+        """Wait for the process to exit, and return its exit code and stderr."""
         assert self.process is not None
         code = self.process.wait(TIMEOUT_S)
         return code, self.err.read_text()
@@ -157,28 +157,28 @@ class NodeProcess:
             return None
 
     def most_mb(self) -> int:
-        """The most memory this node has held since it started; fails where it has ended."""
+        """Return the node's peak resident memory in megabytes. Fail if the node has exited."""
         assert self.process is not None
         assert self.process.poll() is None, f"node {self.number} ended: {self.err.read_text()[-2000:]}"
         status = Path(f"/proc/{self.process.pid}/status").read_text()
         return int(status.partition("VmHWM:")[2].split()[0]) // 1024
 
     def kill(self) -> None:
-        """kill -9."""
+        """Kill the process with SIGKILL and wait for it."""
         if self.process is not None:
             with suppress(ProcessLookupError):
                 self.process.kill()
             self.process.wait(TIMEOUT_S)
 
     def stop(self) -> int:
-        """A graceful stop; the exit code."""
+        """Stop the process with SIGTERM and return its exit code."""
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
         return self.process.wait(TIMEOUT_S)
 
 
 class Nodes:
-    """Some nodes of one cluster."""
+    """The node processes of one cluster."""
 
     def __init__(self, directory: Path, count: int, **flags: Any) -> None:
         ports = free_ports(3 * count)
@@ -192,7 +192,7 @@ class Nodes:
         ]
 
     def leader(self) -> NodeProcess:
-        """The node that all nodes which answer agree leads."""
+        """Wait until all responding nodes agree on a leader, and return it."""
 
         def agreed() -> NodeProcess | None:
             found = {
@@ -219,7 +219,7 @@ class Nodes:
 
 @contextmanager
 def running_cluster(directory: Path, count: int = 1, **flags: Any) -> Iterator[Nodes]:
-    """Nodes that are ready; killed at the end in any case."""
+    """Start a cluster, wait until it is ready, and kill its nodes on exit."""
     nodes = Nodes(directory, count, **flags)
     try:
         for node in nodes.all:
@@ -234,7 +234,7 @@ def running_cluster(directory: Path, count: int = 1, **flags: Any) -> Iterator[N
 
 @contextmanager
 def running_node(directory: Path, **flags: Any) -> Iterator[NodeProcess]:
-    """One node, not started."""
+    """Yield a node that is not started yet, and kill it on exit."""
     ports = free_ports(3)
     node = NodeProcess(directory, int(flags.pop("node", 1)), (ports[0], ports[1], ports[2]), **flags)
     try:

@@ -31,7 +31,9 @@ def encoded(args: list[bytes]) -> bytes:
 
 
 def end_of_reply(data: bytes, position: int) -> int:
-    """Where the reply that starts at `position` ends; ValueError while it is not complete."""
+    """Return the end offset of the reply that starts at `position`. Raise ValueError if the reply is
+    incomplete.
+    """
     end = data.index(b"\r\n", position) + 2
     kind, line = data[position : position + 1], data[position + 1 : end - 2]
     if kind in (b"$", b"=") and line != b"-1":
@@ -45,7 +47,7 @@ def end_of_reply(data: bytes, position: int) -> int:
 
 
 class Redis:
-    """One connection to the real thing."""
+    """A connection to the reference server that returns raw replies."""
 
     def __init__(self, port: int, protocol: int) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=10)
@@ -69,7 +71,7 @@ class Redis:
 
 
 class Ours:
-    """The state machine, as if behind a connection."""
+    """comity's state machine behind the same interface as a reference server connection."""
 
     def __init__(self, protocol: int) -> None:
         self.machine = StateMachine(1, MemoryEngine())
@@ -89,7 +91,7 @@ class Ours:
 
 
 def running(server: str) -> Iterator[int]:
-    """The port of a new one, until the iteration goes on."""
+    """Start the `server` program, yield its port, and stop it when the generator resumes."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         free = int(probe.getsockname()[1])

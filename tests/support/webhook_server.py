@@ -1,4 +1,4 @@
-"""An address that takes JSON, as a web hook or a collector does."""
+"""A local HTTP server that accepts JSON, standing in for a webhook or a trace collector."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 
 @contextmanager
 def posts() -> Iterator[tuple[str, list[Any]]]:
-    """The address, and what was sent to it."""
+    """Run the server, and yield its URL and the list of JSON bodies that it receives."""
     told: list[Any] = []
 
     class Taker(BaseHTTPRequestHandler):
@@ -22,7 +22,7 @@ def posts() -> Iterator[tuple[str, list[Any]]]:
             self.end_headers()
 
         def log_message(self, *_: object) -> None:
-            """Say nothing."""
+            """Suppress the access log."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Taker) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))

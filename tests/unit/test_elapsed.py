@@ -13,7 +13,7 @@ SECOND_NS = 10**9
 
 @pytest.fixture
 def machine(monkeypatch):
-    """The clocks of a machine that has no CLOCK_BOOTTIME."""
+    """Fake the clocks of a machine without CLOCK_BOOTTIME, and return them for the test to advance."""
     clocks = SimpleNamespace(monotonic=5 * SECOND_NS, wall=1000 * SECOND_NS)
     fake = SimpleNamespace(monotonic_ns=lambda: clocks.monotonic, time_ns=lambda: clocks.wall)
     monkeypatch.setattr(elapsed, "time", fake)

@@ -1,4 +1,4 @@
-"""The release script, in a repository of its own whose `make` does little."""
+"""The release script, run in a temporary repository with a stub Makefile."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
         ("1.4.2", BREAKING + "- gone", "1.5.0", "by 2.0.0$"),
     ],
 )
-def test_a_version_that_does_not_fit_the_changes_is_refused(
+def test_version_that_does_not_match_changelog_is_rejected(
     last: str, notes: str, version: str, says: str
 ) -> None:
     with pytest.raises(ValueError, match=says):

@@ -1,4 +1,4 @@
-"""Workers die, hang back and vanish; what the others found is kept."""
+"""Parallel task execution keeps completed results when workers die or disappear."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def square(number: int) -> int:
 
 
 def killed(directory: Path, deadly: int, times: int, number: int) -> int:
-    """The square; one number kills its process so many times before it has one."""
+    """Return the square of `number`, but kill this process on the first `times` calls with `deadly`."""
     if number == deadly:
         deaths = len(list(directory.iterdir()))
         if deaths < times:
@@ -40,7 +40,7 @@ def failing(number: int) -> int:
 
 
 def gathered(**options: Any) -> tuple[list[int], list[tuple[Any, str]]]:
-    """Every result in order, and what was lost."""
+    """Run `spread`, and return the sorted results and the lost tasks with their reasons."""
     found: list[int] = []
     try:
         found.extend(spread(**options))
@@ -60,7 +60,7 @@ def test_every_backend_gives_every_result_once(backend: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_worker_killed_with_9_costs_no_result(backend: str, tmp_path: Path) -> None:
+def test_killed_worker_loses_no_result(backend: str, tmp_path: Path) -> None:
     if backend != "loky":
         pytest.importorskip(backend)
     said: list[str] = []
@@ -72,7 +72,7 @@ def test_a_worker_killed_with_9_costs_no_result(backend: str, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_a_task_that_always_kills_its_worker_is_named_and_the_others_have_their_results(
+def test_task_that_always_kills_its_worker_is_reported_and_others_finish(
     tmp_path: Path,
 ) -> None:
     found, lost = gathered(function=partial(killed, tmp_path, 2, 100), tasks=range(6), jobs=2)
@@ -82,7 +82,7 @@ def test_a_task_that_always_kills_its_worker_is_named_and_the_others_have_their_
 
 
 @pytest.mark.slow
-def test_a_task_that_raises_is_told_with_its_traceback_and_not_tried_again() -> None:
+def test_task_exception_is_reported_with_traceback_and_not_retried() -> None:
     found, lost = gathered(function=failing, tasks=range(6), jobs=2)
     assert found == [0, 1, 4, 16, 25]
     [(task, why)] = lost
@@ -92,7 +92,7 @@ def test_a_task_that_raises_is_told_with_its_traceback_and_not_tried_again() -> 
 
 
 class Leaving:
-    """A cluster with one worker that does the first calls; then there is none, for so many looks."""
+    """A fake backend whose only worker runs `done` calls and is then absent for `away` capacity polls."""
 
     died = ()
     batch_s = 0.0
@@ -134,7 +134,7 @@ def leave(monkeypatch: pytest.MonkeyPatch, done: int, away: int) -> Leaving:
     return cluster
 
 
-def test_a_cluster_without_workers_is_said_and_given_up_with_what_is_known(
+def test_run_without_workers_times_out_with_partial_results(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = leave(monkeypatch, done=3, away=1_000_000)
@@ -150,7 +150,7 @@ def test_a_cluster_without_workers_is_said_and_given_up_with_what_is_known(
     assert cluster.closed
 
 
-def test_workers_that_come_back_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_resumes_when_workers_return(monkeypatch: pytest.MonkeyPatch) -> None:
     leave(monkeypatch, done=3, away=4)
     said: list[str] = []
     found, lost = gathered(function=square, tasks=range(10), jobs=1, notify=said.append)
@@ -168,13 +168,15 @@ def test_a_backend_that_is_not_installed_is_named(
         gathered(function=square, tasks=[1], jobs=1, backend=backend)
 
 
-def test_an_unknown_backend_is_refused() -> None:
+def test_unknown_backend_is_rejected() -> None:
     with pytest.raises(ValueError, match="loky, dask, ray"):
         gathered(function=square, tasks=[1], jobs=1, backend="nonsense")
 
 
 class Timed:
-    """One worker in virtual time. A task is (number, seconds it takes); one of 0 seconds kills the worker."""
+    """A fake worker in virtual time. A task is (number, duration in seconds); a duration of 0 kills the
+    worker.
+    """
 
     died: tuple[type[BaseException], ...] = (ConnectionError,)
     batch_s = Dask.batch_s
@@ -212,7 +214,7 @@ def test_batches_take_10_to_60_seconds_also_when_tasks_get_slower(monkeypatch: p
     assert 10 <= min(worker.took_s[1:-3]) <= max(worker.took_s) <= 60
 
 
-def test_a_deadly_task_takes_no_other_of_its_batch_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_that_kills_worker_does_not_fail_rest_of_its_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     tasks = [(number, int(number != 30)) for number in range(100)]
     found, lost = gathered(function=Timed(monkeypatch).work, tasks=tasks, jobs=1)
     assert found == [*range(30), *range(31, 100)]

@@ -1,4 +1,4 @@
-"""The commands on a scheduler that somebody else has started."""
+"""CLI commands running on an existing Dask scheduler."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def cluster() -> Iterator[Any]:
-    """A scheduler and one worker, in this process."""
+    """Yield an in-process Dask scheduler with one worker."""
     with pytest.importorskip("distributed").LocalCluster(
         n_workers=1,
         threads_per_worker=1,
@@ -45,7 +45,7 @@ def cluster() -> Iterator[Any]:
         pytest.param("measure --replication raft --seeds 1", "figures", marks=pytest.mark.soak),
     ],
 )
-def test_a_command_finds_there_what_it_finds_here(
+def test_command_gives_same_result_on_dask_as_locally(
     cluster: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, words: str, field: str
 ) -> None:
     monkeypatch.chdir(Path(__file__).parents[2])
@@ -59,7 +59,7 @@ def test_a_command_finds_there_what_it_finds_here(
     assert cluster.workers[0].state.executed_count
 
 
-def test_where_no_worker_has_this_code_nothing_is_run(cluster: Any, tmp_path: Path) -> None:
+def test_nothing_runs_when_no_worker_has_matching_code(cluster: Any, tmp_path: Path) -> None:
     with closing(Dask(1, cluster.scheduler_address, silent)) as workers:
         workers.code = "comity 99"
         with pytest.raises(
@@ -70,7 +70,7 @@ def test_where_no_worker_has_this_code_nothing_is_run(cluster: Any, tmp_path: Pa
 
 
 @pytest.mark.soak
-def test_a_worker_that_joins_with_one_other_line_is_left_out(cluster: Any, tmp_path: Path) -> None:
+def test_joining_worker_with_modified_code_is_skipped(cluster: Any, tmp_path: Path) -> None:
     shutil.copytree(Path(comity.__file__).parent, tmp_path / "comity")
     with (tmp_path / "comity/simulator/generate.py").open("a") as file:
         file.write("CHANGED = True\n")

@@ -1,4 +1,4 @@
-"""Plain bookkeeping names the write that was lost, doubled, or done although it was refused."""
+"""Write accounting reports writes that were lost, duplicated, or applied although rejected."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comity.checkers.recorder import Recorder
 
 
 def history(*operations: tuple[str, str, Any, str, Any]) -> History:
-    """Operations one after the other: (f, key, value, outcome, result)."""
+    """Build a sequential history from (f, key, value, outcome, result) tuples."""
     recorder = Recorder()
     for number, (f, key, value, outcome, result) in enumerate(operations):
         recorder.invoke(number, f, key, value, time_ns=10 * number)
@@ -29,7 +29,7 @@ def problems(final: dict[str, str | None], *operations: tuple[str, str, Any, str
     return account_for(history(*operations), final).problems
 
 
-def test_all_is_well_when_every_acknowledged_write_is_there() -> None:
+def test_no_problem_when_every_acknowledged_write_is_present() -> None:
     account = account_for(
         history(
             ("SET", "ledger:1", "a", "ok", "OK"),
@@ -88,7 +88,7 @@ def test_all_is_well_when_every_acknowledged_write_is_there() -> None:
         ),
     ],
 )
-def test_each_way_of_breaking_the_promise_is_said_in_a_sentence(
+def test_each_violation_is_described_with_its_key(
     found: str | None, operations: list[tuple[str, str, Any, str, Any]], said: str
 ) -> None:
     key = operations[0][1]
@@ -97,11 +97,11 @@ def test_each_way_of_breaking_the_promise_is_said_in_a_sentence(
     assert all(sentence.startswith(key) for sentence in sentences)
 
 
-def test_a_key_that_was_not_looked_for_is_a_problem() -> None:
+def test_key_without_final_read_is_a_problem() -> None:
     assert "has no final read" in problems({}, ("SET", "ledger:1", "a", "ok", "OK"))[0]
 
 
-def test_writes_that_overlap_may_end_in_either_order() -> None:
+def test_concurrent_writes_may_apply_in_either_order() -> None:
     recorder = Recorder()
     recorder.invoke(1, "SET", "register:1", "a")
     recorder.invoke(2, "SET", "register:1", "b")
@@ -111,7 +111,7 @@ def test_writes_that_overlap_may_end_in_either_order() -> None:
         assert account_for(recorder.history(), {"register:1": found}).problems == ()
 
 
-def test_the_longest_silence_is_between_acknowledged_writes_of_anybody() -> None:
+def test_longest_gap_is_measured_between_acknowledged_writes_of_all_clients() -> None:
     recorder = Recorder()
     for process, (begun, ended) in enumerate([(0, 10), (5, 12), (13, 40), (20, 90)]):
         recorder.invoke(process, "SET", "ledger:1", str(process), time_ns=begun)
@@ -121,7 +121,7 @@ def test_the_longest_silence_is_between_acknowledged_writes_of_anybody() -> None
     assert longest_silence_ns(recorder.history()) == (50, 40)
 
 
-def test_recovery_is_from_the_end_of_a_fault_to_the_next_acknowledged_write() -> None:
+def test_recovery_time_runs_from_fault_end_to_next_acknowledged_write() -> None:
     recorder = Recorder()
     for process, (begun, ended) in enumerate([(0, 10), (100, 130), (200, 290), (295, 300)]):
         recorder.invoke(process, "SET", "ledger:1", str(process), time_ns=begun)

@@ -1,4 +1,4 @@
-"""`comity bench` on a server of the test's own: every request is sent, answered and counted."""
+"""`comity bench` against a fake server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ app.command()(bench)
 
 
 class Counting:
-    """Answers OK, or an error to every INCR; counts commands and connections."""
+    """A fake server that counts commands and connections. It replies with an error to INCR and OK to the
+    rest.
+    """
 
     def __init__(self) -> None:
         self.commands: Counter[bytes] = Counter()
@@ -84,7 +86,7 @@ def test_errors_are_counted_and_exit_1(server: Counting) -> None:
     assert json.loads(done.output)[0]["errors"] == 30
 
 
-def test_a_server_that_is_not_there_or_goes_away_exits_2(server: Counting) -> None:
+def test_unreachable_or_disconnecting_server_exits_2(server: Counting) -> None:
     assert run(free_ports(1)[0]).exit_code == 2
     server.goes_away = True
     done = run(server.port, "--requests", "100")
@@ -92,7 +94,7 @@ def test_a_server_that_is_not_there_or_goes_away_exits_2(server: Counting) -> No
     assert "connection lost" in done.output
 
 
-def test_an_unknown_test_is_refused_by_name(server: Counting) -> None:
+def test_unknown_test_name_is_rejected(server: Counting) -> None:
     done = run(server.port, "--tests", "set,lpush")
     assert done.exit_code == 2
     assert "lpush" in done.output

@@ -1,4 +1,4 @@
-"""What the benchmarks make of what they measured: units, ratios, targets, the chart."""
+"""How the benchmarks process their measurements: units, ratios, targets and the chart."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from benchmarks.throughput import ROWS, SYSTEMS, Cell  # noqa: E402
         ("250ns", 0.00025),
     ],
 )
-def test_durations_as_go_prints_them(text: str, milliseconds: float) -> None:
+def test_go_durations_are_parsed(text: str, milliseconds: float) -> None:
     assert go_duration_ms(text) == pytest.approx(milliseconds)
 
 
-def test_the_summary_of_a_cell_is_the_median_of_its_rounds() -> None:
+def test_cell_summary_is_median_of_rounds() -> None:
     cell = Cell([Load(10, speed, 1.0, 2.0) for speed in (100.0, 900.0, 200.0)], [3.0, 1.0, 2.0])
     assert cell.summary()["per_second"] == 200.0
     assert cell.summary()["cpu_s_per_100k"] == 2.0
@@ -56,7 +56,7 @@ def judged(what: str, document: dict[str, Any]) -> targets.Judged:
     return next(one for one in targets.judge(document) if one.what == what)
 
 
-def test_a_target_is_reached_or_not_by_its_own_figure() -> None:
+def test_target_is_met_only_at_or_above_its_ratio() -> None:
     what = "SET, 64 clients, by etcd's puts"
     assert judged(what, figures(35_000, 10_000)).reached is True
     short = judged(what, figures(34_000, 10_000))
@@ -64,14 +64,14 @@ def test_a_target_is_reached_or_not_by_its_own_figure() -> None:
     assert short.sentence() == "3.4x"
 
 
-def test_what_was_not_measured_is_neither_reached_nor_missed() -> None:
+def test_unmeasured_target_is_neither_met_nor_missed() -> None:
     assert {one.reached for one in targets.judge({})} == {None}
     without_peer = figures(35_000, 10_000)
     del without_peer["throughput"]["set64"]["etcd"]
     assert judged("SET, 64 clients, by etcd's puts", without_peer).reached is None
 
 
-def test_every_target_of_throughput_names_a_row_that_exists() -> None:
+def test_every_target_reads_an_existing_measurement() -> None:
     rows = {row.name: row for row in (*ROWS, *secured.ROWS)}
     full = {
         "throughput": {
@@ -125,7 +125,7 @@ def test_the_chart_is_well_formed_and_has_a_bar_for_every_figure() -> None:
     assert len(root.findall(f"{space}circle")) == 20
 
 
-def test_cpu_seconds_counts_what_a_process_burns() -> None:
+def test_cpu_and_memory_of_child_process_are_measured() -> None:
     child = subprocess.Popen([sys.executable, "-c", "while True: pass"])
     try:
         while machine.cpu_seconds([child.pid]) < 0.3:

@@ -1,4 +1,4 @@
-"""`comity check`: what it says, and the exit status scripts rely on."""
+"""The output and exit codes of `comity check`."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_findings_that_are_not_shown_are_counted(tmp_path: Path) -> None:
     assert "and 3 more: see --html FILE or --json" in done.output
 
 
-def test_json_says_the_same(linearizable: Path, stale: Path) -> None:
+def test_json_output_has_status_and_same_exit_code(linearizable: Path, stale: Path) -> None:
     good, bad = run(str(linearizable), "--json"), run(str(stale), "--json")
     assert json.loads(good.output)["status"] == "valid"
     assert json.loads(bad.output)["status"] == "violation"
@@ -82,7 +82,7 @@ def test_json_says_the_same(linearizable: Path, stale: Path) -> None:
         ('{"process": 1, "type": "invoke", "f": "LPUSH", "key": "a"}\n', "LPUSH"),
     ],
 )
-def test_what_is_no_history_is_refused_with_its_place_and_exits_2(
+def test_malformed_history_is_rejected_with_location_and_exits_2(
     tmp_path: Path, content: str, said: str
 ) -> None:
     file = tmp_path / "bad.jsonl"
@@ -103,7 +103,7 @@ def test_what_is_no_history_is_refused_with_its_place_and_exits_2(
         '{"process": "nemesis", "type": "info", "f": "kill"}\n',
     ],
 )
-def test_a_history_that_tested_nothing_is_not_valid_and_exits_4(
+def test_history_without_completed_operation_exits_4(
     tmp_path: Path, linearizable: Path, stale: Path, content: str
 ) -> None:
     file = tmp_path / "idle.jsonl"
@@ -125,9 +125,9 @@ def test_a_missing_file_and_an_unknown_model_exit_2(tmp_path: Path, linearizable
     assert "abacus" in done.output
 
 
-def test_a_check_that_may_not_remember_anything_is_unknown_and_exits_3(tmp_path: Path) -> None:
+def test_exceeded_state_limit_is_unknown_and_exits_3(tmp_path: Path) -> None:
     recorder = Recorder()
-    for process in range(12):  # One text begins with another, so that what was read tells no order.
+    for process in range(12):  # The values are prefixes of each other, so the read reveals no order.
         recorder.invoke(process, "append", "a", "ab"[process % 2] * (process % 3 + 1))
     for process in range(12):
         recorder.ok(process)

@@ -1,4 +1,4 @@
-"""A node as a child of `comity up`: what it is taken to have said, and when it is started again."""
+"""A node run as a child process of `comity up`: readiness, exit reason and restart backoff."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def ended(child: Child) -> Callable[[], bool]:
     return lambda: child.exit_code is not None
 
 
-def test_a_child_is_ready_when_it_says_so_itself_and_not_for_what_an_older_run_said(tmp_path: Path) -> None:
+def test_readiness_ignores_output_of_earlier_runs(tmp_path: Path) -> None:
     log = tmp_path / "node-1.log"
     log.write_text("ready node=1\ncomity: the disk is on fire\n")
     child = child_that(
@@ -40,7 +40,7 @@ def test_a_child_is_ready_when_it_says_so_itself_and_not_for_what_an_older_run_s
     assert (silent.exit_code, silent.exit_reason()) == (3, ["a traceback"])
 
 
-def test_the_reason_of_a_death_is_the_sentence_for_people_of_this_run(tmp_path: Path) -> None:
+def test_exit_reason_is_error_line_of_current_run(tmp_path: Path) -> None:
     child = child_that(
         r"print('{}\n' * 9 + 'comity: the disk is full; make room\n{}'); exit(1)", tmp_path / "log"
     )
@@ -49,7 +49,7 @@ def test_the_reason_of_a_death_is_the_sentence_for_people_of_this_run(tmp_path: 
     assert child.exit_reason() == ["the disk is full; make room"]
 
 
-def test_a_child_that_keeps_dying_is_started_less_and_less_often(
+def test_restart_delay_backs_off_exponentially_and_resets(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     child = child_that("", tmp_path / "log")

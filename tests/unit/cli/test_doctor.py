@@ -1,4 +1,4 @@
-"""`comity doctor` finds what is wrong, and says what to do."""
+"""`comity doctor` finds problems and suggests remedies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from comity.ops.doctor import cluster, machine
 from comity.ops.node_status import NodeStatus
 
 
-def test_a_taken_port_a_low_limit_and_leftovers_are_found_before_a_node_runs(tmp_path: Path) -> None:
+def test_port_in_use_low_file_limit_and_leftovers_are_found_before_start(tmp_path: Path) -> None:
     (tmp_path / "damaged-1").mkdir()
     config = tmp_path / "comity.toml"
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -31,21 +31,19 @@ def test_a_taken_port_a_low_limit_and_leftovers_are_found_before_a_node_runs(tmp
     assert sorted(each.name for each in tmp_path.iterdir()) == ["comity.toml", "damaged-1"]
 
 
-def test_a_slow_disk_is_told_and_not_measured_for_long(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_disk_is_reported_after_few_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.monotonic", count(step=0.25).__next__)
     *_, speed = machine.disk(tmp_path / "not" / "yet")
     assert speed.level == "warning"
     assert "median 250.0 ms, max 250.0 ms (4 samples)" in speed.text
 
 
-def test_a_wrong_clock_is_told_and_a_slow_answer_is_not_taken_for_one() -> None:
+def test_clock_skew_is_reported_but_slow_reply_is_not() -> None:
     assert "node 2 is 899 ms ahead of that of node 1" in cluster.clocks({1: (0, 1), 2: (900, 901)}).text
     assert cluster.clocks({1: (0, 1), 2: (-5, 1800)}).level == "ok"
 
 
-def test_other_versions_and_links_that_work_one_way_are_told() -> None:
+def test_version_mismatch_and_one_way_link_are_reported() -> None:
     addresses = {node: {"peer": f"host{node}:1", "admin": ""} for node in "12"}
     seen = [
         NodeStatus(1, "", {"version": "8.0.0", "addresses": addresses, "links": {"2": False}}),

@@ -1,4 +1,4 @@
-"""Exit codes tell a broken promise from everything else that may go wrong."""
+"""Exit codes distinguish a violated guarantee from other failures."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from comity.cli import check
 from comity.cli.main import main
 
 
-def test_a_crash_is_not_taken_for_a_broken_promise(
+def test_crash_has_its_own_exit_code(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fails(*_: object) -> int:
@@ -24,7 +24,7 @@ def test_a_crash_is_not_taken_for_a_broken_promise(
     assert said.splitlines()[-1].startswith("comity check crashed. This is a bug")
 
 
-def test_of_several_answers_the_worst_is_told() -> None:
+def test_worst_of_several_exit_codes_is_chosen() -> None:
     assert exit_codes.worst([exit_codes.HELD, exit_codes.UNDECIDED, exit_codes.BROKEN]) == exit_codes.BROKEN
     assert exit_codes.worst([exit_codes.HELD, exit_codes.NOTHING_TESTED]) == exit_codes.NOTHING_TESTED
     assert exit_codes.worst([]) == exit_codes.NOTHING_TESTED

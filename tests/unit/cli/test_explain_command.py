@@ -1,5 +1,4 @@
-"""`comity explain` and `comity keyspace`: what they say without a cluster, and the exit status scripts rely
-on."""
+"""The output and exit codes of `comity explain` and `comity keyspace` without a cluster."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> 
     return run
 
 
-def test_a_keyspace_that_could_be_is_explained_without_a_cluster(run: Run) -> None:
+def test_hypothetical_keyspace_is_explained_without_cluster(run: Run) -> None:
     done = run(
         "explain",
         "--replication",
@@ -58,7 +57,7 @@ def test_the_output_starts_with_a_short_summary(run: Run, mode: str) -> None:
     assert labels == ["reads", "durability", "availability", "partition", "commands"]
 
 
-def test_json_says_the_same(run: Run) -> None:
+def test_json_output_reflects_options(run: Run) -> None:
     done = run(
         "explain",
         "--replication",
@@ -75,7 +74,7 @@ def test_json_says_the_same(run: Run) -> None:
     assert found["loss"]["entries"] == 9
 
 
-def test_the_control_group_may_be_larger_than_the_keyspace(run: Run) -> None:
+def test_metadata_group_may_have_more_voters_than_keyspace_has_replicas(run: Run) -> None:
     found = json.loads(run("explain", "--replication", "chain", "--voters", "5", "--json").output)
     assert (found["crash_faults"], found["voters"]) == (2, 5)
 
@@ -116,19 +115,21 @@ def test_bad_input_is_one_clear_line_and_exits_2(run: Run, arguments: tuple[str,
         ("alter", "carts", "--replicas", "3"),
     ],
 )
-def test_without_a_cluster_it_says_where_it_looked_and_exits_1(run: Run, arguments: tuple[str, ...]) -> None:
+def test_unreachable_cluster_is_reported_with_address_and_exits_1(
+    run: Run, arguments: tuple[str, ...]
+) -> None:
     done = run("keyspace", *arguments, "--url", "redis://127.0.0.1:1")
     assert done.exit_code == 1
     assert done.stderr.startswith("comity keyspace: no node is reachable at 127.0.0.1:1; start")
     assert "set its address with --url or COMITY_URL" in done.stderr
 
 
-def test_an_alteration_of_nothing_exits_2(run: Run) -> None:
+def test_alter_without_options_exits_2(run: Run) -> None:
     done = run("keyspace", "alter", "carts")
     assert done.exit_code == 2
     assert "nothing to change; pass an option such as --consistency" in done.stderr
 
 
-def test_options_are_spelled_as_the_protocols_do() -> None:
+def test_option_names_are_normalized() -> None:
     assert parse_options(["Loss-Entries= 9", "mode=async"]) == {"loss_entries": "9", "mode": "async"}
     assert parse_options(None) == {}

@@ -1,4 +1,4 @@
-"""The nemesis breaks, holds, heals and reports; what it draws depends on its seed only."""
+"""The nemesis injects, heals and reports faults, in a sequence determined by its seed."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class FakeNode:
 
 
 class FakeCluster:
-    """Writes down what is done to it."""
+    """A fake cluster that records the actions applied to it."""
 
     def __init__(self, nodes: int = 3) -> None:
         self.did: list[str] = []
@@ -96,7 +96,7 @@ def test_a_majority_is_one_more_than_half(nodes: int) -> None:
     assert len(set(injected(fault_named("pause majority"), nodes))) == nodes // 2 + 1
 
 
-def test_a_leader_cut_off_loses_both_directions_to_everybody() -> None:
+def test_isolating_leader_cuts_both_directions_to_every_node() -> None:
     assert set(injected(fault_named("cut off leader"))) == {"cut 1>2", "cut 2>1", "cut 1>3", "cut 3>1"}
 
 
@@ -109,7 +109,7 @@ def test_a_one_way_cut_goes_one_way(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_partial_cut_leaves_both_sides_a_way_through_the_third(seed: int) -> None:
+def test_partial_partition_cuts_only_one_pair_of_nodes(seed: int) -> None:
     links = injected(fault_named("cut partly"), seed=seed)
     assert len(links) == 2
     assert len({end for link in links for end in link.removeprefix("cut ").split(">")}) == 2
@@ -120,7 +120,7 @@ def test_a_split_leaves_a_majority_on_one_side() -> None:
         assert len(set(injected(fault_named("split"), nodes))) == links
 
 
-def test_the_same_seed_draws_the_same_faults() -> None:
+def test_same_seed_picks_same_faults() -> None:
     def drawn(seed: int) -> list[str]:
         draw = random.Random(seed)
         return [draw_fault(["kill", "pause", "cut"], draw).kind for _ in range(50)]
@@ -129,14 +129,14 @@ def test_the_same_seed_draws_the_same_faults() -> None:
     assert drawn(1) != drawn(2)
 
 
-def test_only_the_families_asked_for_are_drawn() -> None:
+def test_only_requested_fault_families_are_picked() -> None:
     draw = random.Random(1)
     kinds = {draw_fault(["pause"], draw).kind for _ in range(100)}
     assert kinds == {fault.kind for fault in FAMILIES["pause"]}
 
 
 def run_nemesis(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, until: Any, **options: Any) -> Nemesis:
-    """A nemesis in a hurry."""
+    """Run a nemesis with very short faults until `until` is true for it, and return it."""
     quick = {
         name: tuple(Fault(f.kind, f.inject, (0.0, 0.01), f.weight, f.flaps) for f in family)
         for name, family in FAMILIES.items()
@@ -150,7 +150,7 @@ def run_nemesis(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, until: Any, 
     return nemesis
 
 
-def test_every_fault_is_healed_and_told_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_fault_is_healed_and_reported_at_start_and_end(monkeypatch: pytest.MonkeyPatch) -> None:
     fake = FakeCluster()
     told: list[FaultEvent] = []
     nemesis = run_nemesis(fake, monkeypatch, lambda n: len(n.events) >= 20, on_event=told.append)
@@ -161,7 +161,7 @@ def test_every_fault_is_healed_and_told_twice(monkeypatch: pytest.MonkeyPatch) -
     assert fake.did.count("ready") > 5
 
 
-def test_a_node_that_ends_by_itself_is_reported_with_its_last_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crashed_node_is_reported_with_log_tail(monkeypatch: pytest.MonkeyPatch) -> None:
     fake = FakeCluster()
     fake.nodes[1].crash_once = True
     nemesis = run_nemesis(fake, monkeypatch, lambda n: len(n.events) >= 3)
@@ -208,7 +208,7 @@ def test_a_process_is_paused_resumed_killed_and_started_again(tmp_path: Path) ->
         process.kill()
 
 
-def test_a_process_that_ends_by_itself_is_a_crash_once(tmp_path: Path) -> None:
+def test_unexpected_exit_is_reported_as_crash_once(tmp_path: Path) -> None:
     process = sleeper(tmp_path, "raise SystemExit('the last words')")
     process.start()
     wait_until(lambda: not process.running, 10, "its end")
@@ -233,7 +233,7 @@ def test_a_process_that_does_not_stop_is_killed_and_reported(tmp_path: Path) -> 
 # -- keys
 
 
-def test_ledger_keys_are_never_given_twice_and_others_retire() -> None:
+def test_ledger_keys_are_unique_and_register_keys_rotate() -> None:
     keys, draw = Keys(active=2, operations_per_key=10), random.Random(1)
     ledger = [keys.pick(Kind.LEDGER, draw) for _ in range(100)]
     assert len(set(ledger)) == 100

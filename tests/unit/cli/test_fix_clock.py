@@ -1,4 +1,4 @@
-"""`comity doctor` reports a log that is ahead, and `comity fix-clock` repairs it."""
+"""`comity doctor` reports a log whose clock is in the future, and `comity fix-clock` repairs it."""
 
 from contextlib import nullcontext
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""The verdict on a trial: each kind of broken promise alone makes it a violation."""
+"""The verdict of a chaos run: any single failed guarantee makes it a violation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SOUND: dict[str, Any] = {
 }
 
 
-def test_a_trial_that_kept_everything_is_valid() -> None:
+def test_run_without_problems_is_valid() -> None:
     judgement = judge(Evidence(sound_history(), **SOUND))
     assert judgement.status is Status.VALID
     assert judgement.exit_status == 0
@@ -48,7 +48,7 @@ def test_a_trial_that_kept_everything_is_valid() -> None:
         ({"unexpected": Counter({"ERR oops": 3})}, "unexpected error reply, 3 times: ERR oops"),
     ],
 )
-def test_any_broken_promise_alone_is_a_violation(broken: dict[str, Any], said: str) -> None:
+def test_any_single_problem_is_a_violation(broken: dict[str, Any], said: str) -> None:
     judgement = judge(Evidence(sound_history(), **(SOUND | broken)))
     assert judgement.status is Status.VIOLATION
     assert judgement.exit_status == 1
@@ -57,7 +57,7 @@ def test_any_broken_promise_alone_is_a_violation(broken: dict[str, Any], said: s
     assert json.loads(json.dumps(judgement.to_json()))["problems"] == list(judgement.problems)
 
 
-def test_a_cluster_that_acknowledged_nothing_has_kept_nothing() -> None:
+def test_run_without_acknowledged_write_is_untested() -> None:
     recorder = Recorder()
     recorder.invoke(1, "SET", "ledger:1", "a")
     recorder.fail(1)
@@ -81,9 +81,9 @@ def test_a_stale_read_is_a_violation_although_every_write_is_found() -> None:
     assert "register:1" in judgement.problems[0]
 
 
-def test_a_check_that_gave_up_is_unknown_not_valid() -> None:
+def test_check_that_exceeds_its_limits_is_unknown() -> None:
     recorder = Recorder()
-    for process in range(12):  # One text begins with another, so that what was read tells no order.
+    for process in range(12):  # The values are prefixes of each other, so the read reveals no order.
         recorder.invoke(process, "append", "log:1", "ab"[process % 2] * (process % 3 + 1))
     for process in range(12):
         recorder.ok(process)

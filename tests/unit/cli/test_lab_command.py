@@ -1,4 +1,4 @@
-"""`comity lab` prints and draws what its page shows, and tells mistakes in one line."""
+"""The output and diagrams of `comity lab` match its documentation, and errors take one line."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def lab(capsys: Capture, words: str, *more: Path) -> tuple[object, str, str]:
 @pytest.mark.parametrize(
     "words", ["generals", "two-phase", "clocks", "split-brain", pytest.param("flp", marks=pytest.mark.soak)]
 )
-def test_the_page_shows_what_is_printed(capsys: Capture, words: str) -> None:
+def test_output_matches_docs(capsys: Capture, words: str) -> None:
     code, out, _ = lab(capsys, words)
     assert (code, out[: len(SHOWN[words])]) == (0, SHOWN[words])
 
@@ -34,19 +34,19 @@ def test_the_page_shows_what_is_printed(capsys: Capture, words: str) -> None:
     ("words", "name"),
     [("replay", "bivalent"), ("clocks --seed 2", "clocks"), ("split-brain --seed 5", "split-brain")],
 )
-def test_the_page_shows_what_is_drawn(capsys: Capture, tmp_path: Path, words: str, name: str) -> None:
+def test_diagram_matches_docs(capsys: Capture, tmp_path: Path, words: str, name: str) -> None:
     lab(capsys, f"{words} --diagram", tmp_path / "new.svg")
     assert (tmp_path / "new.svg").read_bytes() == (ROOT / f"docs/images/lab-{name}.svg").read_bytes()
 
 
-def test_the_suggested_replay_decides_both_ways(capsys: Capture) -> None:
+def test_suggested_replay_has_witnesses_for_both_decisions(capsys: Capture) -> None:
     words = lab(capsys, "flp deterministic --steps 40 --seed 3")[1].partition("comity lab ")[2]
     told = json.loads(lab(capsys, f"{words} --json")[1])
     assert len(told["schedule"]) == 40
     assert [list(each["decisions"].values()) for each in told["witnesses"]] == [[0], [1]]
 
 
-def test_the_exercise_begins_lost_and_its_solution_wins(capsys: Capture, tmp_path: Path) -> None:
+def test_exercise_template_fails_and_solution_passes(capsys: Capture, tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(PAGE.partition("```python\n")[2].partition("```")[0])
     for file, expected in ((tmp_path / "mine.py", (3, 1)), (ROOT / "examples/adversary.py", (0, 0))):
         code, out, _ = lab(capsys, "flp deterministic --steps 500 --json --adversary", file)
@@ -62,7 +62,9 @@ def test_the_exercise_begins_lost_and_its_solution_wins(capsys: Capture, tmp_pat
         ("def choose(system): return system.pending[0]._replace(message=None)", "not in system.pending"),
     ],
 )
-def test_a_faulty_adversary_is_told_why(capsys: Capture, tmp_path: Path, source: str, says: str) -> None:
+def test_faulty_adversary_is_rejected_with_reason(
+    capsys: Capture, tmp_path: Path, source: str, says: str
+) -> None:
     (tmp_path / "mine.py").write_text(source)
     code, out, err = lab(capsys, "flp --adversary", tmp_path / "mine.py")
     assert (code, out, err.count("\n")) == (2, "", 1)

@@ -1,4 +1,4 @@
-"""One word for one thing on the command line; the words of earlier versions go on working."""
+"""Option names are consistent across commands, and deprecated names still work."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from comity.cli.main import COMMANDS, SECTIONS, application
 from comity.ops.redis_connection import DEFAULT_NODES, resolve_url, url_argument
 
 GONE = ("--level", "--node", "--admin")
-"""Names that only a node's own settings have now."""
+"""Option names that only `comity serve` may still have."""
 
 
 def every_command() -> Iterator[tuple[str, Any]]:
@@ -30,7 +30,7 @@ def every_command() -> Iterator[tuple[str, Any]]:
             yield name, command
 
 
-def test_one_thing_has_one_name_in_every_command() -> None:
+def test_option_names_are_consistent_across_commands() -> None:
     for name, command in every_command():
         if name == "serve":
             continue
@@ -74,11 +74,11 @@ def test_every_command_that_reports_has_json() -> None:
         ("explain", "carts --level", "carts --consistency"),
     ],
 )
-def test_earlier_names_go_on_working(command: str, words: str, now: str) -> None:
+def test_deprecated_names_are_rewritten(command: str, words: str, now: str) -> None:
     assert rewritten(command, words.split()) == now.split()
 
 
-def test_earlier_names_lead_to_options_that_there_are() -> None:
+def test_deprecated_names_map_to_existing_options() -> None:
     commands = dict(every_command())
     for name, names in RENAMED.items():
         one = next(command for full, command in commands.items() if full.split()[0] == name)
@@ -114,7 +114,7 @@ def test_a_url_names_one_node_or_several(url: str, addresses: list[str]) -> None
         (("up", "--nodes", "0"), "comity up: Invalid value for '--nodes'"),
     ],
 )
-def test_a_wrong_word_is_one_line_that_says_where_to_look(
+def test_usage_error_is_one_line_that_points_to_help(
     capsys: pytest.CaptureFixture[str], words: tuple[str, ...], says: str
 ) -> None:
     code, out, err = run_cli(capsys, *words)
@@ -124,7 +124,7 @@ def test_a_wrong_word_is_one_line_that_says_where_to_look(
 
 
 @pytest.mark.parametrize("words", [(), ("member",), ("keyspace",), ("help",), ("status", "--help")])
-def test_alone_or_asked_for_help_a_command_shows_it_in_80_columns(
+def test_help_fits_80_columns(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
@@ -195,7 +195,7 @@ def test_serve_takes_the_join_token_by_either_flag(
     assert given["invitation"] == "secret"
 
 
-def test_where_the_cluster_is_may_come_from_the_environment(
+def test_cluster_url_is_read_from_environment(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COMITY_URL", "redis://127.0.0.1:1")
@@ -206,7 +206,7 @@ def test_where_the_cluster_is_may_come_from_the_environment(
     assert (code, json.loads(out)["replication"]) == (0, "raft")
 
 
-def test_a_command_that_is_suggested_asks_the_same_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suggested_command_repeats_url_unless_it_is_the_default(monkeypatch: pytest.MonkeyPatch) -> None:
     assert url_argument("") == ""
     assert url_argument("redis://a:1") == " --url redis://a:1"
     monkeypatch.setenv("COMITY_URL", "redis://a:1")

@@ -1,4 +1,4 @@
-"""Which exceptions of redis-py mean "not done", and which mean "nobody knows"."""
+"""Classification of redis-py exceptions as definite failures or indeterminate outcomes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from comity.ops.outcomes import connection_usable, outcome_of, unexpected
 
 
 class Scripted:
-    """A server that answers its connections with what it is told, whatever it is asked."""
+    """A fake server that sends scripted replies in order. None closes the connection."""
 
     def __init__(self) -> None:
         self.answers: list[bytes | None] = []
@@ -73,14 +73,14 @@ def raised_by(server: Scripted, *answers: bytes | None, timeout_s: float = 5.0) 
 @pytest.mark.parametrize(
     "code", ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", "BUSY", "READONLY", "OOM", "EXECABORT"]
 )
-def test_an_error_reply_that_says_not_done_is_a_definite_failure(server: Scripted, code: str) -> None:
+def test_rejection_reply_is_definite_failure(server: Scripted, code: str) -> None:
     error = raised_by(server, f"-{code} not now\r\n".encode())
     assert reply_code(error) == code
     assert outcome_of(error) is Outcome.FAIL
     assert unexpected(error) is None
 
 
-def test_indeterminate_is_indeterminate_and_the_connection_goes_on(server: Scripted) -> None:
+def test_indeterminate_reply_keeps_connection_usable(server: Scripted) -> None:
     error = raised_by(server, b"-INDETERMINATE the leader was lost\r\n")
     assert outcome_of(error) is Outcome.INFO
     assert unexpected(error) is None
@@ -93,14 +93,14 @@ def test_a_lost_connection_is_indeterminate(server: Scripted) -> None:
     assert not connection_usable(error)
 
 
-def test_silence_is_indeterminate(server: Scripted) -> None:
+def test_timeout_is_indeterminate(server: Scripted) -> None:
     error = raised_by(server, b"", timeout_s=0.2)
     assert isinstance(error, redis.TimeoutError)
     assert outcome_of(error) is Outcome.INFO
     assert not connection_usable(error)
 
 
-def test_any_other_error_reply_is_indeterminate_and_told_as_unexpected(server: Scripted) -> None:
+def test_other_error_reply_is_indeterminate_and_unexpected(server: Scripted) -> None:
     error = raised_by(server, b"-ERR something broke\r\n")
     assert outcome_of(error) is Outcome.INFO
     assert unexpected(error) == "ERR something broke"
@@ -126,7 +126,7 @@ def test_exec_answered_with_null_is_a_definite_failure(server: Scripted) -> None
     assert connection_usable(error)
 
 
-def test_a_connection_lost_during_exec_is_indeterminate_although_redis_py_calls_it_a_watch_error(
+def test_connection_lost_during_exec_is_indeterminate_despite_watch_error(
     server: Scripted,
 ) -> None:
     error = compare_and_set(server, None)
@@ -135,7 +135,7 @@ def test_a_connection_lost_during_exec_is_indeterminate_although_redis_py_calls_
     assert not connection_usable(error)
 
 
-def test_exec_refused_for_want_of_a_quorum_is_a_definite_failure(server: Scripted) -> None:
+def test_exec_rejected_without_quorum_is_definite_failure(server: Scripted) -> None:
     error = compare_and_set(server, b"+OK\r\n+QUEUED\r\n-CLUSTERDOWN no quorum\r\n")
     assert outcome_of(error) is Outcome.FAIL
 

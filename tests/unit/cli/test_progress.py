@@ -1,4 +1,4 @@
-"""Long work says how far it has got, and what became of every seed."""
+"""Progress reporting for long runs, and the final outcome of every seed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.simulator.campaign import Summary
 from comity.simulator.errors import Violation
 
 
-def test_a_log_gets_a_line_with_the_end_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_terminal_output_gets_periodic_line_with_eta(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=iter(range(100)).__next__))
     log = StringIO()
     with progress.progress_of(70, Console(file=log, force_terminal=False)) as advance:
@@ -25,7 +25,7 @@ def test_a_log_gets_a_line_with_the_end_now_and_then(monkeypatch: pytest.MonkeyP
     ]
 
 
-def test_every_seed_is_in_the_account_once() -> None:
+def test_summary_accounts_for_every_seed_once() -> None:
     summary = Summary(failures={7: Violation(kind="digest", detail="")}, lost={8: "its worker died"})
     summary.settle(range(5, 13), {5, 6, 7, 9})
     assert summary.to_json()["account"] == {

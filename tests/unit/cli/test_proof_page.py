@@ -1,4 +1,4 @@
-"""The page of what was proved is what its figures give, and names every kind of keyspace and mutant."""
+"""The test evidence page matches its recorded results and covers every simulation profile and mutant."""
 
 from __future__ import annotations
 
@@ -27,24 +27,24 @@ def _build() -> ModuleType:
     return module
 
 
-def test_the_page_is_what_its_figures_give() -> None:
+def test_page_matches_recorded_results() -> None:
     found = json.loads((TOOLS / "evidence.json").read_text())
     assert (DOCS / "reference" / "test-evidence.md").read_text() == _build().page(found)
 
 
-def test_every_kind_of_keyspace_and_every_mutant_was_tried() -> None:
+def test_results_cover_every_profile_and_mutant() -> None:
     found = json.loads((TOOLS / "evidence.json").read_text())
     assert set(found["seeds"]) - set(_build().SEPARATE) == set(TRIALS)
     assert set(found["mutants"]) == {mutant.name for mutant in MUTANTS}
 
 
-def test_nothing_was_broken_and_no_mutant_survived() -> None:
+def test_all_seeds_passed_and_no_mutant_survived() -> None:
     found = json.loads((TOOLS / "evidence.json").read_text())
     assert all(row["passed"] == row["seeds"] for row in found["seeds"].values())
     assert all(row["seed"] is not None for row in found["mutants"].values())
 
 
-def test_the_yardstick_of_campaigns_is_what_was_kept() -> None:
+def test_mutant_seed_baseline_matches_recorded_results() -> None:
     assert seeds_of_mutants() == _build().yardstick(json.loads((TOOLS / "evidence.json").read_text()))
 
 

@@ -1,4 +1,4 @@
-"""When the others can do without a node, and what becomes of its files."""
+"""When `comity rebuild` may remove a node, and what happens to the node's files."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from comity.server.replacement import Replacement
         ("quorum", {"n": 1}, [1, 2, 3], True),
     ],
 )
-def test_node_3_is_given_up_only_where_enough_copies_are_left_while_5_is_refused(
+def test_removal_is_blocked_unless_enough_reachable_replicas_remain(
     replication: str, options: dict[str, int], nodes: list[int], refused: bool
 ) -> None:
     groups = {
@@ -44,13 +44,13 @@ def test_node_3_is_given_up_only_where_enough_copies_are_left_while_5_is_refused
     assert bool(list(standing.removal_blockers([3]))) == refused
 
 
-def test_damaged_files_are_put_aside_once_also_across_a_crash(tmp_path: Path) -> None:
+def test_damaged_files_are_moved_aside_once_despite_crash(tmp_path: Path) -> None:
     DataDirectory(str(tmp_path), "comity", 3).close()
     for name in ("wal/old", "state/old", "notes"):
         (tmp_path / name).touch()
     Replacement(place=3, node=1003, replaces=3, members="").write(tmp_path)
     (tmp_path / "damaged-3").mkdir()
-    (tmp_path / "wal").rename(tmp_path / "damaged-3/wal")  # So far had it come.
+    (tmp_path / "wal").rename(tmp_path / "damaged-3/wal")  # The crash came after the WAL was moved.
     with pytest.raises(DataDirectoryError, match="is being rebuilt"):
         DataDirectory(str(tmp_path), "comity", 3)
     DataDirectory(str(tmp_path), "comity", 1003).close()

@@ -1,4 +1,4 @@
-"""`comity shards` and the wait for moves: what they make of what nodes say."""
+"""The output of `comity shards`, and `comity keyspace` waiting for a migration."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def run(
     return ended.value.code, *capsys.readouterr()
 
 
-def test_what_one_node_does_not_know_of_a_shard_is_asked_of_who_holds_it(
+def test_shard_details_are_merged_from_replicas(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     says = {"b:2": carts(4, None), "a:1": carts(None, 5), "c:3": carts(None, 5)}
@@ -62,7 +62,7 @@ def test_what_one_node_does_not_know_of_a_shard_is_asked_of_who_holds_it(
     assert [found["keys"] for found in json.loads(out)[0]["shards"]] == [4, 5]
 
 
-def test_what_moves_stands_below_with_its_stage_and_why(
+def test_migration_is_shown_with_stage_and_reason(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     says = {"b:2": carts(4, 5, state="moving", move=MOVE)}
@@ -71,7 +71,7 @@ def test_what_moves_stands_below_with_its_stage_and_why(
     assert format_progress({**MOVE, "to": "nothing", "brought": 0, "shards": 0, "reason": ""}) == "copying"
 
 
-def test_a_shard_that_goes_to_another_node_is_named(
+def test_migrating_shard_is_shown_with_destination(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     known = carts(4, 5)
@@ -80,7 +80,7 @@ def test_a_shard_that_goes_to_another_node_is_named(
     assert out.splitlines()[-1] == "carts:1: migrating to node 6"
 
 
-def test_what_was_decided_stands_below_with_when_and_why(
+def test_placement_decisions_are_shown_with_time_and_reason(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     decisions = [
@@ -103,7 +103,7 @@ def test_what_was_decided_stands_below_with_when_and_why(
     assert json.loads(out)[0]["decisions"] == decisions
 
 
-def test_a_keyspace_with_keys_is_not_dropped_without_a_word(
+def test_dropping_nonempty_keyspace_requires_flag(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     code, out, err = run(capsys, monkeypatch, {"b:2": carts(4000, 5)}, "keyspace", "drop", "carts")
@@ -114,7 +114,7 @@ def test_a_keyspace_with_keys_is_not_dropped_without_a_word(
     )
 
 
-def test_who_waits_is_told_why_a_change_cannot_be(
+def test_wait_reports_why_change_failed(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks: list[KeyspaceStatus | Exception] = [

@@ -1,4 +1,4 @@
-"""What `comity simulate` and `comity measure` say of what they found, and of what they did not find out."""
+"""The reports and exit codes of `comity simulate` and `comity measure`, including incomplete runs."""
 
 from __future__ import annotations
 
@@ -33,9 +33,7 @@ LOST = {8: "its worker died 3 times (SIGKILL)"}
         ({"operations": {"ok": 5}, "lost": LOST}, exit_codes.CRASHED),
     ],
 )
-def test_the_exit_status_tells_a_violation_from_a_crash_and_from_nothing_tested(
-    found: dict[str, Any], code: int
-) -> None:
+def test_exit_code_distinguishes_violation_crash_and_untested(found: dict[str, Any], code: int) -> None:
     assert exit_of(Summary(**found)) == code
 
 
@@ -45,13 +43,13 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str]:
     return int(str(ended.value.code)), capsys.readouterr().out
 
 
-def test_no_seed_is_no_success(capsys: pytest.CaptureFixture[str]) -> None:
+def test_zero_seeds_exits_as_untested(capsys: pytest.CaptureFixture[str]) -> None:
     code, said = run(capsys, "--seeds", "0")
     assert code == exit_codes.NOTHING_TESTED
     assert said.splitlines()[-1] == "nothing was tested: no client operation succeeded"
 
 
-def test_results_are_shown_though_a_worker_died(
+def test_partial_results_are_shown_when_worker_dies(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def dying(function: Any, seeds: Any, **_: Any) -> Any:
@@ -66,7 +64,7 @@ def test_results_are_shown_though_a_worker_died(
     assert said.endswith(f"no result for seed 1, 2: {LOST[8]}\nsome seeds have no result\n")
 
 
-def test_results_are_shown_though_it_is_interrupted(
+def test_partial_results_are_shown_on_interrupt(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(function: Any, seeds: Any, **_: Any) -> Any:
@@ -80,7 +78,7 @@ def test_results_are_shown_though_it_is_interrupted(
     assert said.endswith("interrupted; no violation so far\n")
 
 
-def test_of_a_protocol_that_promises_nothing_nothing_is_said_to_agree() -> None:
+def test_protocol_without_guarantees_is_not_reported_as_matching() -> None:
     code, said = compared(["mine"], {}, [])
     assert code == exit_codes.NOTHING_TESTED
     assert said == ["mine declares no guarantees, so there was nothing to compare"]
@@ -93,7 +91,7 @@ def test_of_a_protocol_that_promises_nothing_nothing_is_said_to_agree() -> None:
     assert compared(["raft"], {"raft"}, ["reads take longer"]) == (exit_codes.BROKEN, [])
 
 
-def test_with_mixed_every_cluster_goes_forth_and_back_and_is_finalized(
+def test_mixed_run_upgrades_and_finalizes_every_node(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     code, out = run(
@@ -113,7 +111,7 @@ ABD = ("--protocol", str(EXAMPLES / "abd.py"), "--jobs", "1")
 @pytest.mark.parametrize(
     ("name", "expected"), [("Store", exit_codes.HELD), ("Stor", exit_codes.NOTHING_TESTED)]
 )
-def test_a_story_passes_only_if_its_message_was_sent(
+def test_schedule_passes_only_if_its_message_was_sent(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, how: str, name: str, expected: int
 ) -> None:
     (story := tmp_path / "a.story").write_text(STORY.read_text().replace("Store", name))
@@ -121,7 +119,7 @@ def test_a_story_passes_only_if_its_message_was_sent(
     assert (code, "the schedule was not tested" in said) == (expected, bool(expected))
 
 
-def test_a_campaign_tells_the_violation_of_the_case_that_it_saves(
+def test_multi_seed_run_reports_violation_of_shrunk_reproducer(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     (story := tmp_path / "a.story").write_text(STORY.read_text() + "at 1 ms client 4 asks node 2: get x")
@@ -133,7 +131,7 @@ def test_a_campaign_tells_the_violation_of_the_case_that_it_saves(
     assert before["violation"]["detail"] not in said
 
 
-def test_an_endless_story_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_oversized_schedule_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert "a schedule may have at most" in run(capsys, "--schedule", "/dev/zero", "--json")[1]
 
 

@@ -1,4 +1,4 @@
-"""`comity status` fits a terminal of 80 columns, whatever becomes of the nodes."""
+"""The output of `comity status`, which must fit 80 columns in every node state."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def run(
     return ended.value.code, *capsys.readouterr()
 
 
-def test_every_node_has_a_line_and_one_that_is_away_fails_the_command(
+def test_every_node_has_a_row_and_unreachable_node_exits_1(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = [
@@ -66,7 +66,7 @@ def test_every_node_has_a_line_and_one_that_is_away_fails_the_command(
     assert "\x1b" not in out
 
 
-def test_a_node_that_does_not_hold_the_keyspace_says_so(
+def test_keyspace_option_reports_missing_replica_and_unknown_name(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     code, out, _ = run(capsys, monkeypatch, [node(1, "leader", 5)], "--keyspace", "carts")
@@ -77,7 +77,7 @@ def test_a_node_that_does_not_hold_the_keyspace_says_so(
     assert err == "comity status: unknown keyspace 'cart'; available keyspaces: carts, default\n"
 
 
-def test_json_has_everything_by_address(
+def test_json_output_is_keyed_by_address(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = [node(1, "leader", 5), NodeStatus(2, "b:2", None), NodeStatus(3, "", None)]
@@ -88,7 +88,7 @@ def test_json_has_everything_by_address(
     assert (found["b:2"], found["node 3"]) == (None, None)
 
 
-def test_an_admin_port_that_listens_everywhere_is_where_the_redis_port_is() -> None:
+def test_wildcard_admin_address_uses_redis_host() -> None:
     addresses = {"1": {"redis": "10.0.0.1:6379", "peer": "", "admin": "0.0.0.0:6579"}}
     assert NodeStatus(1, "10.0.0.1:6379", {"addresses": addresses}).admin == "10.0.0.1:6579"
     addresses["1"]["admin"] = ""

@@ -1,4 +1,4 @@
-"""`comity chaos --target` without servers: what it refuses, and what it calls an anomaly."""
+"""Anomaly classification and argument validation of `comity chaos --target`, without servers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ def test_each_anomaly_is_counted_under_one_name(
 ) -> None:
     recorder = Recorder()
     recorder.invoke(0, "SET", "ledger:1", "1")
-    recorder.invoke(2, "GET", "ledger:1")  # It lasts through everything, so it may miss the write.
+    # This read is concurrent with everything, so it may miss the write.
+    recorder.invoke(2, "GET", "ledger:1")
     for word in story.split():
         if word in ("ok", "info"):
             getattr(recorder, word)(0)
@@ -54,7 +55,7 @@ def test_each_anomaly_is_counted_under_one_name(
         ("--target etcd", "apt-get install etcd-server"),
     ],
 )
-def test_what_cannot_be_run_is_refused_with_what_to_do(
+def test_invalid_arguments_are_rejected_with_advice(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: str, says: str
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))

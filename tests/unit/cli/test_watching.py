@@ -1,4 +1,4 @@
-"""`comity watch` finds a promise broken, and keeps what it saw for `comity check`."""
+"""`comity probe` detects consistency violations and saves the history for `comity check`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, 
 
 
 class Store:
-    """One copy of everything. stale: nodes that answer with what was there at first."""
+    """A fake single-copy store. The nodes in `stale` return the first value ever written to a key."""
 
     def __init__(self, stale: tuple[int, ...] = ()) -> None:
         self.values: dict[str, str] = {}
@@ -25,7 +25,7 @@ class Store:
         self.flushes = 0
 
     def refuse(self) -> None:
-        """As a node does that is away."""
+        """Raise the error of an unreachable node."""
         raise IndeterminateError("no answer")
 
     def session(self, node: int) -> Session:
@@ -55,7 +55,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
         yield pool
 
 
-def test_a_node_that_answers_with_old_values_is_found(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
+def test_stale_reads_are_detected_and_history_is_saved(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
     store = Store(stale=(2,))
     watched = KeyspaceProbe("orders", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
@@ -72,7 +72,7 @@ def test_a_node_that_answers_with_old_values_is_found(pool: ThreadPoolExecutor, 
     assert watched.stale_ms > 0
 
 
-def test_a_store_that_keeps_its_promise_is_never_blamed(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
+def test_correct_store_causes_no_false_alarm(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
     store = Store()
     watched = KeyspaceProbe("default", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
@@ -87,7 +87,7 @@ def test_a_store_that_keeps_its_promise_is_never_blamed(pool: ThreadPoolExecutor
 
 
 @pytest.mark.parametrize("trouble", [DefiniteFailureError("no leader"), IndeterminateError("no answer")])
-def test_a_store_that_is_away_has_broken_nothing(
+def test_unavailability_is_measured_but_is_no_violation(
     pool: ThreadPoolExecutor, tmp_path: Path, trouble: Exception
 ) -> None:
     store = Store()
@@ -106,9 +106,7 @@ def test_a_store_that_is_away_has_broken_nothing(
     assert watched.unavailable_s == away_s
 
 
-def test_a_store_that_somebody_has_emptied_has_broken_nothing(
-    pool: ThreadPoolExecutor, tmp_path: Path
-) -> None:
+def test_missing_keys_are_a_violation_unless_flushed(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
     store = Store()
     watched = KeyspaceProbe("orders", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
@@ -126,7 +124,7 @@ def test_a_store_that_somebody_has_emptied_has_broken_nothing(
     assert lost, "keys that are gone although nobody has removed them are a broken promise"
 
 
-def test_one_node_that_is_away_is_no_outage(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
+def test_one_unreachable_node_is_no_outage(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
     store = Store()
     watched = KeyspaceProbe("orders", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
@@ -138,7 +136,9 @@ def test_one_node_that_is_away_is_no_outage(pool: ThreadPoolExecutor, tmp_path: 
 
 
 class Copies:
-    """Each node has a copy of its own, and hears of the others' writes only when a session tells it to."""
+    """A fake store with one copy per node. A node receives other nodes' writes only by honouring a session
+    token.
+    """
 
     def __init__(self, *, heeds: bool) -> None:
         self.newest: dict[str, str] = {}
@@ -158,7 +158,7 @@ class Copies:
                 return copies.session(node)
 
             def close(self) -> None:
-                """Nothing is open."""
+                """Do nothing: the fake has no connection."""
 
             def ask(self, *words: str) -> Any:
                 if words[0] == "INFO":
@@ -176,7 +176,7 @@ class Copies:
 
 
 @pytest.mark.parametrize("heeds", [True, False])
-def test_a_session_that_goes_to_another_node_finds_there_what_it_has_written(
+def test_probe_detects_whether_nodes_honour_session_tokens(
     pool: ThreadPoolExecutor, tmp_path: Path, heeds: bool
 ) -> None:
     copies = Copies(heeds=heeds)

@@ -1,4 +1,4 @@
-"""The adapter refuses a redis-py that does not fit, and no other module depends on redis-py's internals."""
+"""The adapter rejects an incompatible redis-py, and no other module depends on redis-py's internals."""
 
 import ast
 import importlib
@@ -105,7 +105,9 @@ def is_private(name):
 
 
 def names_in(tree):
-    """The private attributes and methods that a syntax tree reads, writes, defines or passes to getattr."""
+    """Yield the private attributes and methods that a syntax tree reads, writes, defines or passes to
+    getattr.
+    """
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute):
             names = [node.attr]
@@ -121,7 +123,9 @@ def names_in(tree):
 
 
 def reaches_into_others(source):
-    """The private names that a module imports from redis-py, or uses on anything but its own objects."""
+    """Yield the private names that a module imports from redis-py, or uses on anything but its own
+    objects.
+    """
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import | ast.ImportFrom):
             for alias in node.names:
@@ -135,7 +139,9 @@ def reaches_into_others(source):
 
 
 def inherited_private_names(kind):
-    """The private names of redis-py that a subclass, or one of its mixins, uses outside the adapter."""
+    """Return the private names of redis-py that a subclass, or one of its mixins, uses outside the
+    adapter.
+    """
     theirs, ours = set(), set()
     for base in kind.__mro__:
         if base.__module__.startswith("redis."):

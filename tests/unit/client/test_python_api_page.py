@@ -18,21 +18,21 @@ SECTIONS = dict(zip(_parts[1::2], _parts[2::2], strict=True))
 
 
 def signature(name, function):
-    """The call as the page writes it: with defaults, and without annotations or `self`."""
+    """Return the signature as the page writes it: with defaults, and without annotations or `self`."""
     parameters = inspect.signature(function).parameters.values()
     plain = [each.replace(annotation=each.empty) for each in parameters if each.name != "self"]
     return f"{name}{inspect.Signature(plain)}"
 
 
 def members(cls):
-    """The public methods and properties that comity defines; those inherited from redis-py are left out."""
+    """Return the public methods and properties that comity defines, without those inherited from redis-py."""
     own = {name for base in cls.__mro__ if base.__module__.startswith("comity") for name in vars(base)}
     found = {name: getattr(cls, name) for name in sorted(own) if not name.startswith("_")}
     return [signature(name, member) if callable(member) else name for name, member in found.items()]
 
 
 def missing(names, section):
-    """The names that do not begin a table row of the section."""
+    """Return the names that do not begin a table row of the section."""
     return [name for name in names if f"\n| `{name}` |" not in SECTIONS[section]]
 
 

@@ -1,5 +1,4 @@
-"""Inputs that nobody would send, at the Redis, peer and admin ports of a node without sockets, as fast as it
-goes."""
+"""Fast in-process fuzzers for the Redis, peer and admin ports, without sockets."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ from comity.server.http import Exchange, Request, Response, text_response
 
 BOUNDS = NodeLimits(request_bytes=1 << 16, waiting_bytes=1 << 20, connection_output_bytes=1 << 16)
 ROUND = 64
-"""Inputs between two turns of the node."""
+"""The number of inputs between two turns of the node."""
 COMMANDS = (
     *(
         "GET k",
@@ -70,20 +69,20 @@ ODD = (
 
 
 class Turns(Cluster):
-    """Keeps what nodes say to one another."""
+    """An in-memory cluster that records peer messages as a fuzzing corpus."""
 
     def __init__(self, count: int) -> None:
         self.said: list[list[Envelope]] = []
         super().__init__(count, bounds=BOUNDS)
 
     def turned(self, node: int, turn: Turn) -> None:
-        """Keep some of it."""
+        """Record the turn's frames until about 500 are stored."""
         if len(self.said) < 500:
             self.said += [envelopes for _, envelopes in turn.frames]
 
 
 def changed(draw: random.Random, known: bytes, others: list[bytes]) -> bytes:
-    """Something like a known input, and not quite."""
+    """Return `known` with a few random mutations, some spliced from `others`."""
     data = bytearray(known)
     for _ in range(draw.randrange(1, 5)):
         at = draw.randrange(len(data) + 1)
@@ -102,7 +101,7 @@ def changed(draw: random.Random, known: bytes, others: list[bytes]) -> bytes:
 
 
 def redis(draw: random.Random, inputs: int) -> None:
-    """The Redis port: whatever came, a new client is served, and what is held is bounded."""
+    """Fuzz the Redis port, asserting that buffered bytes stay bounded and that new clients are served."""
     cluster = Turns(1)
     cluster.elect()
     host = cluster.hosts[1]
@@ -121,7 +120,7 @@ def redis(draw: random.Random, inputs: int) -> None:
 
 
 def peer(draw: random.Random, inputs: int) -> None:
-    """The peer port: the handshake, and frames, are read or refused with a reason."""
+    """Fuzz the peer handshake and frame parsers, which may raise only `FrameError`."""
     cluster = Turns(3)
     cluster.elect()
     hello = encode_hello(Hello(cluster="comity", node=2, incarnation=1, nonce=bytes(16)))
@@ -141,7 +140,7 @@ def peer(draw: random.Random, inputs: int) -> None:
 
 
 class _Transport(asyncio.Transport):
-    """Takes what is written, and knows whether it is closed."""
+    """A fake transport that discards writes and tracks whether it is closed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -187,7 +186,7 @@ async def _admin(draw: random.Random, inputs: int) -> None:
 
 
 def admin(draw: random.Random, inputs: int) -> None:
-    """The admin port: each request is answered or refused."""
+    """Fuzz the admin port's HTTP parser, which must not raise."""
     asyncio.run(_admin(draw, inputs))
 
 
@@ -195,6 +194,6 @@ PORTS: dict[str, Callable[[random.Random, int], None]] = {"redis": redis, "peer"
 
 
 def fuzz(port: str, seed: int, inputs: int) -> int:
-    """So many inputs; raises what went wrong, which the same seed does again."""
+    """Send `inputs` inputs to the named port and return that count. The seed reproduces any exception."""
     PORTS[port](random.Random(f"{port} {seed}"), inputs)
     return inputs

@@ -1,4 +1,4 @@
-"""A node that speaks TLS, with real ports, in a thread of this process."""
+"""A TLS node with real ports, running in a thread of the test process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PATIENCE_S = 10.0
 
 
 class Served:
-    """Such a node, and the authority that has signed its certificate."""
+    """A TLS node and the CA that signed its certificate."""
 
     def __init__(self, path: Path, **settings: Any) -> None:
         self.path = path
@@ -54,17 +54,17 @@ class Served:
         self.loop.run_until_complete(main())
 
     def start(self) -> None:
-        """Until it serves."""
+        """Start the node and wait until it is ready."""
         self._thread.start()
         assert self._ready.wait(PATIENCE_S)
 
     def wait_for(self, event: str) -> None:
-        """Until the node has noted something."""
+        """Wait until the node logs `event`."""
         while self.notes.get(timeout=PATIENCE_S) != event:
             pass
 
     def stop(self) -> None:
-        """Until it has ended."""
+        """Stop the node and wait for its thread."""
         assert self.node.driver is not None
         self.loop.call_soon_threadsafe(self.node.driver.ended.set)
         self._thread.join(PATIENCE_S)
@@ -72,7 +72,9 @@ class Served:
     def certificate(
         self, who: Identity, days: int = 1, age_days: int = 0, authority: CertificatePair | None = None
     ) -> tuple[str, str]:
-        """The files of a certificate that this authority, or another, has signed some time ago."""
+        """Issue a certificate dated `age_days` ago, by default from the node's CA, and return the certificate
+        and key paths.
+        """
         now = datetime.now(UTC) - timedelta(days=age_days)
         signed = certificates.issue(authority or self.keeping.authority, who, now, days)
         names = self.path / f"{who.kind}-{who.name}-{age_days}.crt", self.path / f"{who.kind}-{who.name}.key"
@@ -83,7 +85,7 @@ class Served:
     def connect(
         self, port: int, shows: tuple[str, str] | None = None, most: ssl.TLSVersion | None = None
     ) -> ssl.SSLSocket:
-        """A connection with TLS, by somebody who shows a certificate or none."""
+        """Open a TLS connection, optionally with a client certificate and a maximum TLS version."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.load_verify_locations(self.path / "secrets" / tls.AUTHORITY)
@@ -98,7 +100,7 @@ class Served:
 
 @contextmanager
 def served(path: Path, **settings: Any) -> Iterator[Served]:
-    """Such a node, while it is needed."""
+    """Run a TLS node for the duration of the block."""
     found = Served(path, **settings)
     found.start()
     try:
@@ -108,7 +110,7 @@ def served(path: Path, **settings: Any) -> Iterator[Served]:
 
 
 def answer(connection: socket.socket, *requests: Sequence[str]) -> bytes:
-    """What comes back for commands, until there is silence, or the end."""
+    """Send the commands and return the first chunk of the response."""
     for words in requests:
         body = b"".join(b"$%d\r\n%b\r\n" % (len(word), word.encode()) for word in words)
         connection.sendall(b"*%d\r\n" % len(words) + body)
@@ -116,7 +118,7 @@ def answer(connection: socket.socket, *requests: Sequence[str]) -> bytes:
 
 
 def heard(connection: socket.socket, patience_s: float = 2.0) -> bytes:
-    """What comes, until the first of it has come whole, or the end; b"" where the connection is refused."""
+    """Return the next chunk received, or b"" if the connection was closed or TLS failed."""
     connection.settimeout(patience_s)
     try:
         return connection.recv(1 << 16)

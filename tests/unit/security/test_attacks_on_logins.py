@@ -1,5 +1,6 @@
-"""Whoever is not who he says gets in nowhere, and learns nothing. Each docstring is a line of the table of
-attacks in docs/operating/threat-model.md."""
+"""Attacks on authentication. Each test docstring is a row of the attack table in
+docs/operating/threat-model.md.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ def cluster() -> Guarded:
 
 @pytest.fixture(scope="module")
 def closed() -> Guarded:
-    """A cluster where one has to log in."""
+    """Return a cluster whose default user is disabled, so that clients must log in."""
     found = Guarded()
     found.order(1, "ACL", "SETUSER", "root", "on", ">rootpw", "~*", "&*", "+@all")
     root = found.login(1, "root", "rootpw")
@@ -28,7 +29,7 @@ def closed() -> Guarded:
     return found
 
 
-def test_commands_before_a_login(closed: Guarded) -> None:
+def test_commands_before_login_are_rejected(closed: Guarded) -> None:
     """An unauthenticated client sends commands, alone or pipelined after a failed login."""
     for words in (("GET", "a"), ("PING",), ("INFO",), ("COMMAND",), ("SUBSCRIBE", "a"), ("MULTI",)):
         assert closed.ask(1, closed.connect(1), *words).startswith(b"-NOAUTH"), words
@@ -39,7 +40,7 @@ def test_commands_before_a_login(closed: Guarded) -> None:
 
 
 @pytest.mark.parametrize("sent", [b"*100\r\n", b"*1\r\n$100000000\r\n", b"*2\r\n$3\r\nSET\r\n$999999\r\n"])
-def test_large_requests_before_a_login(closed: Guarded, sent: bytes) -> None:
+def test_large_request_before_login_closes_connection(closed: Guarded, sent: bytes) -> None:
     """An unauthenticated client announces or sends a large request to consume memory."""
     connection = closed.connect(1)
     closed.hosts[1].client_input.data(connection, sent)
@@ -48,7 +49,7 @@ def test_large_requests_before_a_login(closed: Guarded, sent: bytes) -> None:
     assert closed.is_closed(1, connection)
 
 
-def test_silence_before_a_login(closed: Guarded) -> None:
+def test_connection_that_never_logs_in_is_closed(closed: Guarded) -> None:
     """Clients open connections and never log in."""
     connections = [closed.connect(2) for _ in range(50)]
     closed.run(32_000)
@@ -66,7 +67,7 @@ def test_a_failed_login_changes_nothing(cluster: Guarded) -> None:
     assert cluster.ask(1, connection, "ACL", "WHOAMI") == b"$3\r\napp\r\n"
 
 
-def test_guessing_passwords(cluster: Guarded) -> None:
+def test_password_guessing_is_throttled(cluster: Guarded) -> None:
     """A client guesses passwords repeatedly. After a threshold, the delay doubles with each guess."""
     connection, right = cluster.connect(2), 0
     for number in range(60):
@@ -77,14 +78,14 @@ def test_guessing_passwords(cluster: Guarded) -> None:
     assert right
 
 
-def test_users_are_not_told_from_nobody(cluster: Guarded) -> None:
+def test_unknown_user_and_wrong_password_get_same_reply(cluster: Guarded) -> None:
     """A client tries to enumerate user names from the replies to wrong passwords."""
     connection = cluster.connect(1)
     answers = {cluster.ask(1, connection, "AUTH", name, "no") for name in ("root", "nobody")}
     assert len(answers) == 1
 
 
-def test_a_flood_of_slow_passwords(cluster: Guarded) -> None:
+def test_concurrent_password_checks_are_limited(cluster: Guarded) -> None:
     """Clients start many expensive password checks at once. The node runs a few and rejects the rest."""
     cluster.order(1, "ACL", "SETUSER", "ann", "on", argon2_hash("right"), "+@all", "~*")
     host, begun = cluster.hosts[1], []
@@ -107,7 +108,7 @@ def _token(cluster: Guarded, user: str = "app", seconds: int = 60) -> tuple[str,
     return answer[2].decode(), answer[4].decode()
 
 
-def test_a_forged_token(cluster: Guarded) -> None:
+def test_forged_token_is_rejected(cluster: Guarded) -> None:
     """A client presents a token that was modified, signed by another cluster, or issued to another user."""
     token, _ = _token(cluster)
     assert cluster.ask(2, cluster.connect(2), "AUTH", "app", token) == b"+OK\r\n"
@@ -118,7 +119,7 @@ def test_a_forged_token(cluster: Guarded) -> None:
         assert cluster.ask(2, cluster.connect(2), "AUTH", user, given).startswith(b"-WRONGPASS"), given
 
 
-def test_a_token_that_has_ended(cluster: Guarded) -> None:
+def test_expired_token_is_rejected_and_closes_connection(cluster: Guarded) -> None:
     """A client uses an expired token, on a new connection or on one that the token authenticated."""
     token, _ = _token(cluster, seconds=10)
     connection = cluster.login(3, "app", token)
@@ -127,7 +128,7 @@ def test_a_token_that_has_ended(cluster: Guarded) -> None:
     assert cluster.ask(3, cluster.connect(3), "AUTH", "app", token).startswith(b"-WRONGPASS")
 
 
-def test_a_revoked_token(cluster: Guarded) -> None:
+def test_revoked_token_is_rejected_and_closes_connection(cluster: Guarded) -> None:
     """A client uses a revoked token at any node, on a new connection or on one that the token
     authenticated."""
     token, number = _token(cluster, seconds=1000)
@@ -138,7 +139,7 @@ def test_a_revoked_token(cluster: Guarded) -> None:
     assert cluster.is_closed(3, connection)
 
 
-def test_a_token_of_a_user_who_is_gone(cluster: Guarded) -> None:
+def test_token_of_deleted_user_is_rejected_after_name_reuse(cluster: Guarded) -> None:
     """A client presents a deleted user's token after the name is reused. The new user's tokens stay valid."""
     token, _ = _token(cluster, seconds=1000)
     cluster.order(2, "ACL", "DELUSER", "app")
@@ -148,7 +149,7 @@ def test_a_token_of_a_user_who_is_gone(cluster: Guarded) -> None:
     assert cluster.ask(3, cluster.connect(3), "AUTH", "app", fresh) == b"+OK\r\n"
 
 
-def test_invented_names_do_not_end_a_pause(cluster: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_user_names_do_not_reset_throttling(cluster: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
     """A throttled client tries thousands of other user names to evict its record of failed logins."""
     monkeypatch.setattr("comity.node.commands.authentication.MOST_REMEMBERED", 50)
     connection = cluster.connect(1)
@@ -160,7 +161,7 @@ def test_invented_names_do_not_end_a_pause(cluster: Guarded, monkeypatch: pytest
     cluster.run(61_000)
 
 
-def test_a_user_who_is_switched_off_while_his_password_is_checked(cluster: Guarded) -> None:
+def test_login_fails_if_user_is_disabled_during_password_check(cluster: Guarded) -> None:
     """A client starts a login before the user is disabled, and completes it afterwards."""
     cluster.order(1, "ACL", "SETUSER", "slow", "on", argon2_hash("right"), "+@all", "~*")
     host, begun = cluster.hosts[1], []
@@ -175,7 +176,7 @@ def test_a_user_who_is_switched_off_while_his_password_is_checked(cluster: Guard
     assert cluster.received(1, connection).startswith(b"-WRONGPASS")
 
 
-def test_strangers_take_all_connections(closed: Guarded) -> None:
+def test_new_connection_evicts_oldest_unauthenticated_one(closed: Guarded) -> None:
     """Idle unauthenticated connections fill every slot. A new connection replaces the oldest one."""
     host = closed.hosts[3]
     host.clients.bounds = msgspec.structs.replace(
@@ -187,7 +188,7 @@ def test_strangers_take_all_connections(closed: Guarded) -> None:
     assert [closed.is_closed(3, each) for each in (user, *silent[:2])] == [False, True, False]
 
 
-def test_secrets_are_shown_to_nobody(cluster: Guarded) -> None:
+def test_passwords_appear_in_no_diagnostic_output(cluster: Guarded) -> None:
     """A user looks for passwords in MONITOR, SLOWLOG, CLIENT LIST, CONFIG GET, INFO, ACL LIST or the log."""
     watcher = cluster.connect(1)
     cluster.ask(1, watcher, "MONITOR")

@@ -1,5 +1,6 @@
-"""Strangers on the ports of a node that speaks TLS. Each docstring is a line of the table of attacks in
-docs/operating/threat-model.md."""
+"""Attacks on the ports of a TLS node. Each test docstring is a row of the attack table in
+docs/operating/threat-model.md.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ def login(node: Served) -> tuple[str, ...]:
 
 
 def refused(node: Served, shows: tuple[str, str] | None, hello: Hello) -> str:
-    """Why somebody is not let in at the peer port; "silence" where TLS itself has ended it."""
+    """Send a peer handshake and return the rejection reason, or "silence" if TLS closed the connection."""
     try:
         with node.connect(node.node.peer_port, shows) as connection:
             connection.sendall(encode_hello(hello))
@@ -41,12 +42,12 @@ def refused(node: Served, shows: tuple[str, str] | None, hello: Hello) -> str:
     return decode_rejection(frames[0]) if frames else "silence"
 
 
-def test_whoever_has_a_password_is_served(node: Served) -> None:
+def test_client_with_password_is_served(node: Served) -> None:
     with node.connect(node.node.redis_port) as connection:
         assert answer(connection, login(node), ("PING",)).startswith(b"+OK\r\n")
 
 
-def test_words_without_tls(node: Served) -> None:
+def test_plaintext_is_rejected_on_every_port(node: Served) -> None:
     """A client sends plaintext to each port of a node that requires TLS."""
     for port in (node.node.redis_port, node.node.peer_port, node.node.admin_port):
         with socket.create_connection(("127.0.0.1", port)) as connection:
@@ -54,25 +55,25 @@ def test_words_without_tls(node: Served) -> None:
             assert b"HTTP" not in heard(connection)
 
 
-def test_older_versions_of_tls(node: Served) -> None:
+def test_tls_1_1_is_rejected(node: Served) -> None:
     """A client offers only TLS 1.1, as in a downgrade attack."""
     with pytest.raises((ssl.SSLError, ConnectionError)):
         node.connect(node.node.redis_port, most=ssl.TLSVersion.TLSv1_1)
 
 
-def test_a_stranger_at_the_peer_port(node: Served) -> None:
+def test_peer_without_certificate_is_rejected(node: Served) -> None:
     """A node connects to the peer port without a certificate."""
     assert refused(node, None, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
 
 
-def test_a_certificate_of_another_authority(node: Served) -> None:
+def test_certificate_from_another_ca_is_rejected(node: Served) -> None:
     """A peer presents a certificate with the correct identity, signed by a different CA."""
     foreign = certificates.create_authority("comity", datetime.now(UTC))
     shows = node.certificate(Identity("comity", NODE, "2"), authority=foreign)
     assert refused(node, shows, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
 
 
-def test_a_certificate_that_has_ended(node: Served) -> None:
+def test_expired_certificate_is_rejected(node: Served) -> None:
     """A node presents an expired certificate."""
     shows = node.certificate(Identity("comity", NODE, "2"), days=1, age_days=3)
     assert refused(node, shows, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
@@ -86,12 +87,12 @@ def test_a_certificate_that_has_ended(node: Served) -> None:
         (Identity("other", NODE, "2"), "cluster 'other'"),
     ],
 )
-def test_the_certificate_of_somebody_else(node: Served, who: Identity, says: str) -> None:
+def test_certificate_for_another_identity_is_rejected(node: Served, who: Identity, says: str) -> None:
     """A node presents the certificate of another node, of a user, or of another cluster with the same CA."""
     assert says in refused(node, node.certificate(who), Hello(cluster="comity", node=2, incarnation=1))
 
 
-def test_a_node_without_the_key(node: Served) -> None:
+def test_peer_without_cluster_key_is_rejected(node: Served) -> None:
     """A peer presents a stolen certificate but does not have the cluster key."""
     shows = node.certificate(Identity("comity", NODE, "2"))
     with node.connect(node.node.peer_port, shows) as connection:
@@ -102,7 +103,7 @@ def test_a_node_without_the_key(node: Served) -> None:
         assert "different cluster key" in decode_rejection(frames[0])
 
 
-def test_a_hello_that_was_recorded(node: Served) -> None:
+def test_replayed_handshake_gets_new_challenge(node: Served) -> None:
     """A peer replays a recorded handshake. Its response does not match the new challenge."""
     shows = node.certificate(Identity("comity", NODE, "2"))
     hello = encode_hello(Hello(cluster="comity", node=2, incarnation=1, nonce=bytes(16)))
@@ -114,7 +115,7 @@ def test_a_hello_that_was_recorded(node: Served) -> None:
     assert challenges[0] != challenges[1]
 
 
-def test_rubbish_before_and_after_the_handshake(node: Served) -> None:
+def test_node_survives_garbage_before_and_after_tls_handshake(node: Served) -> None:
     """A client sends random bytes to each port, before and after the TLS handshake."""
     rubbish = bytes(range(256)) * 64
     for port in (node.node.redis_port, node.node.peer_port, node.node.admin_port):
@@ -129,7 +130,7 @@ def test_rubbish_before_and_after_the_handshake(node: Served) -> None:
         assert answer(connection, login(node)) == b"+OK\r\n"
 
 
-def test_a_thousand_handshakes_that_go_no_further(node: Served) -> None:
+def test_stalled_tls_handshakes_do_not_block_clients(node: Served) -> None:
     """A thousand connections stall before or during the TLS handshake. Other clients can still connect."""
     held = []
     try:
@@ -145,7 +146,7 @@ def test_a_thousand_handshakes_that_go_no_further(node: Served) -> None:
             each.close()
 
 
-def test_a_certificate_logs_in_as_its_user_and_as_nobody_else(node: Served) -> None:
+def test_certificate_authenticates_only_its_own_user(node: Served) -> None:
     """A client uses a user certificate for a different user, or presents one for a nonexistent user."""
     with node.connect(node.node.redis_port) as connection:
         answer(connection, login(node))
@@ -173,7 +174,7 @@ def ask(node: Served, line: str, credentials: str = "", headers: str = "") -> by
         return heard(connection)
 
 
-def test_the_admin_port_without_a_user(node: Served) -> None:
+def test_admin_port_requires_password(node: Served) -> None:
     """A client requests known and unknown admin paths with no password, a wrong one, or only a
     certificate."""
     for line in ("GET /health", "GET /status", "GET /metrics", "POST /members", "GET /none", "PUT /health"):
@@ -182,7 +183,7 @@ def test_the_admin_port_without_a_user(node: Served) -> None:
     assert b" 200 " in ask(node, "GET /health", f"admin:{node.password}")
 
 
-def test_the_admin_port_with_few_rights(node: Served) -> None:
+def test_admin_port_enforces_permissions(node: Served) -> None:
     """A read-only user requests a membership change."""
     with node.connect(node.node.redis_port) as connection:
         answer(connection, login(node))
@@ -192,7 +193,7 @@ def test_the_admin_port_with_few_rights(node: Served) -> None:
         assert b" 403 " in ask(node, line, "reads:pw")
 
 
-def test_a_certificate_that_was_revoked(tmp_path: Path) -> None:
+def test_revoked_certificate_is_rejected_without_restart(tmp_path: Path) -> None:
     """A certificate is used after its revocation. The running node reloads the revocation list."""
     with served(tmp_path) as node:
         made = node.keeping.issue_user("admin")
@@ -209,7 +210,7 @@ def test_a_certificate_that_was_revoked(tmp_path: Path) -> None:
         assert said == b""
 
 
-def test_a_planted_value_is_in_no_file(tmp_path: Path) -> None:
+def test_encrypted_node_writes_no_plaintext_to_disk(tmp_path: Path) -> None:
     """An attacker searches the files of an encrypted node for a value and its key name."""
     (tmp_path / "key").write_text("ab" * 32)
     data = tmp_path / "data"

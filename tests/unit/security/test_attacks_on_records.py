@@ -1,5 +1,6 @@
-"""What is written down cannot be changed unseen, and a node does not open by mistake. Each docstring is a
-line of the table of attacks in docs/operating/threat-model.md."""
+"""Attacks on stored data and the audit log, and unsafe configurations. Each test docstring is a row of the
+attack table in docs/operating/threat-model.md.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ from comity.server.errors import DataDirectoryError, SettingsError
 
 
 def log_of(path: Path, node: int, *others: tuple[int, tuple[int, str]]) -> tuple[int, str]:
-    """Write some lines, as if others had told how far theirs are."""
+    """Append audit records, including the chain heads reported by `others`, and return this log's head."""
     log = AuditLog(str(path))
     lines = [Line(1, "start", "", "", f"node {node}"), Line(2, "login", "ann", "10.0.0.1:5", "")]
     lines += [
@@ -37,7 +38,7 @@ def verified(*words: Path | str) -> int:
     return int(ended.value.code or 0)
 
 
-def test_the_audit_log_is_changed(tmp_path: Path) -> None:
+def test_audit_log_tampering_is_detected(tmp_path: Path) -> None:
     """An attacker modifies or deletes an audit record, or truncates the audit log."""
     one, two = tmp_path / "one", tmp_path / "two"
     head = log_of(one, 1)
@@ -53,7 +54,7 @@ def test_the_audit_log_is_changed(tmp_path: Path) -> None:
     assert verified(one, two) == 0
 
 
-def test_a_log_goes_on_after_a_crash_with_the_line_that_was_whole(tmp_path: Path) -> None:
+def test_audit_log_resumes_after_torn_record(tmp_path: Path) -> None:
     log_of(tmp_path, 1)
     file = tmp_path / files_in(str(tmp_path))[0]
     with file.open("ab") as torn:
@@ -62,7 +63,7 @@ def test_a_log_goes_on_after_a_crash_with_the_line_that_was_whole(tmp_path: Path
     assert verified(tmp_path) == 0
 
 
-def test_a_log_that_a_crash_has_torn(tmp_path: Path) -> None:
+def test_audit_log_resumes_after_large_torn_record_and_empty_file(tmp_path: Path) -> None:
     """A crash leaves a partial audit record or file. The node resumes after the last complete record."""
     head = log_of(tmp_path, 1)
     with (tmp_path / files_in(str(tmp_path))[0]).open("ab") as torn:
@@ -72,7 +73,7 @@ def test_a_log_that_a_crash_has_torn(tmp_path: Path) -> None:
     assert verified(tmp_path) == 0
 
 
-def test_key_names_in_a_sealed_audit_log(tmp_path: Path) -> None:
+def test_encrypted_audit_log_hides_key_names(tmp_path: Path) -> None:
     """An attacker searches the audit log of an encrypted node for key names and user names."""
     (tmp_path / "key").write_text("ab" * 32)
     source = f"file:{tmp_path / 'key'}"
@@ -85,7 +86,7 @@ def test_key_names_in_a_sealed_audit_log(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["redis", "peer", "admin"])
-def test_a_port_is_opened_by_mistake(name: str) -> None:
+def test_public_address_without_tls_requires_insecure_flag(name: str) -> None:
     """A node is configured on a public address without TLS and users. It exits and mentions --insecure."""
     with pytest.raises(SettingsError, match=r"is reachable from other machines.*pass --insecure"):
         load(None, {name: "0.0.0.0:1"}, {})
@@ -93,7 +94,7 @@ def test_a_port_is_opened_by_mistake(name: str) -> None:
     assert load(None, {name: "127.0.0.1:1"}, {})
 
 
-def test_the_wrong_key_for_the_disk(tmp_path: Path) -> None:
+def test_wrong_encryption_key_is_rejected_without_data_loss(tmp_path: Path) -> None:
     """A data directory is opened with a wrong key or no key. No data is read or lost."""
     (tmp_path / "right").write_text("ab" * 32)
     (tmp_path / "wrong").write_text("cd" * 32)
@@ -108,7 +109,7 @@ def test_the_wrong_key_for_the_disk(tmp_path: Path) -> None:
     assert DataKeys(str(tmp_path), wrong, created=False).cipher().decrypt(sealed) == b"value"
 
 
-def test_a_node_that_nobody_has_invited() -> None:
+def test_joining_node_needs_valid_unused_token() -> None:
     """A new node has a certificate and the cluster key, but its join token is missing, wrong or used."""
     cluster = Guarded()
     host = cluster.hosts[cluster.hosts[1].default.core.leader]

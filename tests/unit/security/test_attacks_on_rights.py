@@ -1,5 +1,6 @@
-"""What a user may not do stays undone, whatever way it is asked for. Each docstring is a line of the table of
-attacks in docs/operating/threat-model.md."""
+"""Attempts to bypass ACL permissions. Each test docstring is a row of the attack table in
+docs/operating/threat-model.md.
+"""
 
 from __future__ import annotations
 
@@ -12,21 +13,21 @@ def cluster() -> Guarded:
     return Guarded()
 
 
-def test_a_denied_command_alone(cluster: Guarded) -> None:
+def test_denied_command_is_rejected(cluster: Guarded) -> None:
     """A user sends a command that the ACL denies."""
     assert cluster.denies("FLUSHALL")
     assert cluster.denies("CONFIG", "SET", "timeout", 1)
     assert cluster.denies("ACL", "LIST")
 
 
-def test_a_key_of_others(cluster: Guarded) -> None:
+def test_key_outside_patterns_is_rejected(cluster: Guarded) -> None:
     """A user accesses a key outside the allowed patterns, alone or together with allowed keys."""
     assert cluster.denies("GET", "other")
     assert cluster.denies("MSET", "app:1", 1, "other", 2)
     assert cluster.call(1, ("GET", "app:1")) == b"$-1\r\n"
 
 
-def test_within_a_transaction(cluster: Guarded) -> None:
+def test_denied_command_aborts_transaction(cluster: Guarded) -> None:
     """A user queues a denied command between MULTI and EXEC. The whole transaction is discarded."""
     connection = cluster.login(1)
     assert cluster.ask(1, connection, "MULTI") == b"+OK\r\n"
@@ -36,7 +37,7 @@ def test_within_a_transaction(cluster: Guarded) -> None:
     assert cluster.call(1, ("GET", "app:t")) == b"$-1\r\n"
 
 
-def test_a_right_that_is_taken_away_between_multi_and_exec(cluster: Guarded) -> None:
+def test_permission_revoked_before_exec_is_enforced(cluster: Guarded) -> None:
     """A user queues a command while it is allowed, and sends EXEC after the permission is revoked."""
     cluster.order(1, "ACL", "SETUSER", "late", "on", ">pw", "~*", "+@all")
     connection = cluster.login(2, "late", "pw")
@@ -47,7 +48,7 @@ def test_a_right_that_is_taken_away_between_multi_and_exec(cluster: Guarded) -> 
     assert cluster.call(1, ("GET", "late")) == b"$-1\r\n"
 
 
-def test_within_a_script(cluster: Guarded) -> None:
+def test_script_cannot_use_denied_command_or_key(cluster: Guarded) -> None:
     """A script uses a denied command or key, including a key that it does not declare."""
     for text in ("redis.call('SET','other',1)", "redis.call('CONFIG','GET','*')"):
         answer = cluster.ask(1, cluster.login(1), "EVAL", text, 0)
@@ -56,7 +57,7 @@ def test_within_a_script(cluster: Guarded) -> None:
     assert cluster.denies("EVAL", "return 1", 1, "other")
 
 
-def test_within_a_function(cluster: Guarded) -> None:
+def test_function_cannot_access_denied_key(cluster: Guarded) -> None:
     """A user accesses a denied key through a function that another user loaded."""
     code = "#!lua name=l\nredis.register_function('f', function() return redis.call('SET','other',1) end)"
     cluster.order(1, "FUNCTION", "LOAD", "REPLACE", code)
@@ -64,7 +65,7 @@ def test_within_a_function(cluster: Guarded) -> None:
     assert cluster.call(1, ("GET", "other")) == b"$-1\r\n"
 
 
-def test_by_relay() -> None:
+def test_proxied_command_cannot_access_denied_key() -> None:
     """A user accesses a denied key in a keyspace on other nodes, through a proxied command or a script."""
     cluster = Guarded()
     cluster.order(1, "KEYSPACE", "CREATE", "app", "REPLICATION", "chain", "REPLICAS", 1)
@@ -82,7 +83,7 @@ def test_by_relay() -> None:
         assert cluster.call(node, ("GET", "app:other"), within_ms=2000) == b"$-1\r\n"
 
 
-def test_by_commands_that_carry_others(cluster: Guarded) -> None:
+def test_wrapper_command_cannot_bypass_acl(cluster: Guarded) -> None:
     """A user wraps a denied command in COMITY.AT or CLIENT ONCE."""
     assert cluster.denies("COMITY.AT", "eventual", "GET", "other")
     assert cluster.denies("CLIENT", "ONCE", "me", 1, "SET", "other", 1)
@@ -102,7 +103,7 @@ def test_by_commands_that_carry_others(cluster: Guarded) -> None:
         ("SUNIONSTORE", "app:u", "app:s", "other"),
     ],
 )
-def test_a_key_is_carried_over_the_border(cluster: Guarded, words: tuple[str, ...]) -> None:
+def test_data_cannot_be_moved_to_or_from_denied_key(cluster: Guarded, words: tuple[str, ...]) -> None:
     """A user moves data into or out of denied keys with commands such as RENAME, COPY and SORT ... STORE."""
     assert cluster.denies(*words)
 
@@ -121,7 +122,7 @@ def test_a_key_is_carried_over_the_border(cluster: Guarded, words: tuple[str, ..
         ("SORT", "app:l", "GET", "other*"),
     ],
 )
-def test_names_of_others_are_looked_for(cluster: Guarded, words: tuple[str | int, ...]) -> None:
+def test_denied_keys_cannot_be_enumerated(cluster: Guarded, words: tuple[str | int, ...]) -> None:
     """A user looks for denied key names or values with SCAN, KEYS, RANDOMKEY, or SORT with BY or GET."""
     assert cluster.denies(*words)
     assert not cluster.denies("SCAN", 0, "MATCH", "app:*")
@@ -129,7 +130,7 @@ def test_names_of_others_are_looked_for(cluster: Guarded, words: tuple[str | int
     assert not cluster.denies("COMITY.RANGE", "app:3", "app:7", "REV")
 
 
-def test_who_waits_gets_nothing_once_he_may_not(cluster: Guarded) -> None:
+def test_blocked_client_gets_noperm_after_revocation(cluster: Guarded) -> None:
     """A client is blocked in BLPOP when its permission for the key is revoked."""
     cluster.order(1, "ACL", "SETUSER", "waits", "on", ">pw", "~queue", "+@all")
     connection = cluster.login(1, "waits", "pw")
@@ -142,7 +143,7 @@ def test_who_waits_gets_nothing_once_he_may_not(cluster: Guarded) -> None:
     assert cluster.call(1, ("LLEN", "queue")) == b":1\r\n"
 
 
-def test_channels_of_others(cluster: Guarded) -> None:
+def test_denied_channel_is_rejected(cluster: Guarded) -> None:
     """A user subscribes to a denied channel by name or by pattern, or publishes to one."""
     cluster.order(1, "ACL", "SETUSER", "hears", "on", ">pw", "+@all", "&news:*")
     connection = cluster.login(1, "hears", "pw")
@@ -156,7 +157,7 @@ def test_channels_of_others(cluster: Guarded) -> None:
     assert b"news:a" in cluster.ask(1, connection, "SUBSCRIBE", "news:a")
 
 
-def test_who_listens_is_closed_once_he_may_not(cluster: Guarded) -> None:
+def test_subscriber_is_disconnected_after_revocation(cluster: Guarded) -> None:
     """A client stays subscribed after its permission for the channel is revoked."""
     cluster.order(1, "ACL", "SETUSER", "listens", "on", ">pw", "+@all", "&news")
     connection = cluster.login(3, "listens", "pw")
@@ -165,7 +166,7 @@ def test_who_listens_is_closed_once_he_may_not(cluster: Guarded) -> None:
     assert cluster.is_closed(3, connection)
 
 
-def test_a_user_is_deleted_while_connected(cluster: Guarded) -> None:
+def test_deleted_user_is_disconnected_on_every_node(cluster: Guarded) -> None:
     """A deleted user is still connected to another node."""
     cluster.order(1, "ACL", "SETUSER", "gone", "on", ">pw", "~*", "+@all")
     connections = {node: cluster.login(node, "gone", "pw") for node in cluster.hosts}
@@ -173,7 +174,7 @@ def test_a_user_is_deleted_while_connected(cluster: Guarded) -> None:
     assert all(cluster.is_closed(node, connection) for node, connection in connections.items())
 
 
-def test_a_change_holds_everywhere_once_it_is_answered(cluster: Guarded) -> None:
+def test_acl_change_applies_on_every_node_once_acknowledged(cluster: Guarded) -> None:
     """A user sends commands to all nodes while a permission is being revoked."""
     cluster.order(1, "ACL", "SETUSER", "races", "on", ">pw", "~*", "+@all")
     connections = {node: cluster.login(node, "races", "pw") for node in cluster.hosts}
@@ -186,7 +187,7 @@ def test_a_change_holds_everywhere_once_it_is_answered(cluster: Guarded) -> None
             assert cluster.ask(node, connection, "SET", "races", 1) == b"+OK\r\n"
 
 
-def test_a_user_is_deleted_on_a_node_that_is_cut_off() -> None:
+def test_deleted_user_is_rejected_on_partitioned_node() -> None:
     """A deleted user is connected to a partitioned node. ACL DELUSER waits until that node learns of the
     change or its ACL lease expires."""
     cluster = Guarded()
@@ -196,7 +197,7 @@ def test_a_user_is_deleted_on_a_node_that_is_cut_off() -> None:
     cluster.cut |= {(a, b) for a in (1, 2, 3) for b in (1, 2, 3) if 3 in (a, b) and a != b}
     leader = 1 if cluster.hosts[1].default.is_leader else 2
     if not cluster.hosts[leader].default.is_leader:
-        cluster.run(3000)  # Node 3 has led.
+        cluster.run(3000)  # Node 3 was the leader, so wait for an election.
         leader = 1 if cluster.hosts[1].default.is_leader else 2
     admin = cluster.connect(leader)
     began = cluster.now_ns
@@ -206,7 +207,7 @@ def test_a_user_is_deleted_on_a_node_that_is_cut_off() -> None:
     assert answer.startswith((b"-CLUSTERDOWN", b"-NOAUTH")), answer
 
 
-def test_a_process_that_was_paused_honours_nobody_at_first(cluster: Guarded) -> None:
+def test_node_distrusts_its_acl_after_process_pause(cluster: Guarded) -> None:
     """A node is paused while a permission is revoked. It rejects the first command after it resumes."""
     connection = cluster.login(2)
     host = cluster.hosts[2]
@@ -217,7 +218,7 @@ def test_a_process_that_was_paused_honours_nobody_at_first(cluster: Guarded) -> 
     assert cluster.ask(2, connection, "GET", "app:1")[:1] == b"$"
 
 
-def test_a_command_within_another(cluster: Guarded) -> None:
+def test_malformed_or_paused_wrapper_commands_get_a_reply(cluster: Guarded) -> None:
     """A client sends wrapper commands that are incomplete, deeply nested, or sent while writes are paused.
     Each gets a reply, and the node keeps running."""
     connection = cluster.login(1)
@@ -237,7 +238,7 @@ def test_a_command_within_another(cluster: Guarded) -> None:
     assert cluster.received(1, connection) == b"+OK\r\n+OK\r\n"
 
 
-def test_commands_without_an_answer_in_a_transaction(cluster: Guarded) -> None:
+def test_connection_state_commands_in_transaction_get_a_reply(cluster: Guarded) -> None:
     """A client sends CLIENT REPLY OFF or a slow login inside MULTI, or malformed reads with tracking on."""
     connection = cluster.login(1)
     cluster.ask(1, connection, "MULTI")
@@ -255,7 +256,7 @@ def test_commands_without_an_answer_in_a_transaction(cluster: Guarded) -> None:
     assert b"wrong number" in cluster.ask(1, other, "EXEC")
 
 
-def test_options_that_look_like_others(cluster: Guarded) -> None:
+def test_repeated_or_ambiguous_options_cannot_bypass_acl(cluster: Guarded) -> None:
     """A user repeats an option, or uses an option name as a value. The ACL check matches what is executed."""
     cluster.order(1, "SET", "other:secret", 1)
     cluster.order(1, "RPUSH", "app:l", 1)
@@ -270,7 +271,7 @@ def test_options_that_look_like_others(cluster: Guarded) -> None:
     )
 
 
-def test_to_hear_of_what_one_may_not_know(cluster: Guarded) -> None:
+def test_tracking_pubsub_and_monitor_leak_no_denied_names(cluster: Guarded) -> None:
     """A user looks for denied names with CLIENT TRACKING or PUBSUB CHANNELS, or keeps MONITOR running after
     its permission is revoked."""
     cluster.order(1, "ACL", "SETUSER", "ears", "on", ">pw", "~app:*", "+@all", "resetchannels", "&app:*")
@@ -288,12 +289,12 @@ def test_to_hear_of_what_one_may_not_know(cluster: Guarded) -> None:
     assert cluster.is_closed(1, monitor)
 
 
-def test_a_library_in_the_place_of_another(cluster: Guarded) -> None:
+def test_replacing_function_library_needs_dangerous_permission(cluster: Guarded) -> None:
     """A user replaces a function that other users call with their own permissions. This needs @dangerous."""
     assert cluster.denies("FUNCTION", "LOAD", "REPLACE", "#!lua name=lib")
 
 
-def test_rules_that_cannot_be_kept(cluster: Guarded) -> None:
+def test_unparsable_or_costly_acl_rules_are_rejected(cluster: Guarded) -> None:
     """A user sets ACL rules that cannot be parsed back, thousands of rules, or a very costly password
     hash."""
     costly = "$argon2id$v=19$m=4194304,t=2,p=1$c29tZXNhbHQ$c29tZWhhc2hzb21laGFzaA"
@@ -305,7 +306,7 @@ def test_rules_that_cannot_be_kept(cluster: Guarded) -> None:
     assert cluster.ask(1, cluster.login(1, "first", "pw"), "GET", "pub").startswith(b"-NOPERM")
 
 
-def test_by_dropping_the_keyspace_that_keys_are_in() -> None:
+def test_dropping_keyspace_needs_access_to_all_its_keys() -> None:
     """A user who may write only some keys of a keyspace tries to drop the whole keyspace."""
     cluster = Guarded()
     cluster.order(1, "KEYSPACE", "CREATE", "app")

@@ -1,4 +1,6 @@
-"""What is sealed is read by who has the key; an engine above others behaves as one without a key."""
+"""Encryption at rest: the cipher, key rotation, and equivalence of the encrypted and plain storage
+engines.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +23,11 @@ NAMES = bytes(range(64))
 
 
 def cipher(keys: dict[int, bytes] | None = None, names: bytes = NAMES) -> Cipher:
-    """One whose sealings are the same in each run."""
+    """Return a cipher with a fixed nonce seed, so that ciphertexts are reproducible."""
     return Cipher(keys or KEYS, names, b"startnow")
 
 
-def test_what_is_sealed_shows_nothing_and_is_opened_by_the_same_key_at_the_same_place() -> None:
+def test_decryption_needs_same_key_and_associated_data() -> None:
     sealed = cipher().encrypt(b"a secret", b"here")
     assert b"secret" not in sealed
     assert cipher().decrypt(sealed, b"here") == b"a secret"
@@ -36,7 +38,7 @@ def test_what_is_sealed_shows_nothing_and_is_opened_by_the_same_key_at_the_same_
         cipher().decrypt(sealed[:-1] + bytes((sealed[-1] ^ 1,)), b"here")
 
 
-def test_no_two_sealings_are_the_same_and_a_newer_key_reads_what_older_ones_have_sealed() -> None:
+def test_ciphertexts_differ_and_stay_readable_after_key_rotation() -> None:
     one = cipher()
     first, second = one.encrypt(b"same"), one.encrypt(b"same")
     assert first != second
@@ -46,7 +48,7 @@ def test_no_two_sealings_are_the_same_and_a_newer_key_reads_what_older_ones_have
     assert [one.decrypt(each) for each in (first, second, third)] == [b"same"] * 3
 
 
-def test_a_name_hides_what_it_is_and_is_found_again() -> None:
+def test_name_encryption_is_deterministic_and_reversible() -> None:
     hidden = cipher().encrypt_name(b"customer:42")
     assert b"customer" not in hidden
     assert hidden == cipher().encrypt_name(b"customer:42")
@@ -71,7 +73,7 @@ ends = places | places.map(lambda place: place + b"\0") | st.just(PREFIX) | st.j
 @given(
     st.lists(st.tuples(places, st.none() | st.binary(max_size=3)), max_size=30), st.lists(places), ends, ends
 )
-def test_an_engine_that_seals_answers_as_one_that_does_not(
+def test_encrypted_engine_behaves_like_plain_engine(
     puts: list[tuple[bytes, bytes | None]], asked: list[bytes], start: bytes, end: bytes
 ) -> None:
     plain, below = MemoryEngine(), MemoryEngine()
@@ -86,7 +88,7 @@ def test_an_engine_that_seals_answers_as_one_that_does_not(
         assert sealed.get_many(asked) == plain.get_many(asked)
 
 
-def test_a_thousand_keys_that_expire_together_come_in_order_again_and_again() -> None:
+def test_keys_with_same_expiry_scan_in_order_repeatedly() -> None:
     plain, sealed = MemoryEngine(), EncryptedEngine(MemoryEngine(), cipher())
     family = layout.family_prefix(PREFIX, layout.FAMILY_EXPIRY)
     puts = [(layout.expiry_key(family, 5, b"%d" % number), b"") for number in range(1000)]
@@ -102,8 +104,8 @@ def test_a_thousand_keys_that_expire_together_come_in_order_again_and_again() ->
     assert puts[7] not in list(sealed.scan(family, layout.prefix_end(family)))
 
 
-def test_sealing_goes_on_when_all_numbers_were_used() -> None:
-    """With other nonces than before."""
+def test_encryption_continues_after_nonce_counter_overflow() -> None:
+    """No nonce is reused after the overflow."""
     many = cipher()
     before = many.encrypt(b"value")
     many._count = count((1 << 32) - 1)
@@ -112,9 +114,8 @@ def test_sealing_goes_on_when_all_numbers_were_used() -> None:
     assert {cipher().decrypt(each) for each in sealed} == {b"value"}
 
 
-def test_a_running_node_takes_up_changed_data_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What it writes after `comity keys change` is sealed with the new key; one that its own key does not
-    open changes nothing."""
+def test_running_node_reloads_rotated_data_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """New writes use the rotated data key. A key file that the node cannot decrypt is ignored."""
     monkeypatch.setattr("comity.server.encryption.POLL_INTERVAL_S", 0.001)
     for name, key in (("one", "ab" * 32), ("two", "cd" * 32)):
         (tmp_path / name).write_text(key)

@@ -1,4 +1,4 @@
-"""No input stops a node, or has it hold more than its bounds say."""
+"""No fuzzed input crashes a node or makes it exceed its buffer limits."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ AT_ONCE = 50_000
 
 
 @pytest.mark.parametrize("port", PORTS)
-def test_some_thousand_inputs_that_nobody_would_send(port: str) -> None:
+def test_port_survives_thousands_of_fuzzed_inputs(port: str) -> None:
     assert fuzz(port, 1, 6_400) == 6_400
 
 
 @pytest.mark.soak
-def test_ten_million_inputs_that_nobody_would_send() -> None:
+def test_ports_survive_ten_million_fuzzed_inputs() -> None:
     tasks = [(port, seed, AT_ONCE) for port, inputs in SHARES.items() for seed in range(inputs // AT_ONCE)]
     with ProcessPoolExecutor(os.cpu_count()) as pool:
         done = sum(pool.map(fuzz, *zip(*tasks, strict=True)))

@@ -23,13 +23,13 @@ def allowed(pattern: bytes, start: bytes, end: bytes) -> bool:
 @given(texts, st.lists(texts, min_size=3, max_size=3))
 @example(b"a*", [b"a", b"ab", b"b"])
 @example(b"a[b]*", [b"a[b]", b"a[b]a", b"a[b]b"])
-def test_no_key_is_listed_that_may_not_be_known(pattern: bytes, places: list[bytes]) -> None:
+def test_allowed_range_contains_only_permitted_keys(pattern: bytes, places: list[bytes]) -> None:
     start, key, end = sorted(places)
     assume(key < end)
     assert not allowed(pattern, start, end) or matcher(pattern)(key)
 
 
-def test_the_keys_of_a_keyspace_are_allowed_to_who_has_it() -> None:
+def test_range_within_permitted_prefix_is_allowed() -> None:
     assert allowed(b"orders:*", b"orders:", b"orders;")
     assert allowed(b"orders:*", b"orders:2", b"orders:3")
     assert not allowed(b"orders:*", b"orders:", b"p")

@@ -1,4 +1,4 @@
-"""Whoever is deleted is nobody, on every node, from the moment at which that is answered: whatever fails."""
+"""Once ACL DELUSER is acknowledged, no node serves that user, even under partitions and restarts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ USERS = 6
 
 
 class Trial:
-    """A cluster whose links and nodes fail as a seed has it, and users who come and go."""
+    """A cluster with seeded partitions and restarts, in which users are created and deleted."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -20,7 +20,7 @@ class Trial:
         self.deleted = 0
 
     def break_something(self) -> None:
-        """Cut some links, each in one direction, or have a node begin anew; or mend all."""
+        """Heal all links, restart a node, or cut some of one node's links, chosen at random."""
         cluster, what = self.cluster, self.random.randrange(4)
         if what == 0:
             cluster.cut.clear()
@@ -40,7 +40,9 @@ class Trial:
         cluster.run(self.random.choice((0, 100, 1000, 3000)))
 
     def one(self, name: str) -> None:
-        """A user is made, logs in everywhere, and is deleted while things fail."""
+        """Create a user, log in on every node, delete the user under faults, and assert that no node serves
+        it.
+        """
         cluster = self.cluster
         cluster.cut.clear()
         cluster.run(2000)
@@ -51,27 +53,27 @@ class Trial:
         node = self.random.choice(NODES)
         answer = cluster.ask(node, cluster.connect(node), "ACL", "DELUSER", name, within_ms=12_000)
         if answer != b":1\r\n":
-            return  # Nothing is promised.
+            return  # An unacknowledged deletion guarantees nothing.
         self.deleted += 1
         for _ in range(3):
             for node, connection in connections.items():
                 if not cluster.is_closed(node, connection):
                     self.refused(node, connection)
-                # Who cannot know that he is gone may let him in, and then refuse him everything.
+                # A node with a stale ACL may accept the login, but must then reject every command.
                 again = cluster.connect(node)
                 if cluster.ask(node, again, "AUTH", name, "apppw", within_ms=20) == b"+OK\r\n":
                     self.refused(node, again)
             self.break_something()
 
     def refused(self, node: int, connection: int) -> None:
-        """Not even the weakest read is answered."""
+        """Assert that even an eventually consistent read is not served on the connection."""
         said = self.cluster.ask(node, connection, "COMITY.AT", "eventual", "GET", "app:1", within_ms=20)
         assert said[:1] in (b"-", b""), f"node {node}: {said!r}"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_who_is_deleted_may_do_nothing_anywhere_once_that_is_answered(seed: int) -> None:
+def test_deleted_user_is_rejected_everywhere_once_acknowledged(seed: int) -> None:
     trial = Trial(seed)
     for number in range(USERS):
         trial.one(f"user{number}")

@@ -1,4 +1,4 @@
-"""The page about threats lists what is tried."""
+"""The attack table in the threat model matches the attack tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""host:port, and what the admin port is asked to do."""
+"""Parsing of host:port addresses and of membership requests to the admin port."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from comity.server.listener import bind, split_address
     ("text", "address"),
     [("a:1", ("a", 1)), ("[::1]:65535", ("::1", 65535)), ("10.0.0.1:6379", ("10.0.0.1", 6379))],
 )
-def test_addresses(text: str, address: tuple[str, int]) -> None:
+def test_valid_address_is_split(text: str, address: tuple[str, int]) -> None:
     assert split_address(text) == address
 
 
 @pytest.mark.parametrize("text", ["", "a", "a:", "a:x", "a:0", "a:65536", "a:-1", "7001"])
-def test_what_is_no_address(text: str) -> None:
+def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="is not host:port"):
         split_address(text)
 
 
-def test_a_taken_port_says_which() -> None:
+def test_bind_error_names_the_port() -> None:
     (holder,) = bind("127.0.0.1:0", "Redis", "--redis")
     with holder:
         port = holder.getsockname()[1]
@@ -56,7 +56,7 @@ def test_a_taken_port_says_which() -> None:
         ({"action": "transfer", "node": 2}, TransferLeadership(2)),
     ],
 )
-def test_orders(order: dict[str, Any], operation: Operation) -> None:
+def test_membership_request_is_parsed(order: dict[str, Any], operation: Operation) -> None:
     assert _operation(order) == operation
 
 
@@ -73,6 +73,6 @@ def test_orders(order: dict[str, Any], operation: Operation) -> None:
         {"action": "replace", "voters": 5},
     ],
 )
-def test_orders_that_cannot_be(order: dict[str, Any]) -> None:
+def test_invalid_membership_request_is_rejected(order: dict[str, Any]) -> None:
     with pytest.raises((KeyError, ValueError, TypeError)):
         _operation(order)

@@ -1,4 +1,4 @@
-"""The admin port: what it answers, and what it refuses of web pages, floods and slow ones."""
+"""The admin port: its responses, and its defences against cross-site, oversized and slow requests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ORDER = b'{"action": "promote", "node": 2}'
 
 
 class Admin:
-    """An admin port on a node that does whatever it is ordered to."""
+    """An admin port on a fake node that records and accepts every membership operation."""
 
     def __init__(self) -> None:
         self.ordered: list[Any] = []
@@ -61,7 +61,7 @@ class Admin:
         done(Done())
 
     async def ask(self, data: bytes) -> tuple[int, dict[str, str], bytes]:
-        """Send bytes; status, headers and body of what is answered."""
+        """Send raw bytes, and return the response's status, headers and body."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.number)
         writer.write(data)
         async with asyncio.timeout(10):
@@ -113,7 +113,7 @@ def request(line: str, body: bytes = b"", **headers: str) -> bytes:
         (b"GET / HTTP/1.1\r\nHost: a\r\nX: " + b"x" * 40_000, 431, b"malformed HTTP request"),
     ],
 )
-def test_answers(sent: bytes, status: int, said: bytes) -> None:
+def test_request_gets_expected_status_and_body(sent: bytes, status: int, said: bytes) -> None:
     async def body(admin: Admin) -> None:
         found = await admin.ask(sent)
         assert found[0] == status
@@ -123,7 +123,7 @@ def test_answers(sent: bytes, status: int, said: bytes) -> None:
     run(body)
 
 
-def test_a_question_for_the_head_alone_gets_no_body() -> None:
+def test_head_request_gets_no_body() -> None:
     async def body(admin: Admin) -> None:
         assert await admin.ask(request("HEAD /health")) == (
             200,
@@ -150,7 +150,7 @@ def test_a_question_for_the_head_alone_gets_no_body() -> None:
         ({"Content_Type": "application/json", "Host": "evil.example:7201"}, 421),
     ],
 )
-def test_what_a_web_page_can_send_changes_nothing(headers: dict[str, str], status: int) -> None:
+def test_cross_site_request_is_rejected(headers: dict[str, str], status: int) -> None:
     async def body(admin: Admin) -> None:
         found, _, said = await admin.ask(request("POST /members", ORDER, **headers))
         assert found == status
@@ -176,9 +176,7 @@ def test_what_a_web_page_can_send_changes_nothing(headers: dict[str, str], statu
         ("node1.example.org:7201", "10.0.0.1", True),
     ],
 )
-def test_on_a_loopback_address_only_names_that_no_site_has_are_taken(
-    host: str, local: str, taken: bool
-) -> None:
+def test_loopback_listener_accepts_only_local_host_names(host: str, local: str, taken: bool) -> None:
     asked = Request(method="GET", path="/status", headers={"host": host}, body=b"", local=local)
     assert (check_browser_request(asked) is None) == taken
 
@@ -203,7 +201,7 @@ def test_host_check_exempts_health_metrics_and_allowed_hosts(path, host, accepte
     assert accepted or (refusal.status == 421 and b"admin_hosts" in refusal.body)
 
 
-def test_a_body_over_the_bound_is_refused_from_its_length_and_from_its_bytes() -> None:
+def test_oversized_body_is_rejected_whether_announced_or_chunked() -> None:
     async def body(admin: Admin) -> None:
         announced = request("POST /members", Content_Type="application/json", Content_Length="600000000")
         assert (await admin.ask(announced))[0] == 413
@@ -216,7 +214,7 @@ def test_a_body_over_the_bound_is_refused_from_its_length_and_from_its_bytes() -
     run(body)
 
 
-def test_an_answer_is_read_though_the_rest_of_the_body_was_still_being_sent() -> None:
+def test_rejection_reaches_client_that_is_still_sending() -> None:
     async def body(admin: Admin) -> None:
         size = 20 << 20
         found = await admin.ask(request("POST /members", bytes(size), Content_Type="application/json"))
@@ -225,7 +223,7 @@ def test_an_answer_is_read_though_the_rest_of_the_body_was_still_being_sent() ->
     run(body)
 
 
-def test_slow_and_silent_connections_keep_nobody_out() -> None:
+def test_slow_connections_do_not_block_other_requests() -> None:
     async def body(admin: Admin) -> None:
         slow = [
             await asyncio.open_connection("127.0.0.1", admin.number) for _ in range(3 * http.MAX_CONNECTIONS)
@@ -240,7 +238,7 @@ def test_slow_and_silent_connections_keep_nobody_out() -> None:
     run(body)
 
 
-def test_a_request_that_never_ends_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "REQUEST_TIMEOUT_S", 0.05)
 
     async def body(admin: Admin) -> None:

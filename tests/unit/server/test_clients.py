@@ -1,4 +1,4 @@
-"""Who takes its answers slowly, and who takes none."""
+"""Output buffer limits for clients that read slowly or not at all."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ MEGABYTE = 1 << 20
 
 
 class Socket:
-    """A transport whose other end takes what it is told to."""
+    """A fake transport. Tests simulate the client's reads by lowering `waiting`."""
 
     def __init__(self) -> None:
         self.waiting = 0
         self.aborted = False
 
     def set_write_buffer_limits(self, high: int, low: int) -> None:
-        """As it is."""
+        """Ignore the limits."""
 
     def get_extra_info(self, name: str) -> None:
         return None
@@ -36,7 +36,7 @@ class Socket:
         self.waiting += len(data)
 
     def pause_reading(self) -> None:
-        """It asks nothing."""
+        """Do nothing: the fake client sends no requests."""
 
     def is_closing(self) -> bool:
         return self.aborted
@@ -46,7 +46,7 @@ class Socket:
 
 
 class Port:
-    """A Redis port with clients, at a time of its own."""
+    """A Redis port with fake clients and a manual clock."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **bounds: int) -> None:
         self.now_s = 0.0
@@ -85,7 +85,7 @@ class Port:
             action()
 
 
-def test_a_client_that_goes_on_reading_is_never_closed_however_much_waits(
+def test_slow_reader_is_not_closed_while_it_makes_progress(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     port = Port(monkeypatch)
@@ -102,7 +102,7 @@ def test_a_client_that_goes_on_reading_is_never_closed_however_much_waits(
     assert port.later == []
 
 
-def test_a_client_that_takes_nothing_while_too_much_waits_is_closed_after_its_time(
+def test_stalled_client_over_buffer_limit_is_closed_after_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     port = Port(monkeypatch)
@@ -117,7 +117,7 @@ def test_a_client_that_takes_nothing_while_too_much_waits_is_closed_after_its_ti
     assert not patient.is_closing()
 
 
-def test_what_waits_for_all_clients_is_bounded_and_the_one_with_most_goes(
+def test_total_output_limit_closes_clients_with_largest_buffers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     port = Port(monkeypatch, output_bytes=100 * MEGABYTE)

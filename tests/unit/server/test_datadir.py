@@ -1,4 +1,4 @@
-"""Data directories: whose they are, and who uses them."""
+"""The identity, lock and WAL segments of a data directory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from comity.server.errors import CorruptDataError, DataDirectoryError
 from comity.server.node import Node
 
 
-def test_a_directory_is_made_once_and_then_recognised(tmp_path: Path) -> None:
+def test_directory_keeps_its_identity_when_reopened(tmp_path: Path) -> None:
     first = DataDirectory(str(tmp_path / "a" / "b"), "comity", 1)
     assert first.created
     first.close()
@@ -27,7 +27,7 @@ def test_a_directory_is_made_once_and_then_recognised(tmp_path: Path) -> None:
     again.close()
 
 
-def test_a_directory_in_use_is_refused_with_the_process_that_uses_it(tmp_path: Path) -> None:
+def test_locked_directory_is_rejected_with_holder_pid(tmp_path: Path) -> None:
     held = DataDirectory(str(tmp_path), "comity", 1)
     with pytest.raises(DataDirectoryError, match=r"in use by process \d+"):
         DataDirectory(str(tmp_path), "comity", 1)
@@ -35,7 +35,7 @@ def test_a_directory_in_use_is_refused_with_the_process_that_uses_it(tmp_path: P
     DataDirectory(str(tmp_path), "comity", 1).close()
 
 
-def test_who_uses_a_directory_is_known_and_a_number_left_in_its_lock_is_nobody(tmp_path: Path) -> None:
+def test_lock_holder_ignores_stale_pid(tmp_path: Path) -> None:
     assert lock_holder(str(tmp_path)) == 0
     held = DataDirectory(str(tmp_path), "comity", 1)
     assert lock_holder(str(tmp_path)) == os.getpid()
@@ -43,18 +43,18 @@ def test_who_uses_a_directory_is_known_and_a_number_left_in_its_lock_is_nobody(t
     assert (tmp_path / "lock").read_text() == ""
     (tmp_path / "lock").write_text(
         f"{os.getpid()}\n"
-    )  # As a killed node leaves it; this process got its number.
+    )  # A killed node left its PID, which this process now has.
     assert lock_holder(str(tmp_path)) == 0
 
 
-def test_a_directory_remembers_how_its_node_began(tmp_path: Path) -> None:
+def test_directory_keeps_first_bootstrap_settings(tmp_path: Path) -> None:
     path = str(tmp_path)
     assert read_bootstrap(path, 1) is None
     began = Bootstrap("1=a:1/a:2,2=b:1/b:2", joining=False)
     DataDirectory(path, "comity", 1, began).close()
     DataDirectory(path, "comity", 1, Bootstrap("1=a:1/", joining=True)).close()
     assert read_bootstrap(path, 1) == began
-    # The directory of an earlier version goes by the settings of the first start that writes them down.
+    # A directory from an earlier version has no bootstrap settings, and records those of its next start.
     (tmp_path / "identity.json").write_text('{"format": 1, "cluster": "comity", "node": 1, "name": "n"}')
     assert read_bootstrap(path, 1) is None
     DataDirectory(path, "comity", 1, began).close()
@@ -63,14 +63,14 @@ def test_a_directory_remembers_how_its_node_began(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("cluster", "node"), [("comity", 2), ("other", 1)])
-def test_another_nodes_directory_is_refused_and_let_go(tmp_path: Path, cluster: str, node: int) -> None:
+def test_directory_of_another_node_is_rejected_and_unlocked(tmp_path: Path, cluster: str, node: int) -> None:
     DataDirectory(str(tmp_path), "comity", 1).close()
     with pytest.raises(DataDirectoryError, match="belongs to node 1 of cluster 'comity'"):
         DataDirectory(str(tmp_path), cluster, node)
     DataDirectory(str(tmp_path), "comity", 1).close()
 
 
-def test_a_later_format_is_refused(tmp_path: Path) -> None:
+def test_newer_format_is_rejected(tmp_path: Path) -> None:
     DataDirectory(str(tmp_path), "comity", 1).close()
     (tmp_path / "identity.json").write_text(json.dumps({"format": 99, "cluster": "comity", "node": 1}))
     with pytest.raises(DataDirectoryError, match="has format 99; this version of comity reads"):
@@ -78,21 +78,21 @@ def test_a_later_format_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"format": 1}'])
-def test_an_unreadable_identity_is_refused_with_what_it_should_be(tmp_path: Path, text: str) -> None:
+def test_corrupt_identity_is_rejected_with_expected_content(tmp_path: Path, text: str) -> None:
     DataDirectory(str(tmp_path), "comity", 1).close()
     (tmp_path / "identity.json").write_text(text)
     with pytest.raises(CorruptDataError, match='"cluster": "comity", "node": 1'):
         DataDirectory(str(tmp_path), "comity", 1)
 
 
-def test_a_directory_with_other_files_is_refused_and_left_alone(tmp_path: Path) -> None:
+def test_directory_with_foreign_files_is_rejected_and_unchanged(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("x")
     with pytest.raises(DataDirectoryError, match=r"holds thesis\.tex and no identity\.json"):
         DataDirectory(str(tmp_path), "comity", 1)
     assert [path.name for path in tmp_path.iterdir()] == ["thesis.tex"]
 
 
-def test_segments_come_oldest_first_and_a_strange_file_is_named(tmp_path: Path) -> None:
+def test_segments_are_listed_oldest_first_and_foreign_file_is_rejected(tmp_path: Path) -> None:
     directory = DataDirectory(str(tmp_path), "comity", 1)
     for number in (10, 2):
         (tmp_path / "wal" / f"{number:020d}.wal").write_bytes(b"%d" % number)

@@ -1,4 +1,4 @@
-"""The event log: a flood of one event is held back and counted; errors never are."""
+"""The event log: levels, formats and rate limiting."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def lines(stream: io.StringIO) -> list[dict[str, object]]:
     return [json.loads(line) for line in stream.getvalue().splitlines()]
 
 
-def test_a_flood_is_held_back_and_its_size_is_said_later() -> None:
+def test_repeated_event_is_rate_limited_and_suppressed_count_is_logged() -> None:
     stream = io.StringIO()
     log = EventLog("info", "json", stream)
     log.bind(node=3)
@@ -29,7 +29,7 @@ def test_a_flood_is_held_back_and_its_size_is_said_later() -> None:
     assert lines(stream)[-1]["held_back"] == 980
 
 
-def test_errors_are_never_held_back() -> None:
+def test_errors_are_never_rate_limited() -> None:
     stream = io.StringIO()
     log = EventLog("info", "json", stream)
     for _ in range(50):
@@ -37,7 +37,7 @@ def test_errors_are_never_held_back() -> None:
     assert len(lines(stream)) == 50
 
 
-def test_an_error_comes_with_its_exception_and_what_json_cannot_say_as_python_shows_it() -> None:
+def test_json_includes_exception_and_repr_of_unserializable_fields() -> None:
     stream = io.StringIO()
     error = ValueError("it is full")
     EventLog("info", "json", stream).emit("error", "write failed", 0, exc_info=error, nodes={2})
@@ -45,7 +45,7 @@ def test_an_error_comes_with_its_exception_and_what_json_cannot_say_as_python_sh
     assert lines(stream)[0]["nodes"] == "{2}"
 
 
-def test_what_is_below_the_level_is_not_written() -> None:
+def test_events_below_log_level_are_dropped() -> None:
     stream = io.StringIO()
     log = EventLog("warning", "json", stream)
     log.emit("info", "quiet", 0)
@@ -53,14 +53,14 @@ def test_what_is_below_the_level_is_not_written() -> None:
     assert [line["event"] for line in lines(stream)] == ["loud"]
 
 
-def test_a_line_for_people_is_one_line() -> None:
+def test_console_format_writes_one_line() -> None:
     stream = io.StringIO()
     EventLog("info", "console", stream).emit("info", "listening", 0, port=7001)
     assert stream.getvalue().count("\n") == 1
     assert "info    listening port=7001" in stream.getvalue()
 
 
-def test_what_failed_is_an_error_what_is_missing_a_warning() -> None:
+def test_level_is_derived_from_event_name() -> None:
     assert level_of("journal write failed") == "error"
     for event in ("peer lost", "quorum lost", "keyspace has no leader", "gray failure"):
         assert level_of(event) == "warning"

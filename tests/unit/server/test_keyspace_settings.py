@@ -1,4 +1,4 @@
-"""Keyspaces in settings: flags, variables and tables; one clear error where they cannot be."""
+"""Keyspaces configured by flags, environment variables and TOML tables."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def wanted(file: Path | None, flags: dict[str, Any], environment: dict[str, str]
     return list(load(str(file) if file else None, flags, environment).host_config("1").wanted)
 
 
-def test_a_file_has_a_table_for_each(tmp_path: Path) -> None:
+def test_config_file_defines_one_keyspace_per_table(tmp_path: Path) -> None:
     file = tmp_path / "settings.toml"
     file.write_text(FILE)
     assert wanted(file, {}, {}) == [
@@ -55,7 +55,7 @@ def test_flags_and_variables_name_protocol_and_level() -> None:
     assert wanted(None, {}, {"COMITY_KEYSPACE": "carts=gossip:causal, chat=chain"}) == expected
 
 
-def test_of_one_name_the_flag_counts_whole_and_the_others_stay(tmp_path: Path) -> None:
+def test_flag_replaces_whole_definition_of_same_keyspace_only(tmp_path: Path) -> None:
     file = tmp_path / "settings.toml"
     file.write_text(FILE)
     found = wanted(file, {"keyspace": ["carts=chain"]}, {"COMITY_KEYSPACE": "carts=paxos,chat=chain"})
@@ -67,7 +67,7 @@ def test_of_one_name_the_flag_counts_whole_and_the_others_stay(tmp_path: Path) -
     ]
 
 
-def test_the_old_setting_is_still_a_list_of_logs_from_the_start(tmp_path: Path) -> None:
+def test_legacy_keyspaces_setting_still_defines_static_groups(tmp_path: Path) -> None:
     file = tmp_path / "settings.toml"
     file.write_text(FILE)
     config = load(str(file), {"keyspaces": "orders,stock"}, {}).host_config("1")
@@ -106,13 +106,13 @@ def test_the_old_setting_is_still_a_list_of_logs_from_the_start(tmp_path: Path) 
         ),
     ],
 )
-def test_what_cannot_be_is_one_clear_error(value: object, error: str) -> None:
+def test_invalid_keyspace_setting_gives_one_line_error(value: object, error: str) -> None:
     with pytest.raises(SettingsError) as raised:
         load(None, {"keyspace": value}, {})
     assert error in str(raised.value)
     assert "\n" not in str(raised.value)
 
 
-def test_booleans_of_a_file_are_the_words_of_a_command() -> None:
+def test_boolean_options_are_converted_to_strings() -> None:
     value = {"fast": {"options": {"lease_reads": True, "pre-vote": False}}}
     assert wanted(None, {"keyspace": value}, {})[0].options == {"lease_reads": "true", "pre_vote": "false"}

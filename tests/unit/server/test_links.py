@@ -1,4 +1,4 @@
-"""Links between peer ports: who is believed to be which node, and what strangers can do."""
+"""Peer connections: authentication, message delivery and reconnection."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ KEY = "0123456789abcdef0123456789abcdef"
 
 
 class StandIn:
-    """The peers of a host: writes down what it is told."""
+    """A fake for a node's peer state that records the callbacks it receives."""
 
     def __init__(self) -> None:
         self.up: set[int] = set()
@@ -78,7 +78,7 @@ class StandIn:
 
 
 class Node:
-    """A peer port that listens, with the least of a shell around it."""
+    """A listening peer port with a minimal fake I/O driver."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ class Node:
         self.port.set_peers({other.number: other.address for other in others})
 
     def refusal(self) -> str:
-        """Why it last refused somebody's link."""
+        """Return the reason that this node last rejected an inbound connection, or ""."""
         return next(
             (str(f["reason"]) for event, f in reversed(self.noted) if event == "peer link refused"), ""
         )
@@ -147,12 +147,12 @@ def run(body: Callable[[], Awaitable[None]]) -> None:
                 for node in made:
                     node.port.shut()
 
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:  # As nodes are served.
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:  # Servers use uvloop too.
         runner.run(main())
 
 
 class Stranger:
-    """Speaks to a peer port, as a node or not."""
+    """A raw connection to a peer port, for sending arbitrary handshakes."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -164,7 +164,7 @@ class Stranger:
         return self
 
     async def frame(self) -> list[Message]:
-        """The next frame; none where the connection is closed."""
+        """Return the messages of the next frame, or an empty list if the connection is closed."""
         while data := await self.reader.read(1 << 16):
             if frames := self.parser.feed(data):
                 return frames[0]
@@ -183,7 +183,7 @@ def hello_of(number: int, **fields: Any) -> Hello:
 
 
 @pytest.mark.parametrize("keys", [("", ""), (KEY, KEY), (KEY, ""), ("", KEY)])
-def test_nodes_at_their_listed_addresses_find_one_another_with_and_without_a_key(
+def test_listed_nodes_connect_with_or_without_cluster_key(
     keys: tuple[str, str],
 ) -> None:
     async def body() -> None:
@@ -200,7 +200,7 @@ def test_nodes_at_their_listed_addresses_find_one_another_with_and_without_a_key
     run(body)
 
 
-def test_a_node_that_has_the_key_is_believed_though_nobody_lists_it() -> None:
+def test_unlisted_node_with_cluster_key_is_accepted() -> None:
     async def body() -> None:
         old, new = Node(1, KEY), Node(4, KEY)
         new.knows(old)
@@ -221,7 +221,7 @@ def test_accepted_link_is_closed_with_the_reason_when_the_peer_is_rejected_later
     run(body)
 
 
-def test_a_node_with_another_key_is_told_what_to_do() -> None:
+def test_different_cluster_key_is_rejected_with_advice() -> None:
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY[::-1])
         one.knows(two)
@@ -233,7 +233,7 @@ def test_a_node_with_another_key_is_told_what_to_do() -> None:
     run(body)
 
 
-def test_a_given_key_must_be_shown_at_both_ends() -> None:
+def test_configured_key_is_required_in_both_directions() -> None:
     async def body() -> None:
         careful, other = Node(1, KEY, given=True), Node(2)
         careful.knows(other)
@@ -245,7 +245,7 @@ def test_a_given_key_must_be_shown_at_both_ends() -> None:
     run(body)
 
 
-def test_a_node_that_cannot_read_what_the_cluster_writes_has_no_link_and_is_told_what_to_do() -> None:
+def test_node_that_cannot_read_cluster_format_is_rejected_with_advice() -> None:
     async def body() -> None:
         newer, older = Node(1), Node(2, formats=Formats(1, 1))
         newer.peers.format = 2
@@ -260,7 +260,7 @@ def test_a_node_that_cannot_read_what_the_cluster_writes_has_no_link_and_is_told
     run(body)
 
 
-def test_another_node_at_the_address_is_not_taken_for_the_one_that_should_be_there() -> None:
+def test_wrong_node_at_address_is_rejected() -> None:
     async def body() -> None:
         one, three = Node(1), Node(3)
         one.port.set_peers({2: three.address})
@@ -270,7 +270,7 @@ def test_another_node_at_the_address_is_not_taken_for_the_one_that_should_be_the
     run(body)
 
 
-def test_a_node_that_is_not_where_the_cluster_knows_it_is_found_where_the_settings_say() -> None:
+def test_configured_address_is_tried_when_membership_address_is_wrong() -> None:
     async def body() -> None:
         one, two, three = Node(1), Node(2), Node(3)
         one.port.auth.configured_addresses = {2: two.address}
@@ -281,7 +281,7 @@ def test_a_node_that_is_not_where_the_cluster_knows_it_is_found_where_the_settin
     run(body)
 
 
-def test_who_has_shown_the_key_from_its_data_directory_is_not_believed_without() -> None:
+def test_node_that_once_presented_key_is_rejected_without_it() -> None:
     async def body() -> None:
         one, two = Node(1, KEY, directory="d1"), Node(2, KEY, directory="d2")
         one.knows(two)
@@ -300,11 +300,11 @@ def test_who_has_shown_the_key_from_its_data_directory_is_not_believed_without()
     run(body)
 
 
-# -- strangers
+# -- unauthenticated connections
 
 
 @pytest.mark.parametrize("key", ["", KEY])
-def test_a_stranger_that_claims_a_nodes_number_is_found_out_by_asking_that_node(key: str) -> None:
+def test_impersonation_is_detected_by_calling_back_the_claimed_node(key: str) -> None:
     async def body() -> None:
         one, two = Node(1, key), Node(2, key)
         one.knows(two)
@@ -322,7 +322,7 @@ def test_a_stranger_that_claims_a_nodes_number_is_found_out_by_asking_that_node(
     run(body)
 
 
-def test_a_proof_for_one_challenge_does_for_no_other() -> None:
+def test_proof_cannot_be_replayed_for_another_challenge() -> None:
     async def body() -> None:
         one = Node(1, KEY)
         hello = hello_of(2)
@@ -352,7 +352,7 @@ def test_a_proof_for_one_challenge_does_for_no_other() -> None:
         (b"GET / HTTP/1.1\r\n\r\n", "is over the limit of 1024"),
     ],
 )
-def test_what_is_no_handshake_is_refused_with_the_reason(said: bytes, reason: str) -> None:
+def test_invalid_handshake_is_rejected_with_reason(said: bytes, reason: str) -> None:
     async def body() -> None:
         one = Node(1)
         stranger = await Stranger(one).dial()
@@ -366,7 +366,7 @@ def test_what_is_no_handshake_is_refused_with_the_reason(said: bytes, reason: st
     run(body)
 
 
-def test_silent_strangers_keep_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_unauthenticated_connections_do_not_block_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_server, "HANDSHAKE_TIMEOUT_S", 60.0)
 
     async def body() -> None:
@@ -380,7 +380,7 @@ def test_silent_strangers_keep_nobody_out(monkeypatch: pytest.MonkeyPatch) -> No
     run(body)
 
 
-def test_a_stranger_that_says_nothing_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_connection_is_closed_after_handshake_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_server, "HANDSHAKE_TIMEOUT_S", 0.05)
 
     async def body() -> None:
@@ -392,10 +392,10 @@ def test_a_stranger_that_says_nothing_is_closed(monkeypatch: pytest.MonkeyPatch)
     run(body)
 
 
-# -- afterwards
+# -- message delivery and reconnection
 
 
-def test_a_frame_of_very_many_messages_is_handled_in_pieces_and_in_order() -> None:
+def test_frame_with_many_messages_is_delivered_in_ordered_batches() -> None:
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
         two.knows(one)
@@ -413,7 +413,7 @@ def test_a_frame_of_very_many_messages_is_handled_in_pieces_and_in_order() -> No
     run(body)
 
 
-def test_what_others_say_passes_a_large_message_and_a_second_one_follows_it() -> None:
+def test_small_message_overtakes_large_ones_which_stay_in_order() -> None:
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
         two.knows(one)
@@ -432,7 +432,9 @@ def test_what_others_say_passes_a_large_message_and_a_second_one_follows_it() ->
     run(body)
 
 
-def test_behind_a_large_message_only_so_much_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_messages_queued_behind_large_one_are_dropped_over_buffer_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def body() -> None:
         monkeypatch.setattr(peer_client, "MAX_BUFFER_BYTES", 5 << 20)
         one, two = Node(1, KEY), Node(2, KEY)
@@ -449,7 +451,7 @@ def test_behind_a_large_message_only_so_much_waits(monkeypatch: pytest.MonkeyPat
     run(body)
 
 
-def test_a_peer_that_closes_every_link_is_not_dialled_in_a_tight_loop() -> None:
+def test_reconnect_backs_off_when_peer_closes_every_connection() -> None:
     async def body() -> None:
         dialled = 0
 
@@ -468,7 +470,7 @@ def test_a_peer_that_closes_every_link_is_not_dialled_in_a_tight_loop() -> None:
     run(body)
 
 
-def test_a_peer_that_dials_is_dialled_back_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inbound_connection_triggers_immediate_reconnect(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body() -> None:
         with socket.socket() as closed:
             closed.bind(("127.0.0.1", 0))
@@ -484,7 +486,7 @@ def test_a_peer_that_dials_is_dialled_back_at_once(monkeypatch: pytest.MonkeyPat
     run(body)
 
 
-def test_a_defect_in_dialling_is_noted_and_the_peer_dialled_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_internal_error_while_dialling_is_logged_and_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     attempts = 0
     connect = PeerLink._connect
 
@@ -506,7 +508,7 @@ def test_a_defect_in_dialling_is_noted_and_the_peer_dialled_again(monkeypatch: p
     run(body)
 
 
-def test_a_connection_that_comes_to_stand_after_dialling_was_given_up_is_closed() -> None:
+def test_connection_established_after_abort_is_closed() -> None:
     async def body() -> None:
         one, two = Node(1), Node(2)
         outbound = peer_client.Outbound(one.port.auth, 2, hello_of(1))
@@ -519,7 +521,7 @@ def test_a_connection_that_comes_to_stand_after_dialling_was_given_up_is_closed(
     run(body)
 
 
-def test_a_port_that_nobody_listens_on_tells_that_the_process_is_gone() -> None:
+def test_connection_refused_is_reported_with_link_down() -> None:
     async def body() -> None:
         told: list[tuple[int, bool]] = []
         with socket.socket() as free:
@@ -534,12 +536,12 @@ def test_a_port_that_nobody_listens_on_tells_that_the_process_is_gone() -> None:
 
 
 @pytest.mark.parametrize("steps", range(6))
-def test_a_link_that_is_ended_dials_no_more_whatever_happens_in_the_same_moment(steps: int) -> None:
+def test_closed_link_stops_dialling_despite_concurrent_retry(steps: int) -> None:
     async def body() -> None:
         node = Node(1)
         node.peers.up.add(2)
         link = PeerLink(node.port.auth, 2, "127.0.0.1:1")
-        await until(lambda: not node.peers.up)  # Nobody listens there: it waits to dial again.
+        await until(lambda: not node.peers.up)  # The connection was refused, so the link is waiting to retry.
         link.retry_now()
         for _ in range(steps):
             await asyncio.sleep(0)
@@ -550,7 +552,7 @@ def test_a_link_that_is_ended_dials_no_more_whatever_happens_in_the_same_moment(
     run(body)
 
 
-def test_a_peer_that_refuses_again_and_again_is_noted_once() -> None:
+def test_repeated_rejection_is_logged_once_per_reason() -> None:
     async def body() -> None:
         node = Node(1)
         for reason in ("not yet", "not yet", "never", "never"):
@@ -562,7 +564,7 @@ def test_a_peer_that_refuses_again_and_again_is_noted_once() -> None:
     run(body)
 
 
-def test_what_is_sent_just_as_a_link_breaks_is_dropped_and_ends_nobody(
+def test_message_sent_as_link_breaks_is_dropped_without_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def body() -> None:
@@ -581,7 +583,7 @@ def test_what_is_sent_just_as_a_link_breaks_is_dropped_and_ends_nobody(
                 dropped.append(error)
 
         def losing(outbound: peer_client.Outbound, exc: Exception | None) -> None:
-            # Before the link's own task hears of it.
+            # Send before the link's task notices the disconnect.
             asyncio.get_running_loop().call_soon(send)
             lost(outbound, exc)
 

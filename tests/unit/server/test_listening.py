@@ -1,4 +1,4 @@
-"""Ports take no more connections than there is room for, and nobody spins when the system has none left."""
+"""Listeners respect the file descriptor budget, and back off when descriptors run out."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from comity.server.listener import (
         (100, 256, FdBudget(256, 80, 32)),
     ],
 )
-def test_clients_get_what_the_node_itself_does_not_need(
+def test_clients_get_descriptors_left_after_node_reserve(
     soft: int, hard: int, shared: FdBudget, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limits = [(soft, hard)]
@@ -45,7 +45,7 @@ def test_clients_get_what_the_node_itself_does_not_need(
     assert limits[-1] == (soft, hard) or limits[-1] == (shared.limit, hard)
 
 
-def test_next_to_no_descriptors_are_an_error_that_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_low_file_limit_fails_with_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (170, 170))
     monkeypatch.setattr(resource, "setrlimit", lambda *_: None)
     with pytest.raises(StartError, match="open file limit of 170 is too low; raise it"):
@@ -63,7 +63,7 @@ async def until(probe: Callable[[], object]) -> None:
             await asyncio.sleep(0.001)
 
 
-def test_connections_beyond_the_room_there_is_wait_and_are_taken_later() -> None:
+def test_connections_over_capacity_wait_until_capacity_frees() -> None:
     async def main() -> None:
         made: list[Echo] = []
         room = 2
@@ -88,11 +88,11 @@ def test_connections_beyond_the_room_there_is_wait_and_are_taken_later() -> None
     asyncio.run(main())
 
 
-def test_a_system_without_descriptors_is_asked_again_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accept_backs_off_on_emfile(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "ERROR_PAUSE_S", 0.02)
 
     class Full:
-        """A listening socket of a process that has no descriptor left for a while."""
+        """A listening socket whose first three accepts fail with EMFILE."""
 
         def __init__(self, real: socket.socket) -> None:
             self.real = real
@@ -124,7 +124,7 @@ def test_a_system_without_descriptors_is_asked_again_after_a_pause(monkeypatch: 
     asyncio.run(main())
 
 
-def test_the_oldest_newcomer_goes_when_there_are_too_many() -> None:
+def test_oldest_pending_connection_is_evicted_at_limit() -> None:
     class Connection:
         aborted = False
 

@@ -51,7 +51,7 @@ def test_text_shows_the_message_and_no_internal_shard_name() -> None:
 
 
 def test_a_field_named_level_does_not_break_the_log() -> None:
-    """`redis.log` in a script passes one."""
+    """`redis.log` in a script passes a field named `level`."""
     assert json.loads(line("json", "script says", level=3, text="hello"))["text"] == "hello"
 
 

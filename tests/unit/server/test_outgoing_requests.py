@@ -58,7 +58,7 @@ def test_mail_password_goes_only_to_a_verified_server(tmp_path, monkeypatch, tru
     received = []
 
     class MailServer(StreamRequestHandler):
-        """Offers STARTTLS, then rejects the login."""
+        """A mail server that offers STARTTLS and then rejects the login."""
 
         def handle(self):
             for reply in (b"220 ready", b"250-hello\r\n250 STARTTLS"):

@@ -1,4 +1,4 @@
-"""The reference pages name every setting, option and metric there is."""
+"""The reference pages list every setting, option and metric."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_every_setting_is_described_with_its_default(struct: type[msgspec.Struct
         assert f"| `{prefix}{name}` | {value} |" in page
 
 
-def test_every_setting_that_may_change_is_described_with_its_default() -> None:
+def test_every_runtime_setting_is_described_with_its_default() -> None:
     page = (PAGES / "configuration.md").read_text()
     for name, setting in SETTINGS.items():
         if name.encode() not in encodings.LIMITS | encodings.IGNORED:
@@ -51,14 +51,14 @@ def test_every_setting_that_may_change_is_described_with_its_default() -> None:
 
 
 @pytest.mark.parametrize("what", ["cli_reference", "monitoring"])
-def test_what_is_made_from_the_source_is_as_that_is(what: str) -> None:
+def test_generated_page_is_up_to_date(what: str) -> None:
     build = PAGES.parents[1] / "tools" / "docs" / f"{what}.py"
     done = subprocess.run([sys.executable, build, "--check"], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "up to date\n")
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool is installed (Debian: prometheus)")
-def test_prometheus_finds_by_our_rules_what_nodes_find() -> None:
+def test_prometheus_alert_rules_pass_their_tests() -> None:
     tests = PAGES.parent / "monitoring" / "prometheus-tests.yml"
     done = subprocess.run(["promtool", "test", "rules", tests], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

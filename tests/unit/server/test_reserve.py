@@ -1,4 +1,4 @@
-"""The reserve: given up bit by bit, and made whole only where there is room for more than that."""
+"""The ballast file is released in steps, and refilled only when the disk has ample free space."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.server.ballast import SMALL_BYTES, BallastFile
 WHOLE = 1 << 20
 
 
-def test_it_is_given_up_by_halves_and_the_last_of_it_for_small_writes_only(tmp_path: Path) -> None:
+def test_ballast_shrinks_by_halves_and_keeps_last_part_for_small_writes(tmp_path: Path) -> None:
     path = tmp_path / "reserve"
     reserve = BallastFile(str(path), WHOLE)
     assert not reserve.shrink(), "there is none yet"
@@ -30,7 +30,7 @@ def test_it_is_given_up_by_halves_and_the_last_of_it_for_small_writes_only(tmp_p
     assert path.stat().st_size == WHOLE
 
 
-def test_it_is_made_whole_only_where_as_much_is_free_beside_it(
+def test_ballast_refills_only_when_twice_its_size_is_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reserve = BallastFile(str(tmp_path / "reserve"), WHOLE)
@@ -42,7 +42,7 @@ def test_it_is_made_whole_only_where_as_much_is_free_beside_it(
     assert reserve.fill()
 
 
-def test_a_small_disk_has_a_small_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_disk_gets_small_ballast(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_blocks=256, f_frsize=4096))
     assert BallastFile(str(tmp_path / "reserve")).fill()
     assert (tmp_path / "reserve").stat().st_size == 65536

@@ -1,4 +1,4 @@
-"""The file with the cluster's key."""
+"""The cluster key file."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comity.server.errors import SettingsError
 KEY = "0123456789abcdef" * 4
 
 
-def test_a_key_that_was_kept_is_there_after_a_restart_for_this_user_only(tmp_path: Path) -> None:
+def test_stored_key_survives_restart_and_is_owner_only(tmp_path: Path) -> None:
     secret = ClusterKeyFile()
     secret.use_directory(str(tmp_path))
     assert secret.text == ""
@@ -24,14 +24,14 @@ def test_a_key_that_was_kept_is_there_after_a_restart_for_this_user_only(tmp_pat
 
 
 @pytest.mark.parametrize("content", [b"", b"short\n", b"\xff" * 64])
-def test_a_damaged_file_keeps_no_node_from_starting(tmp_path: Path, content: bytes) -> None:
+def test_corrupt_key_file_in_data_directory_is_ignored(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "cluster.key").write_bytes(content)
     secret = ClusterKeyFile()
     secret.use_directory(str(tmp_path))
     assert secret.text == ""
 
 
-def test_a_given_key_wins_over_that_of_the_directory_and_is_not_written_there(tmp_path: Path) -> None:
+def test_configured_key_takes_precedence_and_is_not_stored(tmp_path: Path) -> None:
     given = tmp_path / "given"
     given.write_text(KEY + "\n")
     secret = ClusterKeyFile(str(given))
@@ -43,7 +43,7 @@ def test_a_given_key_wins_over_that_of_the_directory_and_is_not_written_there(tm
     ("content", "reason"),
     [(None, "No such file"), (b"hunter2", "7 characters; the minimum is 32.*openssl"), (b"\xff", "ASCII")],
 )
-def test_a_given_file_that_will_not_do_is_an_error_that_says_why(
+def test_invalid_configured_key_file_is_rejected_with_reason(
     tmp_path: Path, content: bytes | None, reason: str
 ) -> None:
     if content is not None:

@@ -1,4 +1,4 @@
-"""Segment files: what does not fit is taken back; what failed otherwise is never trusted again."""
+"""WAL segment files: a write to a full disk is rolled back and retryable, and other I/O errors are fatal."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def order(data: bytes, segment: str = "1.wal") -> JournalWrite:
 
 
 class SmallDisk:
-    """Stands in for os.pwrite: a disk with room for some bytes more."""
+    """A fake `os.pwrite` that raises ENOSPC after `room` bytes."""
 
     def __init__(self, room: int) -> None:
         self.room = room
@@ -39,7 +39,7 @@ class SmallDisk:
         return written
 
 
-def test_appends_follow_one_another_across_segments_and_restarts(tmp_path: Path) -> None:
+def test_appends_continue_across_segments_and_restarts(tmp_path: Path) -> None:
     files = WalFiles(str(tmp_path))
     files.append(order(b"one"))
     files.append(order(b"two"))
@@ -52,7 +52,7 @@ def test_appends_follow_one_another_across_segments_and_restarts(tmp_path: Path)
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"2.wal": b"threefour"}
 
 
-def test_a_write_that_does_not_fit_leaves_nothing_and_may_be_tried_again(
+def test_write_to_full_disk_is_rolled_back_and_retryable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = WalFiles(str(tmp_path))
@@ -70,14 +70,14 @@ def test_a_write_that_does_not_fit_leaves_nothing_and_may_be_tried_again(
     files.close()
 
 
-def test_what_does_not_fit_takes_room_from_the_reserve_until_that_is_used_up(
+def test_write_to_full_disk_uses_ballast_until_exhausted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = SmallDisk(0)
     given: list[int] = []
 
     class Some:
-        """A reserve of two helpings."""
+        """A fake ballast file that can free space twice."""
 
         def shrink(self, wanted: int) -> bool:
             given.append(wanted)
@@ -102,7 +102,7 @@ def test_what_does_not_fit_takes_room_from_the_reserve_until_that_is_used_up(
     files.close()
 
 
-def test_a_disk_found_full_by_fdatasync_gets_the_whole_write_again(
+def test_enospc_from_fdatasync_rolls_back_whole_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = WalFiles(str(tmp_path))
@@ -121,9 +121,7 @@ def test_a_disk_found_full_by_fdatasync_gets_the_whole_write_again(
     files.close()
 
 
-def test_a_segment_that_cannot_be_opened_for_want_of_descriptors_is_opened_later(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_emfile_on_opening_segment_is_retryable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = WalFiles(str(tmp_path))
     files.append(order(b"one"))
     with monkeypatch.context() as failing:
@@ -140,7 +138,7 @@ def test_a_segment_that_cannot_be_opened_for_want_of_descriptors_is_opened_later
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
-def test_any_other_failure_is_final(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+def test_io_error_is_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
     def broken(*_: object) -> int:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -151,7 +149,7 @@ def test_any_other_failure_is_final(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     files.close()
 
 
-def test_a_take_back_that_fails_is_final(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_rollback_is_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> int:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -165,7 +163,7 @@ def test_a_take_back_that_fails_is_final(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 class FailedWriteBack:
-    """Stands in for os.fdatasync: as Linux does, it reports a failure once to each opening of the file."""
+    """A fake `os.fdatasync` that, like Linux, reports a writeback error once per open file."""
 
     def __init__(self) -> None:
         self.failures = 0
@@ -179,7 +177,7 @@ class FailedWriteBack:
         self.real(fd)
 
 
-def test_a_failure_reported_while_room_is_made_is_not_lost_on_the_log(
+def test_writeback_error_during_preallocation_fails_next_append(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = FailedWriteBack()
@@ -193,7 +191,7 @@ def test_a_failure_reported_while_room_is_made_is_not_lost_on_the_log(
         files.append(order(b"not durable"))
 
 
-def test_room_that_could_not_be_made_durable_does_not_stay_behind_the_log(
+def test_preallocation_is_truncated_when_its_sync_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = WalFiles(str(tmp_path))
@@ -210,7 +208,7 @@ def test_room_that_could_not_be_made_durable_does_not_stay_behind_the_log(
     assert room.stat().st_size == PREALLOCATE_BYTES, "only the last segment may end in zeros"
 
 
-def test_room_is_made_once_however_often_it_was_asked_for(tmp_path: Path) -> None:
+def test_repeated_extend_preallocates_once(tmp_path: Path) -> None:
     files = WalFiles(str(tmp_path))
     files.append(order(bytes(PREALLOCATE_BYTES)))
     for _ in range(5):
@@ -218,7 +216,7 @@ def test_room_is_made_once_however_often_it_was_asked_for(tmp_path: Path) -> Non
     assert (tmp_path / "1.wal").stat().st_size == 2 * PREALLOCATE_BYTES
 
 
-def test_behind_large_frames_room_is_reserved_and_behind_small_ones_written(
+def test_preallocation_uses_fallocate_only_after_large_frames(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = WalFiles(str(tmp_path))
@@ -242,9 +240,7 @@ def test_behind_large_frames_room_is_reserved_and_behind_small_ones_written(
     assert (tmp_path / "1.wal").stat().st_size == 2 * PREALLOCATE_BYTES
 
 
-def test_a_reservation_that_fails_half_way_does_not_stay_behind_the_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_partial_fallocate_is_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = WalFiles(str(tmp_path))
     files.append(order(bytes(PREALLOCATE_BYTES)))
     reserve = os.posix_fallocate

@@ -1,4 +1,4 @@
-"""Settings: which source wins, units, and names nobody knows."""
+"""Server settings: precedence, units and validation."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.server.errors import SettingsError
 from comity.store.engines.memory import MemoryEngine
 
 
-def test_a_flag_wins_over_the_environment_and_that_over_the_file(tmp_path: Path) -> None:
+def test_flag_overrides_environment_which_overrides_file(tmp_path: Path) -> None:
     file = tmp_path / "settings.toml"
     file.write_text(
         'redis = "a:1"\npeer = "a:2"\nadmin = "a:3"\n[bounds]\nconnections = 1\nbatch_commands = 7\n'
@@ -28,7 +28,7 @@ def test_a_flag_wins_over_the_environment_and_that_over_the_file(tmp_path: Path)
     assert (bounds.connections, bounds.batch_commands) == (2, 7)
 
 
-def test_where_the_command_line_finds_a_cluster_is_no_setting() -> None:
+def test_comity_url_variable_is_not_a_server_setting() -> None:
     assert load(None, {}, {"COMITY_URL": "redis://a:1", "COMITY_NODE": "2"}).node == 2
 
 
@@ -68,7 +68,7 @@ def test_sizes_take_units(text: str, value: int) -> None:
         ({"members": "x=a:1"}, ("'x=a:1' is not NODE=",)),
     ],
 )
-def test_what_cannot_be_is_refused_by_name(flags: dict[str, object], texts: tuple[str, ...]) -> None:
+def test_invalid_setting_is_rejected_by_name(flags: dict[str, object], texts: tuple[str, ...]) -> None:
     with pytest.raises(SettingsError) as raised:
         load(None, flags, {}).host_config("1")
     assert raised.value.code == 2
@@ -82,20 +82,20 @@ def test_options_of_raft_take_units_and_booleans() -> None:
     assert raft["lease_reads"] is True
 
 
-def test_a_node_alone_is_its_own_member_and_a_joining_one_is_none() -> None:
+def test_default_membership_is_self_unless_joining() -> None:
     alone = load(None, {"peer": "a:1", "redis": "b:2", "insecure": True}, {}).membership()
     assert [(member.node, member.peer, member.redis) for member in alone] == [(1, "a:1", "b:2")]
     assert load(None, {"joining": True}, {}).membership() == ()
 
 
-def test_admin_may_be_empty_for_none() -> None:
+def test_empty_admin_address_is_accepted() -> None:
     assert load(None, {"admin": ""}, {}).admin == ""
 
 
 THREE = "1=a:1/a:2,2=b:1/b:2,3=c:1/c:2"
 
 
-def test_a_later_start_with_other_members_changes_nobody_but_finds_them_where_they_are_now() -> None:
+def test_restart_with_other_members_updates_addresses_but_not_membership() -> None:
     began = load(None, {"node": 1, "members": THREE}, {}).bootstrap()
     alone = load(None, {"node": 1, "peer": "new:1", "redis": "new:2", "insecure": True}, {}).with_bootstrap(
         began
@@ -108,7 +108,7 @@ def test_a_later_start_with_other_members_changes_nobody_but_finds_them_where_th
     assert [member.node for member in more.host_config("1").members] == [1, 2, 3]
 
 
-def test_a_node_that_was_added_needs_to_be_told_so_only_once() -> None:
+def test_joining_flag_is_needed_only_on_first_start() -> None:
     contacts = "1=a:1/a:2,2=b:1/b:2"
     began = load(None, {"node": 4, "joining": True, "members": contacts}, {}).bootstrap()
     again = load(None, {"node": 4, "members": contacts}, {})
@@ -118,7 +118,7 @@ def test_a_node_that_was_added_needs_to_be_told_so_only_once() -> None:
     assert load(None, {"node": 4}, {}).with_bootstrap(began).host_config("1").joining
 
 
-def test_a_node_that_waits_to_be_added_says_with_which_command() -> None:
+def test_joining_node_health_shows_member_add_command() -> None:
     flags = {"node": 4, "joining": True, "members": "1=a:1", "peer": "here:7104", "redis": "here:7004"}
     flags["insecure"] = True
     config = load(None, flags, {}).host_config("1")

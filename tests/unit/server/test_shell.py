@@ -1,4 +1,4 @@
-"""The shell around a host that writes down what it is told: effects, the disk's answers, time."""
+"""The asyncio I/O driver around a fake node: turns, disk errors and timers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FAR_NS = 1 << 62
 
 
 class StandIn:
-    """A host: hands out the turns it was given, and writes down what it was told."""
+    """A fake `Host` that returns queued turns and records the calls it receives."""
 
     def __init__(self) -> None:
         self.config = SimpleNamespace(
@@ -90,7 +90,7 @@ class StandIn:
 
 
 class Disk:
-    """Segment files that answer as they are told; `sync_ns` says how slow the disk was."""
+    """Fake WAL files that raise scripted errors. `sync_ns` is the reported fsync latency."""
 
     needs_preallocation = False
 
@@ -121,7 +121,7 @@ class Disk:
 
 
 async def until(probe: Callable[[], object]) -> None:
-    """Let the loop run until something holds."""
+    """Run the event loop until `probe` returns a true value, for at most 10 s."""
     end = time.monotonic() + 10
     while not probe():
         assert time.monotonic() < end
@@ -148,7 +148,7 @@ def write(sequence: int, *, creates: bool = False, removes: tuple[str, ...] = ()
     return Turn(journal=JournalWrite(sequence, "1.wal", b"x", creates, removes))
 
 
-def test_everything_that_arrives_in_one_round_of_the_loop_is_one_turn() -> None:
+def test_inputs_in_one_loop_iteration_share_one_turn() -> None:
     async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         answers: list[bytes] = []
         client = shell.clients.loopback(answers.append)
@@ -162,7 +162,7 @@ def test_everything_that_arrives_in_one_round_of_the_loop_is_one_turn() -> None:
     assert [each for each in host.told if each[0] == "data"] == [("data", 1, b"a"), ("data", 1, b"b")]
 
 
-def test_what_leads_to_nothing_costs_no_turn_and_the_deadline_it_left_is_kept() -> None:
+def test_input_without_work_skips_turn_but_arms_timer() -> None:
     async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         answers: list[bytes] = []
         client = shell.clients.loopback(answers.append)
@@ -176,7 +176,7 @@ def test_what_leads_to_nothing_costs_no_turn_and_the_deadline_it_left_is_kept() 
     run(body)
 
 
-def test_a_paused_client_is_not_heard_until_it_is_resumed() -> None:
+def test_paused_client_input_is_held_until_resume() -> None:
     async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         client = shell.clients.loopback(lambda data: None)
         client.pause_reading()
@@ -188,7 +188,7 @@ def test_a_paused_client_is_not_heard_until_it_is_resumed() -> None:
     run(body)
 
 
-def test_a_full_disk_is_told_and_the_write_tried_again_until_it_fits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_reported_and_write_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shells, "RETRY_FULL_DISK_S", 0.001)
 
     async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
@@ -202,7 +202,7 @@ def test_a_full_disk_is_told_and_the_write_tried_again_until_it_fits(monkeypatch
     assert [did for did in disk.did if did[0] == "append"] == [("append", 7)] * 3
 
 
-def test_the_host_is_told_that_the_reserve_is_in_use_and_that_it_is_whole_again(
+def test_host_is_notified_of_low_space_and_of_recovery(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(shells, "RETRY_FULL_DISK_S", 0.001)
@@ -222,7 +222,7 @@ def test_the_host_is_told_that_the_reserve_is_in_use_and_that_it_is_whole_again(
     assert host.told.count(("room",)) == 1
 
 
-def test_a_state_engine_without_room_gets_some_of_the_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_storage_engine_out_of_space_releases_ballast(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         host.turns = [Turn(jobs=[Job(1, "flush", lambda: None)])]
         host.jobs.lacks_room = True
@@ -233,7 +233,7 @@ def test_a_state_engine_without_room_gets_some_of_the_reserve(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("broken", [DiskFailedError("fdatasync failed"), RuntimeError("a defect")])
-def test_a_failed_disk_is_never_asked_again_and_nothing_more_leaves_the_node(broken: Exception) -> None:
+def test_disk_failure_stops_all_further_writes_and_replies(broken: Exception) -> None:
     async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         answers: list[bytes] = []
         client = shell.clients.loopback(answers.append)
@@ -252,7 +252,7 @@ def test_a_failed_disk_is_never_asked_again_and_nothing_more_leaves_the_node(bro
     assert not [each for each in host.told if each[0] == "written"]
 
 
-def test_segments_go_only_after_the_write_that_lets_them_go_is_durable() -> None:
+def test_segments_are_removed_only_after_write_is_durable() -> None:
     async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         host.turns = [write(3, creates=True, removes=("0.wal",))]
         shell.start()
@@ -262,7 +262,7 @@ def test_segments_go_only_after_the_write_that_lets_them_go_is_durable() -> None
     assert [did for did in disk.did if did[0] != "restore"][:2] == [("append", 3), ("remove", ("0.wal",))]
 
 
-def test_a_slow_disk_is_waited_for_off_the_loop_and_a_quick_one_on_it() -> None:
+def test_fast_disk_syncs_inline_and_slow_disk_in_thread() -> None:
     async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         host.turns = [write(1)]
         shell.flush()
@@ -278,7 +278,7 @@ def test_a_slow_disk_is_waited_for_off_the_loop_and_a_quick_one_on_it() -> None:
     run(body)
 
 
-def test_jobs_run_in_order_and_their_errors_are_told() -> None:
+def test_jobs_run_in_order_and_errors_are_reported() -> None:
     def fails() -> None:
         raise ValueError("no such thing")
 
@@ -292,7 +292,7 @@ def test_jobs_run_in_order_and_their_errors_are_told() -> None:
     assert host.told[1:] == [("job", 1, None), ("job", 2, "ValueError: no such thing")]
 
 
-def test_the_host_is_woken_at_its_deadline_and_not_before() -> None:
+def test_timer_fires_at_deadline_and_not_before() -> None:
     async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         began_ns = elapsed_ns()
         host.deadline_ns = began_ns + 30_000_000
@@ -315,7 +315,7 @@ def test_an_earlier_deadline_replaces_a_later_one() -> None:
     run(body)
 
 
-def test_a_broken_invariant_stops_the_node_in_the_middle_of_whatever_it_did() -> None:
+def test_assertion_error_in_turn_stops_node() -> None:
     class Broken(StandIn):
         def turn(self) -> Turn:
             raise AssertionError("two leaders of one term")
@@ -331,7 +331,7 @@ def test_a_broken_invariant_stops_the_node_in_the_middle_of_whatever_it_did() ->
 
 
 @pytest.mark.parametrize("stimulus", ["connected", "data", "disconnected", "writable", "job_done"])
-def test_a_broken_invariant_stops_the_node_whatever_brought_it_about(stimulus: str) -> None:
+def test_assertion_error_in_any_input_handler_stops_node(stimulus: str) -> None:
     def breaks(*given: object) -> None:
         raise AssertionError("counted twice")
 
@@ -360,11 +360,11 @@ def test_a_broken_invariant_stops_the_node_whatever_brought_it_about(stimulus: s
     assert asyncio.run(main()) == "AssertionError: counted twice"
 
 
-def test_what_is_due_does_not_wait_until_the_disk_is_idle() -> None:
+def test_back_to_back_writes_do_not_starve_timer() -> None:
     writes = 200
 
     async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
-        # Each write is followed at once by a turn with another, and something for a client.
+        # Each write is followed immediately by a turn with another write and a client reply.
         host.turns = [Turn(replies=[(9, b"+OK\r\n")], journal=write(each).journal) for each in range(writes)]
         host.deadline_ns = 0
         shell.flush()
@@ -374,7 +374,7 @@ def test_what_is_due_does_not_wait_until_the_disk_is_idle() -> None:
     run(body)
 
 
-def test_a_write_still_to_be_made_is_not_made_once_the_node_is_closed(
+def test_pending_write_is_dropped_after_close(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(shells, "RETRY_FULL_DISK_S", 0.001)
@@ -388,7 +388,7 @@ def test_a_write_still_to_be_made_is_not_made_once_the_node_is_closed(
         shell.flush()
         await shell.close()
         await asyncio.sleep(0.01)
-        # Somebody else may have opened the directory by now.
+        # Another process may have opened the directory by now.
         assert disk.did[-1] == ("close", None)
 
     asyncio.run(main())

@@ -1,4 +1,4 @@
-"""Somebody is told of an alert: by JSON, by mail, and by whichever address works."""
+"""Alert delivery by webhook and by mail."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.webhook_server import posts
 from comity.server import notifier
 
 
-def test_a_web_address_gets_json_also_where_another_one_is_dead(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_webhook_receives_json_when_another_address_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(notifier, "ATTEMPTS", 1)
     with posts() as (address, heard):
         anybody, notes = told(f"http://127.0.0.1:1/dead {address}/hook")
@@ -21,7 +21,7 @@ def test_a_web_address_gets_json_also_where_another_one_is_dead(monkeypatch: pyt
     assert told("http://127.0.0.1:1/dead")[0] is False
 
 
-def test_a_mail_says_what_it_is_about() -> None:
+def test_mail_has_alert_subject_and_text() -> None:
     lines: list[str] = []
 
     class Mail(socketserver.StreamRequestHandler):
