@@ -1,4 +1,4 @@
-"""What is damaged is refused by name; what the target does not take waits."""
+"""Archives detect corrupt segments, and the spool buffers segments while the target is unavailable."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def three_moments(key: bytes) -> tuple[BackedUp, list[PackName]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", [b"", KEY], ids=["plain", "encrypted"])
-def test_any_flipped_byte_is_refused_by_name(key: bytes) -> None:
+def test_any_flipped_byte_raises_an_error_that_names_the_segment(key: bytes) -> None:
     backup, names = three_moments(key)
     objects, draw = backup.shelf.objects, random.Random(1)
     wanted = held(backup.image(names[-1]))
@@ -42,13 +42,14 @@ def test_any_flipped_byte_is_refused_by_name(key: bytes) -> None:
         objects[name] = whole[:at] + bytes([whole[at] ^ draw.randint(1, 255)]) + whole[at + 1 :]
         with pytest.raises(DamageError, match=re.escape(f"{name} is corrupt")):
             backup.archive.check(list(backup.archive.listing()), lambda *_: None)
-        with suppress(DamageError):  # Unless this moment does not need that pack.
+        # The restore succeeds if this recovery point does not need the corrupt segment.
+        with suppress(DamageError):
             assert held(backup.image(names[-1])) == wanted
         objects[name] = whole
     assert len(wanted) == 4
 
 
-def test_a_pack_that_is_missing_or_in_the_place_of_another_is_refused() -> None:
+def test_missing_or_swapped_segment_fails_the_restore() -> None:
     backup, (first, second, third) = three_moments(b"")
     backup.shelf.objects[str(second)] = backup.shelf.objects[str(first)]
     with pytest.raises(DamageError, match=str(second)):
@@ -59,7 +60,7 @@ def test_a_pack_that_is_missing_or_in_the_place_of_another_is_refused() -> None:
     assert len(held(backup.image(first))) == 2
 
 
-def test_it_takes_the_key_to_read_and_no_other_cluster_writes_there() -> None:
+def test_archive_rejects_a_wrong_key_and_another_cluster() -> None:
     backup, _ = three_moments(KEY)
     assert not any(b"secret" in data for data in backup.shelf.objects.values())
     for key, words in ((b"", "is encrypted"), (bytes(32), "another key")):
@@ -69,12 +70,12 @@ def test_it_takes_the_key_to_read_and_no_other_cluster_writes_there() -> None:
         backup.archive.claim("other")
 
 
-def test_the_last_whole_moment_stays_however_old_it_is() -> None:
+def test_retention_keeps_the_last_complete_recovery_point() -> None:
     names = [PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 1, 20, WHOLE), PackName("c", 1, 1, 30, PARTIAL)]
     assert expired(names, 1000, "c") == names[:1]
 
 
-def test_packs_wait_for_the_target_also_over_a_restart(tmp_path: Path) -> None:
+def test_spool_keeps_undelivered_segments_across_a_restart(tmp_path: Path) -> None:
     shelf = Shelf()
     shelf.trouble = "no space left"
     spool = Spool(Archive(shelf), tmp_path, 100)
@@ -92,5 +93,5 @@ def test_packs_wait_for_the_target_also_over_a_restart(tmp_path: Path) -> None:
     spool.close()
 
 
-def test_a_process_that_was_replaced_leaves_the_first_snapshots_of_the_next() -> None:
+def test_retention_by_a_replaced_process_keeps_the_first_snapshots_of_its_successor() -> None:
     assert not expired([PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 0, 0, DATA)], 5, "a")

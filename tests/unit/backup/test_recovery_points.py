@@ -1,4 +1,4 @@
-"""A moment is what the cluster held at one instant, whatever happens while it is taken."""
+"""A recovery point is the cluster's state at one instant, whatever faults occur while it is captured."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ KINDS = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_moment_has_what_was_acknowledged_before_it_though_a_node_dies(kind: str) -> None:
+def test_recovery_point_has_earlier_acknowledged_writes_after_a_node_crash(kind: str) -> None:
     backup = started()
     backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", kind)
     backup.do("SET", "k:a", 1)
@@ -43,7 +43,7 @@ def test_each_moment_has_what_was_acknowledged_before_it_though_a_node_dies(kind
     assert held(backup.image(second)) == {b"k:b": b"2"}
 
 
-def test_keyspaces_of_charters_and_of_settings_are_in_it() -> None:
+def test_recovery_point_includes_byzantine_and_static_keyspaces() -> None:
     cluster = Chartered(open_=True, keyspaces=("default", "fixed"))
     cluster.run(3000)
     cluster.call(1, ("SET", "vault:before", 1), within_ms=3000)
@@ -58,7 +58,7 @@ def test_keyspaces_of_charters_and_of_settings_are_in_it() -> None:
     }
 
 
-def test_followers_are_asked_and_the_death_of_one_takes_no_new_snapshot() -> None:
+def test_backup_reads_from_a_follower_and_needs_no_snapshot_when_it_crashes() -> None:
     backup = started()
     leader = backup.cluster.elect()
     backup.moment()
@@ -73,7 +73,7 @@ def test_followers_are_asked_and_the_death_of_one_takes_no_new_snapshot() -> Non
     assert not any(isinstance(request, ReadSnapshot) for _, request in backup.asked)
 
 
-def test_nodes_keep_a_bounded_tail_and_who_comes_too_late_gets_a_snapshot() -> None:
+def test_backup_falls_back_to_a_snapshot_when_the_log_buffer_overflows() -> None:
     backup = started(bounds=NodeLimits(backup_bytes=4000, snapshot_chunk_bytes=300))
     backup.moment()
     for number in range(30):
@@ -82,7 +82,7 @@ def test_nodes_keep_a_bounded_tail_and_who_comes_too_late_gets_a_snapshot() -> N
     assert len(held(backup.image(backup.moment()))) == 30
 
 
-def test_a_keyspace_that_cannot_log_holds_up_nobody_and_is_named() -> None:
+def test_unavailable_keyspace_yields_a_partial_recovery_point_and_is_reported() -> None:
     backup = started()
     backup.do("KEYSPACE", "CREATE", "lone", "REPLICAS", 1, "NODES", 3)
     backup.do("SET", "lone:a", 1)
@@ -97,7 +97,7 @@ def test_a_keyspace_that_cannot_log_holds_up_nobody_and_is_named() -> None:
     assert held(backup.image(name)) == {b"lone:a": b"1", b"b": b"2"}
 
 
-def test_a_barrier_that_nobody_ends_is_given_up_after_50_ms_and_cannot_be_prolonged() -> None:
+def test_write_barrier_expires_after_50_ms_and_cannot_be_extended() -> None:
     backup = started()
     backup.taker.poll_nodes()
     cluster, leader = backup.cluster, backup.cluster.elect()
@@ -114,7 +114,7 @@ def test_a_barrier_that_nobody_ends_is_given_up_after_50_ms_and_cannot_be_prolon
     )
 
 
-def test_who_may_do_nothing_dangerous_cannot_fetch_the_keys_of_the_cluster() -> None:
+def test_backup_command_is_denied_without_the_dangerous_acl_category() -> None:
     backup = started(count=1)
     backup.do("ACL", "SETUSER", "app", "on", "nopass", "~*", "+@all", "-@dangerous")
     assert b"-NOPERM" in backup.cluster.call(
@@ -122,9 +122,7 @@ def test_who_may_do_nothing_dangerous_cannot_fetch_the_keys_of_the_cluster() -> 
     )
 
 
-def test_a_client_that_goes_from_leader_to_leader_as_they_are_released_gets_no_write_into_the_moment() -> (
-    None
-):
+def test_writes_after_the_barrier_is_partly_released_stay_out_of_the_recovery_point() -> None:
     backup = started()
     cluster = backup.cluster
     for node in cluster.hosts:
@@ -142,7 +140,7 @@ def test_a_client_that_goes_from_leader_to_leader_as_they_are_released_gets_no_w
     assert len(held(backup.image(backup.moment()))) == 3
 
 
-def test_retention_leaves_every_moment_since_the_horizon() -> None:
+def test_retention_keeps_every_recovery_point_since_the_horizon() -> None:
     backup = started()
     backup.do("KEYSPACE", "CREATE", "p", "REPLICATION", "paxos")
     backup.do("SET", "p:old", 1)
@@ -163,7 +161,7 @@ def test_retention_leaves_every_moment_since_the_horizon() -> None:
         backup.image(names[2])
 
 
-def test_a_replay_that_differs_from_a_live_replica_is_refused() -> None:
+def test_restore_fails_if_the_replay_differs_from_a_live_replica() -> None:
     backup = started()
     backup.do("SET", "a", 1)
     backup.moment()
@@ -175,12 +173,15 @@ def test_a_replay_that_differs_from_a_live_replica_is_refused() -> None:
         backup.image(backup.moment())
 
 
-# -- all at once
+# -- Randomized test with concurrent clients, migrations and crashes
 
 
 class Busy(Cluster):
-    """Frames take time, and two clients never rest: one counts through keys of several logs, one key after
-    the other; one moves amounts between logs in transactions."""
+    """A cluster with delayed frames and two busy clients.
+
+    One client writes an increasing counter to keys of several groups in turn. The other transfers amounts
+    between groups in transactions.
+    """
 
     KEYS = (b"a:1", b"b:1", b"plain", b"a:2", b"a:3")
 
@@ -197,7 +198,7 @@ class Busy(Cluster):
             turn.frames = []
 
     def begin(self) -> None:
-        """With leaders all over: one node alone would always tell of one instant."""
+        """Start the clients after spreading the leaders, since a single leader is trivially consistent."""
         for host in self.hosts.values():
             for log in [
                 log for log in host.directory.replicas.values() if log.is_leader and not log.uses_views
@@ -212,7 +213,7 @@ class Busy(Cluster):
         self.send(1, self.counter, ("SET", self.KEYS[number % len(self.KEYS)], number))
 
     def run(self, milliseconds: int) -> None:
-        """Things happen in bursts: time that nobody looks at costs little."""
+        """Advance time, and run the clients only in bursts so that long waits stay cheap."""
         for left in range(milliseconds, 0, -1):
             super().run(1)
             if self.counter and (left < 20 or left % 10 == 0):
@@ -236,7 +237,10 @@ class Busy(Cluster):
 
 
 def trial(seed: int) -> Counter[str]:
-    """Raises `AssertionError` for a moment that never was; else says during what moments were taken."""
+    """Run one seed, and assert that every complete recovery point is a state that the cluster had.
+
+    Return the number of recovery points checked, and how many had a migration or an undecided transaction.
+    """
     cluster = Busy(seed)
     cluster.elect()
     backup, draw = BackedUp(cluster), cluster.draw
@@ -278,7 +282,7 @@ def trial(seed: int) -> Counter[str]:
 
 
 @pytest.mark.parametrize("seeds", [2, pytest.param(100, marks=pytest.mark.soak)])
-def test_moments_are_instants_during_moves_transactions_and_crashes(seeds: int) -> None:
+def test_recovery_points_are_consistent_during_migrations_transactions_and_crashes(seeds: int) -> None:
     seen = sum(map(trial, range(seeds)), Counter[str]())
     print(dict(seen))
     assert seen["moves"]
@@ -299,7 +303,7 @@ def _forgets_votes(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("mutate", [_believes_anybody, _forgets_votes])
-def test_that_trial_catches_deliberate_bugs(
+def test_consistency_check_catches_injected_bugs(
     mutate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mutate(monkeypatch)
@@ -307,7 +311,7 @@ def test_that_trial_catches_deliberate_bugs(
         list(map(trial, range(20)))
 
 
-def test_a_back_up_that_was_stopped_does_not_wait_for_a_cluster_that_goes_down_then() -> None:
+def test_stopped_backup_exits_although_the_cluster_is_unreachable() -> None:
     backup = started()
     backup.do("CONFIG", "SET", "comity-backup-run", "")
     backup.once()

@@ -1,4 +1,4 @@
-"""What `restore`, `verify` and `recover` make of the back-ups and the disks of hosts in virtual time."""
+"""`restore`, `verify` and `recover` on the backups and disks of an in-memory cluster."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def directory_of(cluster: Cluster, node: int, within: Path) -> Path:
     return path
 
 
-def test_keys_that_a_dropped_keyspace_has_left_to_default_come_back_with_default() -> None:
+def test_restore_of_default_includes_keys_kept_from_a_dropped_keyspace() -> None:
     backup = started()
     backup.do("KEYSPACE", "CREATE", "k")
     backup.do("SET", "k:a", 1)
@@ -47,27 +47,27 @@ def test_keys_that_a_dropped_keyspace_has_left_to_default_come_back_with_default
     ]
 
 
-def test_a_set_comes_back_in_few_commands_for_each_takes_a_lattice_as_long_as_all_of_it() -> None:
+def test_restore_writes_a_set_with_one_sadd() -> None:
     backup = started(count=1)
     backup.do("SADD", "a", *range(1000))
     (commands,) = restore_commands(backup.image(backup.moment()), "default", "old")
     assert [(args[0], len(args) - 2) for args in commands] == [(b"DEL", 0), (b"SADD", 1000)]
 
 
-def test_a_directory_that_is_only_locked_is_not_lost(
+def test_recover_aborts_if_a_data_directory_is_locked(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster = started().cluster
     paths = [directory_of(cluster, node, tmp_path) for node in (1, 2)]
     with closing(DataDirectory(str(paths[1]), "comity", 2, BEGAN)):
-        (paths[1] / _LOCK).write_text("1")  # As a node in a container does.
+        (paths[1] / _LOCK).write_text("1")  # A node in a container has PID 1.
         with pytest.raises(typer.Exit):
             recover.recover(paths, yes=True)
     assert "is in use" in capsys.readouterr().err
     assert not list(tmp_path.rglob("*before-recovery*"))
 
 
-def test_recover_says_so_where_keys_have_moved_and_the_survivor_does_not_know_where(
+def test_recover_reports_lost_keys_when_the_survivor_missed_a_migration(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     backup = started()
@@ -86,7 +86,7 @@ def test_recover_says_so_where_keys_have_moved_and_the_survivor_does_not_know_wh
     assert any("keys of any age" in group["lost"] for group in report["groups"])
 
 
-def test_what_is_encrypted_is_not_written_in_the_clear_to_verify_it(
+def test_verify_writes_no_plaintext_of_an_encrypted_backup_to_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = Cluster(1)

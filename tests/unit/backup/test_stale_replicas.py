@@ -1,4 +1,4 @@
-"""Replicas that are cut off, deposed or left behind neither stop a back-up nor get into it."""
+"""Partitioned, deposed or lagging replicas neither block a backup nor contribute stale data to it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comity.node import HostConfig, NodeLimits
 
 
 def cut_off(backup: BackedUp, node: int) -> None:
-    """From its peers; the back-up still reaches it."""
+    """Partition a node from its peers. The backup process can still reach the node."""
     backup.cluster.cut = {pair for other in (1, 2, 3) for pair in ((node, other), (other, node))}
 
 
@@ -25,7 +25,7 @@ def with_asynchronous_primary() -> tuple[BackedUp, int]:
     return backup, backup.cluster.hosts[1].control.catalogue.keyspaces["k"].view.nodes[0]
 
 
-def test_a_node_that_has_not_heard_of_a_drop_stops_nothing() -> None:
+def test_node_that_missed_a_keyspace_drop_does_not_block_the_backup() -> None:
     backup = started()
     backup.do("KEYSPACE", "CREATE", "k")
     backup.moment()
@@ -38,7 +38,7 @@ def test_a_node_that_has_not_heard_of_a_drop_stops_nothing() -> None:
     assert held(backup.image(backup.moment())) == {b"a": b"1"}
 
 
-def test_a_charter_that_nodes_are_given_later_is_backed_up() -> None:
+def test_byzantine_keyspace_configured_later_is_backed_up() -> None:
     class Late(Chartered):
         given: tuple[int, ...] = ()
 
@@ -60,7 +60,7 @@ def test_a_charter_that_nodes_are_given_later_is_backed_up() -> None:
 
 
 @pytest.mark.parametrize("way", [(2,), (2, 3)], ids=["no entries", "no snapshot"])
-def test_former_replicas_are_not_waited_for(way: tuple[int, ...]) -> None:
+def test_backup_does_not_wait_for_former_replicas(way: tuple[int, ...]) -> None:
     backup = started(bounds=NodeLimits(backup_bytes=4000))
     backup.do("KEYSPACE", "CREATE", "k", "REPLICAS", 1, "NODES", 1)
     for node in way:
@@ -73,7 +73,7 @@ def test_former_replicas_are_not_waited_for(way: tuple[int, ...]) -> None:
     assert held(backup.image(backup.moment())) == {b"k:a": b"x" * 5000}
 
 
-def test_no_moment_is_whole_without_an_asynchronous_primary() -> None:
+def test_recovery_point_is_incomplete_without_the_asynchronous_primary() -> None:
     backup, primary = with_asynchronous_primary()
     cut_off(backup, primary)
     backup.unreached = {primary}
@@ -82,7 +82,7 @@ def test_no_moment_is_whole_without_an_asynchronous_primary() -> None:
 
 
 @pytest.mark.parametrize("what", ["snapshot", "sample"])
-def test_nothing_of_a_history_that_was_lost_is_mixed_with_the_next(what: str) -> None:
+def test_writes_lost_in_an_asynchronous_failover_stay_out_of_the_backup(what: str) -> None:
     backup, primary = with_asynchronous_primary()
     cluster = backup.cluster
     log = backup.taker._logs[cluster.hosts[primary].directory.route_key(b"k:a").number]
@@ -109,7 +109,7 @@ def test_nothing_of_a_history_that_was_lost_is_mixed_with_the_next(what: str) ->
     assert held(backup.image(backup.moment())) == {b"k:a": b"7"}
 
 
-def test_what_a_holder_has_forgotten_is_remembered_until_enough_answer() -> None:
+def test_write_is_backed_up_after_its_replica_restarts_and_loses_its_dirty_keys() -> None:
     backup = started()
     cluster = backup.cluster
     backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos")
@@ -129,7 +129,7 @@ def test_what_a_holder_has_forgotten_is_remembered_until_enough_answer() -> None
 
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
-def test_registers_on_their_way_to_other_nodes_are_in_every_whole_moment(kind: str) -> None:
+def test_complete_recovery_points_include_leaderless_keys_during_a_replica_move(kind: str) -> None:
     backup = started()
     old, new = sorted({1, 2, 3} - {backup.cluster.elect()})
     backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", 1, "NODES", old)
@@ -145,7 +145,7 @@ def test_registers_on_their_way_to_other_nodes_are_in_every_whole_moment(kind: s
     assert held(backup.image(backup.moment())) == {b"k:a": b"1"}
 
 
-def test_a_replica_that_is_cut_off_is_not_waited_for_where_the_others_have_dropped_their_tails() -> None:
+def test_backup_does_not_wait_for_a_partitioned_replica_after_the_log_buffers_overflow() -> None:
     backup = started(bounds=NodeLimits(backup_bytes=4000))
     backup.moment()
     cut_off(backup, max({2, 3} - {backup.cluster.elect()}))

@@ -1,4 +1,4 @@
-"""What clients send to do harm, on purpose or not: the node answers, stays up, and holds little."""
+"""Under abusive client input, the node replies, stays up, and keeps its memory bounded."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from comity.node.dispatch.client_input import QUEUE_BYTES
 from comity.node.runtime.errors import OVERLOADED
 
 LARGE_NUMBER = b"9" * 5000
-"""More digits than int() takes."""
+"""A number with more digits than int() accepts."""
 
 
-def test_a_sequence_of_thousands_of_digits_is_refused_like_any_other() -> None:
+def test_sequence_number_with_thousands_of_digits_is_rejected() -> None:
     cluster = Cluster(1)
     cluster.elect()
     for command in ((b"SET", b"a", b"b"), (b"CLIENT", b"ONCE", b"x", b"1", b"SET", b"a", b"b")):
@@ -34,7 +34,7 @@ def send_in_pieces(cluster: Cluster, node: int, connection: int, data: bytes, pi
 
 
 @pytest.mark.parametrize("through_leader", [True, False])
-def test_large_requests_travel_one_by_one(through_leader: bool) -> None:
+def test_large_requests_go_in_separate_log_entries(through_leader: bool) -> None:
     bounds = NodeLimits(batch_bytes=1000, frame_bytes=4000, forwarded_bytes=4000)
     cluster = Cluster(3, bounds=bounds)
     leader = cluster.elect()
@@ -56,7 +56,7 @@ def test_large_requests_travel_one_by_one(through_leader: bool) -> None:
     send_in_pieces(cluster, node, connection, requests, 512)
     cluster.run(2000)
     assert cluster.received(node, connection) == b"+OK\r\n" * 4
-    # Several entries may share an append, as the protocol likes; no entry holds two such batches.
+    # An append may carry several entries, but no entry holds two of these batches.
     assert all(len(entry.payload) < 4000 for entry in entries_of(cluster.hosts[leader]))
     assert largest > 3000
 
@@ -66,7 +66,7 @@ def entries_of(host: Host) -> list[Any]:
     return list(log.log.entries)
 
 
-def test_a_client_is_not_read_from_while_much_of_it_waits() -> None:
+def test_reading_from_a_client_pauses_when_its_queue_is_full() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     host = cluster.hosts[leader]
@@ -83,7 +83,7 @@ def test_a_client_is_not_read_from_while_much_of_it_waits() -> None:
     assert host.clients.connections[connection].queue_bytes <= QUEUE_BYTES + 200_000
 
 
-def test_answered_commands_do_not_count_as_waiting() -> None:
+def test_completed_commands_do_not_count_as_waiting_bytes() -> None:
     cluster = Cluster(1)
     cluster.elect()
     connection = cluster.connect(1)
@@ -94,7 +94,7 @@ def test_answered_commands_do_not_count_as_waiting() -> None:
     assert host.default.writes.waiting_bytes < 1000
 
 
-def test_watched_keys_are_bounded_by_their_bytes_too() -> None:
+def test_watched_keys_are_limited_in_bytes() -> None:
     cluster = Cluster(1, bounds=NodeLimits(transaction_bytes=1000))
     cluster.elect()
     connection = cluster.connect(1)
@@ -104,7 +104,7 @@ def test_watched_keys_are_bounded_by_their_bytes_too() -> None:
 
 
 @pytest.mark.parametrize("waits", ["half a request", "behind a read"])
-def test_what_many_clients_have_sent_that_nothing_is_done_with_is_bounded(waits: str) -> None:
+def test_buffered_input_of_all_clients_is_bounded(waits: str) -> None:
     cluster = Cluster(3, bounds=NodeLimits(waiting_bytes=4 << 20))
     leader = cluster.elect()
     host = cluster.hosts[leader]
@@ -124,7 +124,7 @@ def test_what_many_clients_have_sent_that_nothing_is_done_with_is_bounded(waits:
         assert client in clients[:4] or answers.endswith(OVERLOADED)
 
 
-def test_watched_keys_of_many_clients_are_bounded_together() -> None:
+def test_watched_keys_of_all_clients_share_one_limit() -> None:
     cluster = Cluster(1, bounds=NodeLimits(waiting_bytes=4 << 20))
     cluster.elect()
     clients = [cluster.connect(1) for _ in range(20)]
@@ -137,7 +137,7 @@ def test_watched_keys_of_many_clients_are_bounded_together() -> None:
     assert all(answer.endswith(OVERLOADED) for answer in answers[4:])
 
 
-def test_long_answers_about_the_node_are_made_a_few_at_a_time() -> None:
+def test_large_replies_to_local_commands_are_spread_over_turns() -> None:
     cluster = Cluster(1)
     host = cluster.hosts[cluster.elect()]
     client = cluster.connect(1)
@@ -151,7 +151,7 @@ def test_long_answers_about_the_node_are_made_a_few_at_a_time() -> None:
 
 
 @pytest.mark.parametrize("level", ["eventual", "linearizable"])
-def test_what_many_clients_ask_for_at_once_is_not_all_read_in_one_turn(level: str) -> None:
+def test_large_reads_of_many_clients_are_spread_over_turns(level: str) -> None:
     cluster = Cluster(1)
     host = cluster.hosts[cluster.elect()]
     assert cluster.call(1, ("SET", "k", b"x" * (1 << 20))) == b"+OK\r\n"

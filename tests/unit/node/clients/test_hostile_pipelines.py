@@ -1,4 +1,4 @@
-"""Commands sent at once, of which one opens a door to the others, or all ask for long work."""
+"""Pipelines in which one command could let later ones bypass a check, or that request expensive work."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from comity.store import encode_batch, encode_proposal, execution, state_machine
 DAYS_NS = 86_400 * 1_000_000_000
 
 
-def test_behind_client_once_each_command_of_the_connection_is_answered_by_the_node() -> None:
+def test_client_subcommands_after_client_once_are_handled_locally() -> None:
     cluster = Cluster(1)
     cluster.elect()
     asked = (("ID",), ("SETNAME", "bob"), ("GETNAME",), ("ID",))
@@ -25,7 +25,7 @@ def test_behind_client_once_each_command_of_the_connection_is_answered_by_the_no
     assert got == b"+OK\r\n:1\r\n+OK\r\n$3\r\nbob\r\n:1\r\n"
 
 
-def test_no_client_changes_the_catalogue_of_keyspaces() -> None:
+def test_client_cannot_send_the_internal_catalogue_command_through_client_once() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     command, version = ("CLIENT", "ONCE", "evil"), cluster.hosts[leader].control.version
@@ -35,7 +35,7 @@ def test_no_client_changes_the_catalogue_of_keyspaces() -> None:
     assert cluster.hosts[leader].control.version == version
 
 
-def test_who_lists_all_keys_again_and_again_leaves_turns_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pipelined_keys_commands_do_not_starve_other_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(1)
     cluster.elect()
     monkeypatch.setattr(state_machine, "VISITED_BYTES", 1 << 20)
@@ -52,7 +52,7 @@ def test_who_lists_all_keys_again_and_again_leaves_turns_to_others(monkeypatch: 
     assert cluster.received(1, connection) == b"*0\r\n" * 10
 
 
-def test_who_lists_all_keys_between_writes_leaves_turns_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_applying_entries_with_keys_commands_yields_between_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(1)
     cluster.elect()
     assert cluster.call(1, ("SET", "a", 1)) == b"+OK\r\n"
@@ -69,13 +69,13 @@ def test_who_lists_all_keys_between_writes_leaves_turns_to_others(monkeypatch: p
     assert len(log.committed) == 2
 
 
-def test_keys_are_not_listed_where_every_replica_would() -> None:
+def test_client_once_rejects_keys_command() -> None:
     cluster = Cluster(1)
     cluster.elect()
     assert b"CLIENT ONCE cannot store a reply" in cluster.call(1, ("CLIENT", "ONCE", "u", "1", "KEYS", "x"))
 
 
-def test_what_waits_behind_comity_at_counts() -> None:
+def test_input_queued_behind_comity_at_counts_as_buffered_bytes() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     host = cluster.hosts[leader]
@@ -88,7 +88,7 @@ def test_what_waits_behind_comity_at_counts() -> None:
     assert waiting.held_bytes > before + 100_000
 
 
-def test_a_token_of_a_clock_far_ahead_does_not_make_values_expire() -> None:
+def test_session_token_from_the_future_does_not_expire_values() -> None:
     cluster = Cluster(3)
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "q", "REPLICATION", "quorum"), within_ms=3000) == b"+OK\r\n"
@@ -106,7 +106,7 @@ def test_a_token_of_a_clock_far_ahead_does_not_make_values_expire() -> None:
 
 
 @pytest.mark.parametrize("words", [("COMMAND", "DOCS"), ("COMMAND", "INFO"), ("CONFIG", "GET")])
-def test_a_list_of_names_has_an_end(words: tuple[str, ...]) -> None:
+def test_commands_that_take_names_reject_over_1000(words: tuple[str, ...]) -> None:
     cluster = Cluster(1)
     cluster.elect()
     assert b"accepts at most" in cluster.call(1, (*words, *["client"] * 1001))

@@ -1,4 +1,4 @@
-"""Answers are far larger than what asks for them: they come in order, and few are in memory at once."""
+"""Replies much larger than their requests arrive in order, with few of them in memory at once."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comity.store.limits import ReplicatedLimits, StoreLimits
 MEBIBYTE = 1 << 20
 KIBIBYTE = 1 << 10
 SMALL = StoreLimits(replicated=ReplicatedLimits(made_per_entry=64 * KIBIBYTE, answer_bytes=128 * KIBIBYTE))
-"""A thousandth of what nodes have."""
+"""Limits of about a thousandth of the defaults."""
 
 
 def bulk(data: bytes) -> bytes:
@@ -27,15 +27,15 @@ def cluster_with(values: dict[str, bytes], limits: StoreLimits | None = None) ->
     return cluster, leader
 
 
-def test_a_read_with_a_level_of_its_own_keeps_its_answer_when_the_next_ones_are_cut() -> None:
-    """What is put back of a run of reads are those that were not answered, whatever came first."""
+def test_comity_at_read_keeps_its_reply_when_later_reads_are_deferred() -> None:
+    """Only the unanswered reads of a pipeline are requeued, whichever command came first."""
     large = {f"big{number}": bytes([65 + number]) * (READ_BYTES_PER_TURN * 2 // 3) for number in range(3)}
     cluster, leader = cluster_with({**large, "s": b"small"})
     connection = cluster.connect(leader)
     other = cluster.connect(leader)
     followers = [node for node in cluster.hosts if node != leader]
     cluster.cut = {(leader, node) for node in followers}
-    # A round is under way, so the reads of this connection gather for the next.
+    # With a ReadIndex round in flight, the reads of `connection` are batched into the next round.
     cluster.send(leader, other, ("GET", "s"))
     for command in (
         ("COMITY.AT", "linearizable", "GET", "big0"),
@@ -49,7 +49,7 @@ def test_a_read_with_a_level_of_its_own_keeps_its_answer_when_the_next_ones_are_
     assert cluster.received(leader, connection) == b"".join(map(bulk, large.values())) + bulk(b"small")
 
 
-def test_reads_behind_a_write_are_in_no_log_and_their_answers_are_made_one_turn_at_a_time() -> None:
+def test_reads_after_a_write_are_not_logged_and_are_spread_over_turns() -> None:
     value = b"x" * MEBIBYTE
     cluster, leader = cluster_with({"k": value})
     host = cluster.hosts[leader]
@@ -67,11 +67,11 @@ def test_reads_behind_a_write_are_in_no_log_and_their_answers_are_made_one_turn_
         if not answers:
             cluster.run(1)
     assert received == len(b"+OK\r\n") + 100 * len(bulk(value))
-    assert most <= 2 * READ_BYTES_PER_TURN + len(value)  # `turn` may take two of a host
+    assert most <= 2 * READ_BYTES_PER_TURN + len(value)  # `Cluster.turn` may run two turns of the host.
     assert host.journal.bytes_written - logged < 1000
 
 
-def test_reads_between_writes_see_the_first_and_not_the_second() -> None:
+def test_reads_between_pipelined_writes_see_only_earlier_writes() -> None:
     cluster, _ = cluster_with({"k": b"0"})
     for node in cluster.hosts:
         got = cluster.call(
@@ -80,7 +80,7 @@ def test_reads_between_writes_see_the_first_and_not_the_second() -> None:
         assert got == b"+OK\r\n$1\r\n1\r\n+OK\r\n$1\r\n2\r\n$1\r\n2\r\n:3\r\n"
 
 
-def test_a_transaction_that_reads_too_much_still_writes_and_says_what_it_did_not_read() -> None:
+def test_transaction_over_the_reply_limit_fails_the_excess_reads_and_still_writes() -> None:
     value = b"x" * (32 * KIBIBYTE)
     cluster, leader = cluster_with({"k": value}, SMALL)
     queued = [("MULTI",), *[("GET", "k")] * 6, ("INCR", "n"), ("EXEC",)]
@@ -93,7 +93,7 @@ def test_a_transaction_that_reads_too_much_still_writes_and_says_what_it_did_not
     assert len({host.default.machine.digest() for host in cluster.hosts.values()}) == 1
 
 
-def test_commands_that_make_much_of_little_are_refused_on_every_replica_alike() -> None:
+def test_commands_over_the_allocation_limit_are_rejected_on_all_replicas() -> None:
     cluster, leader = cluster_with({}, SMALL)
     connection = cluster.connect(leader)
     cluster.send(leader, connection, *(("SETRANGE", f"k{number}", 20 * KIBIBYTE, "x") for number in range(9)))
@@ -107,7 +107,7 @@ def test_commands_that_make_much_of_little_are_refused_on_every_replica_alike() 
 
 
 @pytest.mark.parametrize("change", [("APPEND", "k", "x"), ("SETRANGE", "k", 0, "x")])
-def test_small_changes_of_a_long_value_are_refused_before_they_take_seconds(change: tuple[str, ...]) -> None:
+def test_many_small_edits_of_a_large_value_hit_the_work_limit(change: tuple[str, ...]) -> None:
     cluster, leader = cluster_with({"k": b"x" * (40 * KIBIBYTE)}, SMALL)
     connection = cluster.connect(leader)
     cluster.send(leader, connection, *[change] * 200)
@@ -118,7 +118,7 @@ def test_small_changes_of_a_long_value_are_refused_before_they_take_seconds(chan
     assert all(reply.startswith(b"-TRYAGAIN") for reply in replies[30:])
 
 
-def test_no_more_is_applied_than_the_engine_can_take_over() -> None:
+def test_applying_pauses_while_the_engine_flush_is_behind() -> None:
     cluster = Cluster(1, bounds=NodeLimits(unflushed_bytes=1 << 20, flush_bytes=1 << 30, log_bytes=1 << 40))
     cluster.elect()
     host = cluster.hosts[1]

@@ -1,4 +1,4 @@
-"""Whatever words follow the name of a command, a node answers, and lives."""
+"""A node replies and stays up for arbitrary command arguments."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SKIPPED = frozenset({b"MONITOR", b"QUIT", b"SHUTDOWN", b"MULTI", b"RESET"})
         "COMMAND GETKEYS XREAD STREAMS",
     ],
 )
-def test_settings_and_questions_that_are_cut_short_are_answered(text: str) -> None:
+def test_malformed_config_and_command_requests_get_a_reply(text: str) -> None:
     cluster = Cluster(1)
     cluster.elect()
     assert cluster.call(1, tuple(text.split()))
@@ -40,7 +40,7 @@ def test_settings_and_questions_that_are_cut_short_are_answered(text: str) -> No
 
 
 @pytest.mark.parametrize("within", [(), ("CLIENT", "ONCE", "me", "1")], ids=["alone", "once"])
-def test_no_command_stops_a_node_whatever_its_arguments(within: tuple[str, ...]) -> None:
+def test_random_arguments_never_crash_the_node(within: tuple[str, ...]) -> None:
     cluster = Cluster(1)
     cluster.elect()
     for name, replication in (("p", "paxos"), ("q", "quorum"), ("g", "gossip")):

@@ -1,4 +1,4 @@
-"""Clients on the cluster port: told who owns which slot, and sent there."""
+"""The Redis Cluster port: slot ownership and MOVED redirects."""
 
 from __future__ import annotations
 
@@ -65,12 +65,12 @@ def moved(cluster: Cluster, key: str) -> str:
 
 
 def keys_elsewhere(cluster: Cluster, node: int) -> tuple[str, str]:
-    """A key that a node owns and one that it does not."""
+    """Return one key that the node owns and one that it does not."""
     own = next(f"k{number}" for number in range(99) if owner(cluster, f"k{number}") == node)
     return own, next(f"k{number}" for number in range(99) if owner(cluster, f"k{number}") != node)
 
 
-def test_every_node_tells_the_same_slots_and_all_own_some(cluster: Cluster) -> None:
+def test_all_nodes_report_the_same_slots_and_each_owns_some(cluster: Cluster) -> None:
     told = [Client(cluster, node)("CLUSTER", "SLOTS") for node in (1, 2, 3)]
     assert told[0] == told[1] == told[2]
     assert {row[2][0] for row in told[0]} == {b"host1", b"host2", b"host3"}
@@ -81,7 +81,7 @@ def test_every_node_tells_the_same_slots_and_all_own_some(cluster: Cluster) -> N
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_the_other_descriptions_agree_with_the_slots(cluster: Cluster, protocol: int) -> None:
+def test_cluster_shards_nodes_and_info_agree_with_the_slots(cluster: Cluster, protocol: int) -> None:
     client = Client(cluster, 1, protocol)
     shards = client("CLUSTER", "SHARDS")
     if protocol == 2:
@@ -104,7 +104,7 @@ def test_the_other_descriptions_agree_with_the_slots(cluster: Cluster, protocol:
     assert client("CLUSTER", "KEYSLOT") == "ERR wrong number of arguments for 'cluster|keyslot' command"
 
 
-def test_commands_are_carried_out_by_the_owner_and_sent_there_by_others(cluster: Cluster) -> None:
+def test_slot_owner_executes_commands_and_other_nodes_redirect(cluster: Cluster) -> None:
     for number in range(20):
         key = f"key{number}"
         for node in (1, 2, 3):
@@ -115,13 +115,13 @@ def test_commands_are_carried_out_by_the_owner_and_sent_there_by_others(cluster:
             assert client("GET", key) == (b"%d" % number if expected == "OK" else expected)
 
 
-def test_answers_keep_their_order_when_some_are_sent_elsewhere(cluster: Cluster) -> None:
+def test_pipeline_replies_stay_in_order_with_redirects(cluster: Cluster) -> None:
     own, other = keys_elsewhere(cluster, 2)
     said = Client(cluster, 2).all(("SET", own, 1), ("GET", other), ("GET", own), ("PING",), ("SET", other, 1))
     assert said == [b"OK", moved(cluster, other), b"1", b"PONG", moved(cluster, other)]
 
 
-def test_keys_of_several_slots_are_refused(cluster: Cluster) -> None:
+def test_keys_in_different_slots_get_crossslot(cluster: Cluster) -> None:
     own, other = keys_elsewhere(cluster, 1)
     client = Client(cluster, 1)
     crossed = "CROSSSLOT Keys in request don't hash to the same slot"
@@ -134,7 +134,7 @@ def test_keys_of_several_slots_are_refused(cluster: Cluster) -> None:
     assert client("SSUBSCRIBE", other) == moved(cluster, other)
 
 
-def test_a_transaction_is_sent_elsewhere_with_its_first_command(cluster: Cluster) -> None:
+def test_transaction_is_redirected_at_its_first_command(cluster: Cluster) -> None:
     own, other = keys_elsewhere(cluster, 1)
     client = Client(cluster, 1)
     said = client.all(("MULTI",), ("SET", other, 1), ("EXEC",), ("GET", own))
@@ -152,7 +152,7 @@ def test_a_transaction_is_sent_elsewhere_with_its_first_command(cluster: Cluster
     ]
 
 
-def test_replicas_answer_reads_of_who_wants_that(cluster: Cluster) -> None:
+def test_replicas_serve_reads_after_readonly(cluster: Cluster) -> None:
     own, _ = keys_elsewhere(cluster, 1)
     assert Client(cluster, 1)("SET", own, 7) == b"OK"
     client = Client(cluster, 2)
@@ -163,7 +163,7 @@ def test_replicas_answer_reads_of_who_wants_that(cluster: Cluster) -> None:
     assert client("ASKING") == b"OK"
 
 
-def test_the_keys_of_a_slot_are_found(cluster: Cluster) -> None:
+def test_countkeysinslot_and_getkeysinslot_find_the_keys(cluster: Cluster) -> None:
     own, _ = keys_elsewhere(cluster, 1)
     client = Client(cluster, 1)
     assert client("SET", f"{{{own}}}there", 1) == b"OK"
@@ -174,7 +174,7 @@ def test_the_keys_of_a_slot_are_found(cluster: Cluster) -> None:
     assert client("CLUSTER", "COUNTKEYSINSLOT", 16384) == "ERR Invalid slot"
 
 
-def test_what_is_about_all_keys_is_answered_once(cluster: Cluster) -> None:
+def test_only_one_node_reports_keys_for_keyless_commands(cluster: Cluster) -> None:
     clients = [Client(cluster, node) for node in (1, 2, 3)]
     first = Client(cluster, 1)("CLUSTER", "SLOTS")[0][2][0]
     for words in (("DBSIZE",), ("KEYS", "*"), ("SCAN", 0, "COUNT", 1000)):
@@ -195,7 +195,7 @@ def test_keys_of_other_keyspaces_are_served_by_the_owner_of_their_slot(cluster: 
             assert Client(cluster, owner(cluster, key) % 3 + 1)("GET", key) == moved(cluster, key)
 
 
-def test_the_other_port_has_no_slots(cluster: Cluster) -> None:
+def test_regular_port_rejects_cluster_commands(cluster: Cluster) -> None:
     refusal = b"-ERR This instance has cluster support disabled\r\n"
     for words in (("CLUSTER", "SLOTS"), ("CLUSTER", "INFO"), ("READONLY",), ("READWRITE",), ("ASKING",)):
         assert cluster.call(1, words) == refusal
@@ -203,7 +203,7 @@ def test_the_other_port_has_no_slots(cluster: Cluster) -> None:
         assert cluster.call(1, ("SET", f"key{number}", 1)) == OK
 
 
-def test_who_is_gone_owns_nothing_and_its_slots_are_served() -> None:
+def test_slots_of_a_dead_node_are_reassigned() -> None:
     cluster = Cluster(3, clustered=True)
     cluster.elect()
     cluster.run(6000)
@@ -219,7 +219,7 @@ def test_who_is_gone_owns_nothing_and_its_slots_are_served() -> None:
         assert Client(cluster, owner(cluster, key))("SET", key, 1) == b"OK"
 
 
-def test_who_waits_is_sent_on_when_others_own_the_key() -> None:
+def test_blocked_client_is_redirected_when_its_slot_moves() -> None:
     cluster = Cluster(3, clustered=True)
     cluster.elect()
     cluster.run(2000)

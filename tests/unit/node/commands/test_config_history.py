@@ -1,4 +1,4 @@
-"""Changes of settings are remembered and can be undone; single nodes may have exceptions."""
+"""Configuration history, CONFIG UNDO, and per-node overrides."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def timeouts(cluster: Cluster) -> list[int]:
     return [int(cluster.call(node, ("CONFIG", "GET", "timeout")).split()[-1]) for node in (1, 2, 3)]
 
 
-def test_every_node_tells_who_changed_what_and_when_also_after_a_crash() -> None:
+def test_history_records_user_time_and_values_and_survives_a_crash() -> None:
     cluster = Guarded()
     cluster.order(1, "ACL", "SETUSER", "app", "+config|set")
     connection, at_ms = cluster.login(2), cluster.wall_ms
@@ -49,7 +49,7 @@ def test_every_node_tells_who_changed_what_and_when_also_after_a_crash() -> None
     assert history(cluster, 3) == [change | {"before": {"maxmemory": None}, "after": {"maxmemory": "1024"}}]
 
 
-def test_an_exception_holds_on_its_node_alone_until_it_is_reset(cluster: Cluster) -> None:
+def test_override_applies_to_one_node_until_it_is_reset(cluster: Cluster) -> None:
     for words, expected in (
         ("SETON 2 timeout 0", [0, 0, 0]),
         ("SET timeout 60", [60, 0, 60]),
@@ -61,7 +61,7 @@ def test_an_exception_holds_on_its_node_alone_until_it_is_reset(cluster: Cluster
         assert timeouts(cluster) == expected
 
 
-def test_undo_takes_back_one_change_and_never_a_later_one(cluster: Cluster) -> None:
+def test_undo_reverts_one_change_and_never_a_later_one(cluster: Cluster) -> None:
     for words in ("SET timeout 10 maxmemory 1gb", "SET timeout 20", "SET slowlog-max-len 5"):
         assert config(cluster, words) == OK
     assert b"timeout was changed again after change 1" in config(cluster, "UNDO 1")
@@ -71,7 +71,7 @@ def test_undo_takes_back_one_change_and_never_a_later_one(cluster: Cluster) -> N
     assert [each["undoes"] for each in history(cluster)] == [0, 0, 0, 2, 1]
 
 
-def test_changes_that_cross_are_remembered_one_after_the_other(cluster: Cluster) -> None:
+def test_concurrent_changes_are_recorded_in_order(cluster: Cluster) -> None:
     leader = cluster.elect()
     other = leader % 3 + 1
     cluster.cut.add((leader, other))
@@ -95,7 +95,7 @@ def test_changes_that_cross_are_remembered_one_after_the_other(cluster: Cluster)
         ("UNDO 1", b"there is no change 1"),
     ],
 )
-def test_what_cannot_be_changes_nothing(cluster: Cluster, words: str, why: bytes) -> None:
+def test_invalid_config_command_changes_nothing(cluster: Cluster, words: str, why: bytes) -> None:
     before = cluster.hosts[1].control.catalogue
     assert why in config(cluster, words)
     assert cluster.hosts[1].control.catalogue == before
@@ -112,7 +112,9 @@ def test_the_history_is_bounded_in_changes_and_in_bytes() -> None:
     assert config(cluster, "UNDO 152") == OK
 
 
-def test_what_a_program_keeps_is_in_no_history(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unrecorded_setting_stays_out_of_the_history(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(SETTINGS, "kept", Setting("", anything, "", recorded=False))
     for words in ("SET kept a", "SET kept b timeout 5", "UNDO 1"):
         assert config(cluster, words) == OK

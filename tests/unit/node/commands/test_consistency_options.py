@@ -1,4 +1,4 @@
-"""COMITY.AT, COMITY.QUORUM and COMITY.SIBLINGS: what one connection or one request asks for."""
+"""Per-connection and per-request options: COMITY.AT, COMITY.QUORUM and COMITY.SIBLINGS."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SECOND_NS = 1_000_000_000
 
 
 def _asked(*commands: tuple[str | int, ...]) -> list[Any]:
-    """The answers to commands sent one after another to node 1 of three, on one connection."""
+    """Send the commands one by one on a connection to node 1 of three, and return the replies."""
     cluster = Cluster(Case(seed=1, nodes=3, clients=(Client(number=0, node=1),)))
     for process in cluster.processes.values():
         process.boot()
@@ -40,7 +40,7 @@ CREATE = ("KEYSPACE", "CREATE", "q", "REPLICATION", "quorum", "CONSISTENCY", "ev
 WEAK = ("OPTION", "r", 1, "OPTION", "w", 1)
 
 
-def test_one_request_may_ask_for_another_level_and_the_connection_keeps_its_own() -> None:
+def test_comity_at_overrides_the_level_for_one_request_only() -> None:
     answers = _asked(
         ("SET", "key", "value"),
         ("COMITY.AT", "eventual", "GET", "key"),
@@ -53,7 +53,7 @@ def test_one_request_may_ask_for_another_level_and_the_connection_keeps_its_own(
     assert "a command that accesses keys" in str(answers[4])
 
 
-def test_quorums_of_a_connection_and_of_a_request_are_checked_against_the_replicas() -> None:
+def test_quorum_sizes_are_validated_against_the_replica_count() -> None:
     answers = _asked(
         (*CREATE, *WEAK),
         ("COMITY.QUORUM", 2, 3),
@@ -69,12 +69,12 @@ def test_quorums_of_a_connection_and_of_a_request_are_checked_against_the_replic
     assert "a number of replicas" in str(answers[6])
 
 
-def test_a_request_above_what_its_keyspace_gives_is_refused_with_the_reason() -> None:
+def test_unsupported_consistency_level_is_rejected_with_the_reason() -> None:
     answers = _asked((*CREATE, *WEAK), ("COMITY.AT", "linearizable", "GET", "q:1"))
     assert "R+W = 2 <= N = 3" in str(answers[1])
 
 
-def test_siblings_are_told_where_they_are_kept_and_refused_where_not() -> None:
+def test_comity_siblings_works_only_in_keyspaces_that_keep_siblings() -> None:
     answers = _asked(
         (*CREATE, *WEAK, "OPTION", "conflicts", "siblings"),
         ("SET", "q:1", "a"),

@@ -1,4 +1,4 @@
-"""Answers that people read come as lines, which redis-cli prints as they are; programs ask for JSON."""
+"""Human-readable replies are lines that redis-cli prints unchanged. JSON is available for programs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 COLUMNS_LEFT = 76
-"""Of 80, beside the numbers that redis-cli puts before the lines of an answer."""
+"""The width left of 80 columns after the index that redis-cli prints before each line."""
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +31,7 @@ def answers(data: bytes) -> list[Any]:
 
 
 @pytest.mark.parametrize("words", [("COMITY.STATUS", "text"), ("KEYSPACE", "EXPLAIN", "carts")])
-def test_text_is_an_array_of_lines_or_where_the_client_knows_it_verbatim(
+def test_text_is_an_array_of_lines_in_resp2_and_a_verbatim_string_in_resp3(
     cluster: Cluster, words: tuple[str, ...]
 ) -> None:
     data = cluster.call(1, words)
@@ -45,7 +45,7 @@ def test_text_is_an_array_of_lines_or_where_the_client_knows_it_verbatim(
     assert verbatim.count("\n") + 1 >= len(lines)
 
 
-def test_programs_have_the_same_as_json(cluster: Cluster) -> None:
+def test_status_and_explain_are_available_as_json(cluster: Cluster) -> None:
     (explained,) = answers(cluster.call(1, ("KEYSPACE", "EXPLAIN", "carts", "JSON")))
     assert json.loads(explained)["replicas"] == 2
     plain, asked = answers(cluster.call(1, ("COMITY.STATUS",), ("COMITY.STATUS", "JSON")))
@@ -53,18 +53,18 @@ def test_programs_have_the_same_as_json(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("words", [("COMITY.STATUS", "XML"), ("COMITY.STATUS", "TEXT", "TEXT")])
-def test_another_form_is_refused(cluster: Cluster, words: tuple[str, ...]) -> None:
+def test_status_rejects_an_unknown_output_format(cluster: Cluster, words: tuple[str, ...]) -> None:
     assert cluster.call(1, words) == b"-ERR syntax error: use COMITY.STATUS [TEXT|JSON]\r\n"
 
 
-def test_the_status_says_what_a_node_lacks(cluster: Cluster) -> None:
+def test_status_shows_keyspaces_without_a_local_replica(cluster: Cluster) -> None:
     holders = json.loads(answers(cluster.call(1, ("KEYSPACE", "INFO", "carts")))[0])["nodes"]
     without = next(node for node in (1, 2, 3) if node not in holders)
     (lines,) = answers(cluster.call(without, ("COMITY.STATUS", "TEXT")))
     assert any(line.startswith("carts") and "no replica" in line for line in lines)
 
 
-def test_the_status_says_where_every_member_is_reached(cluster: Cluster) -> None:
+def test_status_lists_the_addresses_of_every_member(cluster: Cluster) -> None:
     (found,) = answers(cluster.call(2, ("COMITY.STATUS",)))
     addresses = json.loads(found)["addresses"]
     assert [addresses[node]["peer"] for node in "123"] == ["host1:1", "host2:1", "host3:1"]

@@ -1,4 +1,4 @@
-"""What clients ask of keyspaces that cannot be: it is refused in words, and no node stops."""
+"""Invalid or oversized keyspace requests get an error reply and never crash a node."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def cluster_with(*keyspaces: tuple[str, ...], nodes: int = 3, bounds: NodeLimits
         ("\u200b", "REPLICATION", "gossip"),
     ],
 )
-def test_a_definition_that_cannot_be_is_refused(words: tuple[str, ...]) -> None:
+def test_invalid_keyspace_definition_is_rejected(words: tuple[str, ...]) -> None:
     cluster = Cluster(1)
     cluster.elect()
     reply = cluster.call(1, (*CREATE, *words))
@@ -48,7 +48,7 @@ def test_a_definition_that_cannot_be_is_refused(words: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize("kind", [("REPLICATION", "gossip"), EVENTUAL])
-def test_mset_without_the_last_value_is_refused(kind: tuple[str, ...]) -> None:
+def test_mset_without_the_last_value_is_rejected(kind: tuple[str, ...]) -> None:
     cluster = cluster_with(("k", *kind))
     assert cluster.call(1, ("MSET", "k:a", 1, "k:b")) == (
         b"-ERR wrong number of arguments for 'mset' command\r\n"
@@ -62,7 +62,7 @@ def _group(cluster: Cluster, name: bytes = b"k") -> KeyedReplica:
     return group
 
 
-def test_a_command_done_on_some_keys_is_not_reported_as_not_done() -> None:
+def test_partly_executed_command_is_reported_as_indeterminate() -> None:
     cluster = cluster_with(("k", *EVENTUAL))
     group = _group(cluster)
     connection = cluster.connect(1)
@@ -78,7 +78,7 @@ def test_a_command_done_on_some_keys_is_not_reported_as_not_done() -> None:
     assert b"".join(host.clients.connections[connection].output) == PARTLY
 
 
-def test_operations_behind_others_end_with_their_deadline_whatever_comes_after_them() -> None:
+def test_queued_operations_time_out_at_their_own_deadline() -> None:
     cluster = cluster_with(("k", "REPLICATION", "quorum"))
     cluster.cut = {(1, 2), (1, 3), (2, 1), (3, 1)}
     deadline_ms = cluster.bounds.request_deadline_ns // 1_000_000
@@ -98,8 +98,8 @@ def test_operations_behind_others_end_with_their_deadline_whatever_comes_after_t
     assert _group(cluster).idle
 
 
-def test_what_a_session_pipelines_is_carried_out_in_order() -> None:
-    """Else another could see the second write and not the first, which no session level allows."""
+def test_pipelined_session_writes_execute_in_order() -> None:
+    """Otherwise another client could see the second write without the first, violating monotonic writes."""
     cluster = cluster_with(("k", "REPLICATION", "quorum"))
     cluster.cut = {(1, 2), (1, 3), (2, 1), (3, 1)}
     connection = cluster.connect(1)
@@ -110,8 +110,8 @@ def test_what_a_session_pipelines_is_carried_out_in_order() -> None:
     assert cluster.received(1, connection) == b"+OK\r\n" * 3
 
 
-def test_a_read_put_back_keeps_the_level_it_was_asked_at(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a linearizable read whose answer had to wait for others would be answered from what is here."""
+def test_requeued_read_keeps_its_consistency_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a deferred linearizable read would be served from local state."""
     monkeypatch.setattr(reads, "READ_BYTES_PER_TURN", 3000)
     cluster = Cluster(3)
     node = cluster.elect() % 3 + 1
@@ -129,7 +129,7 @@ def test_a_read_put_back_keeps_the_level_it_was_asked_at(monkeypatch: pytest.Mon
     assert host.metrics.local_reads == 0
 
 
-def test_no_value_becomes_too_large_to_be_sent() -> None:
+def test_write_that_grows_a_register_over_the_limit_is_rejected() -> None:
     cluster = cluster_with(("k", "REPLICATION", "paxos"))
     assert cluster.call(1, ("SETRANGE", "k:a", MAX_REGISTER_BYTES, "x"), within_ms=500) == TOO_LARGE
     assert cluster.call(1, ("GET", "k:a"), within_ms=500) == b"$-1\r\n"
@@ -139,7 +139,7 @@ def test_no_value_becomes_too_large_to_be_sent() -> None:
 
 
 @pytest.mark.parametrize("replicas", [3, 1])
-def test_what_waits_for_registers_is_bounded_by_its_bytes(replicas: int) -> None:
+def test_queued_leaderless_requests_are_limited_in_bytes(replicas: int) -> None:
     cluster = Cluster(3, bounds=NodeLimits(waiting_bytes=10_000))
     cluster.elect()
     words = (*CREATE, "k", "REPLICATION", "quorum", "REPLICAS", replicas)
@@ -159,7 +159,7 @@ def test_what_waits_for_registers_is_bounded_by_its_bytes(replicas: int) -> None
     cluster.hosts[node].check()
 
 
-def test_flushall_in_a_transaction_on_another_keyspace_does_not_empty_that() -> None:
+def test_flushall_in_a_transaction_on_another_keyspace_is_rejected() -> None:
     cluster = cluster_with(("k", "REPLICATION", "chain"))
     assert cluster.call(1, ("SET", "k:a", 1), within_ms=500) == b"+OK\r\n"
     connection = cluster.connect(1)
@@ -179,7 +179,7 @@ def test_flushall_in_a_transaction_on_another_keyspace_does_not_empty_that() -> 
         (EVENTUAL, MAX_REGISTER_BYTES, TOO_LARGE),
     ],
 )
-def test_a_value_too_large_to_be_sent_is_refused_wherever_keys_travel_as_a_whole(
+def test_oversized_key_or_value_is_rejected_in_leaderless_keyspaces(
     kind: tuple[str, ...], most: int, error: bytes
 ) -> None:
     cluster = cluster_with(("k", *kind), bounds=NodeLimits(request_bytes=2 * most))
@@ -188,7 +188,7 @@ def test_a_value_too_large_to_be_sent_is_refused_wherever_keys_travel_as_a_whole
     assert cluster.call(1, ("GET", "k:a"), within_ms=500) == b"$-1\r\n"
 
 
-def test_what_is_sent_while_a_keyspace_is_created_is_answered_after_that() -> None:
+def test_command_sent_during_keyspace_create_is_answered_after_it() -> None:
     cluster = Cluster(3)
     node = cluster.elect()
     cluster.run(1000)

@@ -1,4 +1,4 @@
-"""What is published on one node reaches those who listen on any, once and in order."""
+"""Pub/Sub: a message published on one node reaches the subscribers on every node, once and in order."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_messages_reach_every_node_in_order(cluster: Cluster) -> None:
     assert cluster.call(2, ("PUBSUB", "CHANNELS")) == b"*0\r\n"
 
 
-def test_patterns_and_sharded_channels_have_messages_of_their_own(cluster: Cluster) -> None:
+def test_pattern_and_shard_subscribers_get_their_own_message_types(cluster: Cluster) -> None:
     pattern = listening(cluster, 1, "PSUBSCRIBE", "n*s")
     sharded = listening(cluster, 3, "SSUBSCRIBE", "news")
     cluster.call(2, ("PUBLISH", "news", "a"), ("SPUBLISH", "news", "b"), ("PUBLISH", "old", "c"))
@@ -48,7 +48,7 @@ def test_patterns_and_sharded_channels_have_messages_of_their_own(cluster: Clust
     assert cluster.call(3, ("PUBSUB", "SHARDNUMSUB", "news")) == b"*2\r\n$4\r\nnews\r\n:1\r\n"
 
 
-def test_who_listens_in_resp2_can_do_nothing_else_until_it_listens_no_more(cluster: Cluster) -> None:
+def test_resp2_subscriber_cannot_run_other_commands_until_it_unsubscribes(cluster: Cluster) -> None:
     client = listening(cluster, 1, "SUBSCRIBE", "a", "b")
     cluster.send(1, client, ("GET", "k"), ("PING",), ("UNSUBSCRIBE",), ("GET", "k"))
     cluster.run(5)
@@ -58,7 +58,7 @@ def test_who_listens_in_resp2_can_do_nothing_else_until_it_listens_no_more(clust
     assert rest == encode(("pong", "")) + left + b"$-1\r\n"
 
 
-def test_in_resp3_messages_come_between_answers_and_own_ones_behind_theirs(cluster: Cluster) -> None:
+def test_resp3_subscriber_gets_its_own_message_after_the_publish_reply(cluster: Cluster) -> None:
     client = cluster.connect(1)
     cluster.send(1, client, ("HELLO", 3), ("SUBSCRIBE", "a"))
     cluster.received(1, client)
@@ -76,7 +76,7 @@ def test_a_message_published_in_a_transaction_is_sent(cluster: Cluster) -> None:
     assert cluster.received(1, client) == encode(("message", "t", "x"))
 
 
-def test_a_message_of_a_script_is_sent_once_its_changes_are_seen(cluster: Cluster) -> None:
+def test_message_published_by_a_script_is_delivered(cluster: Cluster) -> None:
     client = listening(cluster, 3, "SUBSCRIBE", "s")
     text = "redis.call('SET', 'k', 1) return redis.call('PUBLISH', 's', 'x')"
     assert cluster.call(2, ("EVAL", text, 0)) == b":0\r\n"
@@ -84,7 +84,7 @@ def test_a_message_of_a_script_is_sent_once_its_changes_are_seen(cluster: Cluste
     assert cluster.received(3, client) == encode(("message", "s", "x"))
 
 
-def test_a_pattern_that_takes_too_long_is_refused_and_disturbs_nobody(cluster: Cluster) -> None:
+def test_oversized_pattern_or_channel_name_is_rejected(cluster: Cluster) -> None:
     assert cluster.call(1, ("PSUBSCRIBE", "*" * 5000)).startswith(b"-ERR")
     assert cluster.call(1, ("PUBSUB", "CHANNELS", "*" * 5000)).startswith(b"-ERR a pattern can have at most")
     listening(cluster, 1, "PSUBSCRIBE", "*[ab][ab]" * 200 + "*")
@@ -103,7 +103,7 @@ def test_a_pattern_that_takes_too_long_is_refused_and_disturbs_nobody(cluster: C
         (("MULTI",), ["hset", "incrby"]),
     ],
 )
-def test_every_node_tells_its_clients_what_happens_to_keys(
+def test_keyspace_notifications_reach_subscribers_on_every_node(
     cluster: Cluster, command: tuple[str | int, ...], events: list[str]
 ) -> None:
     cluster.call(1, ("FLUSHALL",))

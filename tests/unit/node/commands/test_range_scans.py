@@ -1,4 +1,4 @@
-"""Keyspaces that are partitioned by range: their keys can be listed in their own order, on any node."""
+"""COMITY.RANGE lists the keys of a range-partitioned keyspace in order, on any node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def ask(cluster: Cluster, *words: str | bytes | int, node: int = 1) -> Any:
 
 
 def listed(cluster: Cluster, node: int, *options: str | int) -> list[bytes]:
-    """All keys of the keyspace, in as many calls as it takes."""
+    """Return all keys of the keyspace, following the pagination of COMITY.RANGE."""
     start: str | bytes = "o:"
     end: str | bytes = "o;"
     found: list[bytes] = []
@@ -41,7 +41,7 @@ def keys(*numbers: int) -> list[bytes]:
 
 @pytest.fixture
 def cluster() -> Cluster:
-    """With some keys that are there before their keyspace."""
+    """Return a cluster with keys that were written before their keyspace exists."""
     cluster = Cluster(3)
     cluster.elect()
     for number in range(0, 40, 2):
@@ -51,7 +51,7 @@ def cluster() -> Cluster:
 
 
 @pytest.mark.parametrize("words", [("REPLICATION", "raft"), ("REPLICATION", "chain", "REPLICAS", 1)])
-def test_every_node_lists_what_was_there_before_and_what_came(
+def test_every_node_lists_existing_and_new_keys_in_order(
     cluster: Cluster, words: tuple[str | int, ...]
 ) -> None:
     assert ask(cluster, *CREATE, *words) == b"OK"
@@ -64,7 +64,7 @@ def test_every_node_lists_what_was_there_before_and_what_came(
         assert listed(cluster, node, "REV", "LIMIT", 7) == now[::-1]
 
 
-def test_the_order_outlives_nodes_and_moves(cluster: Cluster) -> None:
+def test_key_order_survives_restarts_and_migrations(cluster: Cluster) -> None:
     assert ask(cluster, *CREATE) == b"OK"
     expected = keys(*range(0, 40, 2))
     for node in (1, 2, 3):
@@ -94,7 +94,7 @@ def test_expired_keys_are_not_listed(cluster: Cluster) -> None:
     assert listed(cluster, 2) == keys(*range(2, 40, 2), 50)
 
 
-def test_transactions_list_keys_and_scripts_do_not(cluster: Cluster) -> None:
+def test_range_is_allowed_in_transactions_but_not_in_scripts(cluster: Cluster) -> None:
     assert ask(cluster, *CREATE) == b"OK"
     connection = cluster.connect(1)
     cluster.send(
@@ -108,7 +108,7 @@ def test_transactions_list_keys_and_scripts_do_not(cluster: Cluster) -> None:
     assert "not allowed from script" in str(said)
 
 
-def test_who_has_no_order_says_so_and_gets_one(cluster: Cluster) -> None:
+def test_range_fails_until_the_keyspace_is_altered_to_range_partitioning(cluster: Cluster) -> None:
     assert "KEYSPACE ALTER o PARTITION range" in str(ask(cluster, "COMITY.RANGE", "o:", "o;"))
     assert ask(cluster, "KEYSPACE", "CREATE", "o", "SHARDS", 2) == b"OK"
     assert "KEYSPACE ALTER o PARTITION range" in str(ask(cluster, "COMITY.RANGE", "o:", "o;"))
@@ -120,7 +120,7 @@ def test_who_has_no_order_says_so_and_gets_one(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
-def test_keys_replicated_one_by_one_have_no_order(cluster: Cluster, kind: str) -> None:
+def test_leaderless_keyspaces_do_not_support_ranges(cluster: Cluster, kind: str) -> None:
     assert "does not support range partitioning" in str(ask(cluster, *CREATE, "REPLICATION", kind))
     assert ask(cluster, "KEYSPACE", "CREATE", "o", "REPLICATION", kind) == b"OK"
     assert "order" in str(ask(cluster, "COMITY.RANGE", "o:", "o;"))
@@ -131,7 +131,7 @@ def test_keys_replicated_one_by_one_have_no_order(cluster: Cluster, kind: str) -
     )
 
 
-def test_default_may_be_in_order_too(cluster: Cluster) -> None:
+def test_default_keyspace_can_be_range_partitioned(cluster: Cluster) -> None:
     assert ask(cluster, "KEYSPACE", "ALTER", "default", "PARTITION", "range") == b"OK"
     assert ask(cluster, "COMITY.RANGE", "o:3", "z", "LIMIT", 3) == [b"o:34\0", keys(30, 32, 34)]
     assert ask(cluster, "KEYSPACE", "CREATE", "o") == b"OK"
@@ -139,7 +139,7 @@ def test_default_may_be_in_order_too(cluster: Cluster) -> None:
     assert ask(cluster, "COMITY.RANGE", "a", "z") == [None, [b"p:1"]]
 
 
-def test_it_is_divided_at_keys_that_leave_as_many_on_each_side(cluster: Cluster) -> None:
+def test_split_points_give_shards_equal_key_counts(cluster: Cluster) -> None:
     assert "too many" in str(ask(cluster, *CREATE, "SHARDS", 2))
     assert ask(cluster, *CREATE) == b"OK"
     expected = keys(*range(0, 40, 2))
@@ -162,7 +162,7 @@ def test_it_is_divided_at_keys_that_leave_as_many_on_each_side(cluster: Cluster)
     assert listed(cluster, 2, "LIMIT", 3) == expected
 
 
-def test_ranges_are_whole_while_the_keyspace_is_divided(cluster: Cluster) -> None:
+def test_range_scans_are_complete_during_splits_and_merges(cluster: Cluster) -> None:
     assert ask(cluster, *CREATE) == b"OK"
     mover, expected = cluster.connect(2), keys(*range(0, 40, 2))
     for count in (3, 2):

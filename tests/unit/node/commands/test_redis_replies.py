@@ -1,4 +1,4 @@
-"""Replies of the node itself, as Redis 7.0.15 gives them to the same bytes."""
+"""Commands that the node handles itself reply as Redis 7.0.15 does."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def cluster() -> Cluster:
         ),
     ],
 )
-def test_the_node_answers_in_the_words_of_redis(
+def test_replies_match_redis_byte_for_byte(
     cluster: Cluster, commands: list[tuple[COMMAND, ...]], replies: list[bytes]
 ) -> None:
     assert cluster.call(1, *commands) == b"".join(replies)
 
 
-def test_what_all_open_transactions_hold_is_bounded() -> None:
+def test_queued_bytes_of_all_open_transactions_are_bounded() -> None:
     cluster = Cluster(1, bounds=NodeLimits(waiting_bytes=8 << 20))
     cluster.elect()
     connections = [cluster.connect(1) for _ in range(6)]
@@ -77,7 +77,7 @@ def test_what_all_open_transactions_hold_is_bounded() -> None:
     assert cluster.received(1, connections[0]) == b"*4\r\n" + b"+OK\r\n" * 4
 
 
-def test_what_a_transaction_asks_of_the_node_is_bounded_by_the_answers() -> None:
+def test_replies_to_local_commands_count_toward_the_transaction_limit() -> None:
     cluster = Cluster(1)
     cluster.elect()
     got = cluster.call(1, ("MULTI",), *[("COMMAND",)] * 2000, ("EXEC",))
@@ -86,7 +86,7 @@ def test_what_a_transaction_asks_of_the_node_is_bounded_by_the_answers() -> None
     )
 
 
-def test_what_clients_ask_of_a_master() -> None:
+def test_wait_role_and_module_list_reply_like_a_redis_master() -> None:
     cluster = settled_cluster(Cluster(3))
     assert cluster.call(2, ("WAIT", 1, 100)) == b":1\r\n"
     assert cluster.call(2, ("WAIT", 1, -1)) == b"-ERR timeout is negative\r\n"
@@ -95,7 +95,7 @@ def test_what_clients_ask_of_a_master() -> None:
     assert cluster.call(2, ("MODULE", "LIST")) == b"*0\r\n"
 
 
-def test_clients_can_be_closed_those_who_wait_too() -> None:
+def test_client_kill_closes_a_blocked_client() -> None:
     cluster = settled_cluster(Cluster(1))
     waits = cluster.connect(1)
     cluster.send(1, waits, ("BLPOP", "l", 0))

@@ -1,4 +1,4 @@
-"""Clients that know Redis Sentinel find a living node at any node, and hear when it is another."""
+"""Redis Sentinel commands: any node names a live master, also after a failover."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def cluster() -> Cluster:
     return cluster
 
 
-def test_every_node_names_the_one_that_leads(cluster: Cluster) -> None:
+def test_every_node_reports_the_leader_as_master(cluster: Cluster) -> None:
     leader = next(node for node, host in cluster.hosts.items() if host.default.is_leader)
     for node in cluster.hosts:
         assert answer(cluster, node, "SENTINEL", "get-master-addr-by-name", "nothing") is None
@@ -41,7 +41,7 @@ def test_every_node_names_the_one_that_leads(cluster: Cluster) -> None:
         assert len(answer(cluster, node, "SENTINEL", "SENTINELS", "default")) == 2  # type: ignore[arg-type]
 
 
-def test_a_node_that_is_gone_is_down_and_no_master(cluster: Cluster) -> None:
+def test_dead_node_is_reported_as_down_and_not_as_master(cluster: Cluster) -> None:
     leader = next(node for node, host in cluster.hosts.items() if host.default.is_leader)
     gone = answer(cluster, leader, "SENTINEL", "MYID")
     other = next(node for node in cluster.hosts if node != leader)

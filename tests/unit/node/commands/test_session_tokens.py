@@ -1,4 +1,4 @@
-"""A session that has used several connections can go on at any node."""
+"""A session that has used several connections can continue at any node."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.settled_cluster import settled_cluster
 
 
 @pytest.mark.parametrize("protocol", ["gossip", "quorum", "paxos"])
-def test_a_node_joins_tokens_of_a_keyspace_that_it_does_not_hold(protocol: str) -> None:
+def test_node_without_a_replica_merges_session_tokens(protocol: str) -> None:
     cluster = settled_cluster(Cluster(3))
     words = ("KEYSPACE", "CREATE", "k", "REPLICATION", protocol, "REPLICAS", 2, "NODES", "1,2")
     assert cluster.call(1, words, within_ms=3000) == b"+OK\r\n"

@@ -19,7 +19,7 @@ class AlertingCluster(Cluster):
 
 @pytest.fixture
 def offsets(monkeypatch):
-    """By node, how far its system clock is ahead."""
+    """Return a mutable map from node ID to the offset of its system clock, in milliseconds."""
     found, at = {}, Host.at
     monkeypatch.setattr(Host, "at", lambda host, ns, ms: at(host, ns, ms + found.get(host.context.node, 0)))
     return found

@@ -1,4 +1,4 @@
-"""The key that nodes show one another: one for all, whoever led when, and for good."""
+"""The cluster key, which authenticates peers, is chosen once and is the same on all nodes."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from comity.keyspaces.creation import KeyspaceSpec
 PROPOSALS = {1: "one's", 2: "two's", 3: "three's"}
 
 
-def test_all_nodes_are_told_the_key_that_the_first_leader_proposed() -> None:
+def test_all_nodes_adopt_the_key_of_the_first_leader() -> None:
     cluster = Cluster(3, proposals=PROPOSALS)
     leader = cluster.elect()
     cluster.run(100)
     assert cluster.cluster_keys == dict.fromkeys((1, 2, 3), PROPOSALS[leader])
 
 
-def test_a_later_leader_and_a_restart_change_nothing() -> None:
+def test_key_survives_a_leader_change_and_a_restart() -> None:
     cluster = Cluster(3, proposals=PROPOSALS)
     first = cluster.elect()
     cluster.run(100)
@@ -30,7 +30,7 @@ def test_a_later_leader_and_a_restart_change_nothing() -> None:
     assert {host.control.catalogue.cluster_key for host in cluster.hosts.values()} == {PROPOSALS[first]}
 
 
-def test_a_key_and_keyspaces_that_are_wanted_at_the_same_time_are_both_had() -> None:
+def test_key_and_static_keyspaces_proposed_together_are_all_committed() -> None:
     wishes: tuple[KeyspaceSpec, ...] = (KeyspaceSpec(name="a"), KeyspaceSpec(name="b", replication="gossip"))
     cluster = Cluster(3, proposals=PROPOSALS, wanted=dict.fromkeys(PROPOSALS, wishes))
     leader = cluster.elect()
@@ -41,7 +41,7 @@ def test_a_key_and_keyspaces_that_are_wanted_at_the_same_time_are_both_had() -> 
     assert set(catalogue.keyspaces) == {"a", "b"}
 
 
-def test_nobody_decides_on_a_key_where_none_is_proposed() -> None:
+def test_no_key_is_chosen_if_none_is_proposed() -> None:
     cluster = Cluster(3)
     cluster.elect()
     cluster.run(1500)

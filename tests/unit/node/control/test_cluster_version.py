@@ -1,4 +1,4 @@
-"""The format of a cluster: one node after the other goes on to a version that reads a newer one."""
+"""The cluster format version during a rolling upgrade."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BEFORE = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)
 
 
 def restart(cluster: Cluster, node: int, formats: Formats) -> None:
-    """Stop a node gracefully and start it with the version that reads these; everybody dials everybody."""
+    """Restart a node gracefully as a version that supports `formats`, and redo all peer handshakes."""
     cluster.hosts[node].stop()
     while not cluster.hosts[node].stopped:
         cluster.run(1)
@@ -36,7 +36,7 @@ def finalize(cluster: Cluster, node: int) -> bytes:
 
 
 def written(cluster: Cluster) -> set[tuple[int, int]]:
-    """The formats of the logs and states on the disks."""
+    """Return the pairs of WAL format and state format found on the nodes' disks."""
     found = set()
     for node, host in cluster.hosts.items():
         meta = cluster.engines[node].get(layout.meta_key(0))
@@ -47,7 +47,7 @@ def written(cluster: Cluster) -> set[tuple[int, int]]:
     return found
 
 
-def test_a_new_format_is_written_once_the_upgrade_is_finalized_and_what_was_there_stays() -> None:
+def test_new_format_is_written_only_after_finalize_and_old_data_survives() -> None:
     cluster = Cluster(3, bounds=NodeLimits(flush_interval_ns=1), formats=BEFORE)
     cluster.elect()
     assert cluster.call(1, ("SET", "old", "1")) == b"+OK\r\n"
@@ -69,7 +69,7 @@ def test_a_new_format_is_written_once_the_upgrade_is_finalized_and_what_was_ther
         cluster.start(3)
 
 
-def test_nothing_is_finalized_while_a_member_is_older_or_may_be() -> None:
+def test_finalize_fails_while_a_member_is_old_or_unreachable() -> None:
     cluster = Cluster(3, formats=BEFORE)
     cluster.elect()
     for node in (1, 2):
@@ -79,12 +79,12 @@ def test_nothing_is_finalized_while_a_member_is_older_or_may_be() -> None:
     cluster.kill(3)
     cluster.elect()
     assert b"node 3 is unreachable" in finalize(cluster, 1)
-    cluster.hosts[1].peers.link_up(3, BEFORE)  # It has gone back, and has not dialled yet.
+    cluster.hosts[1].peers.link_up(3, BEFORE)  # Node 3 was downgraded, and has not yet connected to node 1.
     assert b"node 3 reads formats 1 to 7" in finalize(cluster, 1)
     assert cluster.hosts[1].control.catalogue.format == BEFORE.newest
 
 
-def test_settings_keep_to_what_the_version_before_knows_until_then(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_config_features_require_finalize(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SETTINGS, "new", Setting("", anything, "", since=WITH_REVISIONS))
     cluster = Cluster(1, formats=Formats(SUPPORTED.oldest, WITH_REVISIONS - 1))
     cluster.elect()
@@ -97,7 +97,7 @@ def test_settings_keep_to_what_the_version_before_knows_until_then(monkeypatch: 
     assert [cluster.call(1, command)[:1] for command in later] == [b"+", b"+", b"$"]
 
 
-def test_a_new_cluster_needs_no_format_that_its_version_does_not_read() -> None:
+def test_new_cluster_starts_in_a_format_that_its_version_supports() -> None:
     cluster = Cluster(1, bounds=NodeLimits(flush_interval_ns=1), formats=Formats(2, 2))
     cluster.elect()
     assert cluster.call(1, ("SET", "a", "1")) == b"+OK\r\n"
@@ -105,7 +105,7 @@ def test_a_new_cluster_needs_no_format_that_its_version_does_not_read() -> None:
     assert written(cluster) == {(2, 2)}
 
 
-def test_commands_that_older_nodes_do_not_know_wait_until_there_are_none() -> None:
+def test_new_commands_require_finalize() -> None:
     cluster = Cluster(3, formats=Formats(SUPPORTED.oldest, WITH_ELEMENTS - 1))
     cluster.elect()
     for node in (1, 2):

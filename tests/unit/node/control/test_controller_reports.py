@@ -1,4 +1,4 @@
-"""What the governor remembers of reports: of each member the newest, of those who left nothing."""
+"""The controller keeps the newest report of each member, and none of former members."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _cluster() -> Cluster:
     return cluster
 
 
-def test_a_report_that_comes_late_or_twice_replaces_no_newer_one() -> None:
+def test_late_or_duplicate_report_does_not_replace_a_newer_one() -> None:
     leader = _cluster().leader()
     assert leader is not None
     assert leader.host is not None
@@ -42,7 +42,7 @@ def test_a_report_that_comes_late_or_twice_replaces_no_newer_one() -> None:
     assert governor.reports[2].version == 3, "a node that started anew says what holds now"
 
 
-def test_who_joins_has_caught_up_once_it_says_that_it_has_applied_what_its_leader_sent() -> None:
+def test_joining_replica_is_caught_up_once_it_reports_no_apply_lag() -> None:
     leader = _cluster().leader()
     assert leader is not None
     assert leader.host is not None
@@ -54,7 +54,7 @@ def test_who_joins_has_caught_up_once_it_says_that_it_has_applied_what_its_leade
 
     assert heard(3, _report(9, 1)) == []
     leader.host.context.now_ns += 1
-    held = {7: Position(1, 0, (3, 99), (0, 0))}  # One of them is a member no more.
+    held = {7: Position(1, 0, (3, 99), (0, 0))}  # Node 99 is no longer a member.
     assert heard(2, msgspec.structs.replace(_report(9, 1), groups=held)) == [], "it said so before"
     leader.host.context.now_ns += 1
     assert heard(3, msgspec.structs.replace(_report(9, 2), behind=(7,))) == []
@@ -65,7 +65,7 @@ def test_who_joins_has_caught_up_once_it_says_that_it_has_applied_what_its_leade
     assert heard(2, _report(9, 3)) == [], "its leader says so no more"
 
 
-def test_nothing_is_kept_of_who_is_no_member() -> None:
+def test_reports_of_non_members_are_discarded() -> None:
     leader = _cluster().leader()
     assert leader is not None
     host = leader.host
@@ -75,13 +75,13 @@ def test_nothing_is_kept_of_who_is_no_member() -> None:
     assert 99 not in governor.reports
     governor.due_ns = host.context.now_ns
     governor.wake(host.context.now_ns)
-    governor.reports[99] = _report(1, 1)  # It was a member until now.
+    governor.reports[99] = _report(1, 1)  # As if node 99 had just been removed.
     governor.due_ns = host.context.now_ns
     governor.wake(host.context.now_ns)
     assert 99 not in governor.reports
 
 
-def test_who_may_have_died_with_the_others_is_not_left_alone_with_everything() -> None:
+def test_view_does_not_shrink_to_a_replica_that_may_be_dead_too() -> None:
     cluster = SmallCluster(5)
     leader = cluster.elect()
     words = ("KEYSPACE", "CREATE", "k", "REPLICATION", "chain", "REPLICAS", 2)
@@ -94,7 +94,8 @@ def test_who_may_have_died_with_the_others_is_not_left_alone_with_everything() -
     cluster.run(2000)
     assert cluster.hosts[outsider].default.is_leader
     cluster.kill(first)
-    cluster.run(600)  # By now it is not held dead, and when it is, the other has not been missed for long.
+    # The first replica is not yet declared dead. When it is, the second has only just gone silent.
+    cluster.run(600)
     cluster.kill(second)
     cluster.run(5000)
     cluster.start(first)

@@ -1,4 +1,4 @@
-"""A node that crashes right after a keyspace was dropped starts with a catalogue that still has it."""
+"""A node that crashes right after a keyspace drop restarts with a catalogue that still lists it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ BOUNDS = NodeLimits(segment_bytes=4 << 10, log_bytes=64 << 10, flush_interval_ns
 
 
 @pytest.mark.parametrize("kind", ["raft", "chain", "primary-backup"])
-def test_what_a_dropped_keyspace_had_stays_until_the_catalogue_that_dropped_it_is_durable(kind: str) -> None:
+def test_dropped_data_is_kept_until_the_new_catalogue_is_durable(kind: str) -> None:
     cluster = Cluster(3, bounds=BOUNDS)
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", kind), within_ms=2000) == b"+OK\r\n"
@@ -25,7 +25,7 @@ def test_what_a_dropped_keyspace_had_stays_until_the_catalogue_that_dropped_it_i
     assert cluster.call(1, ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=1000) == b"+OK\r\n"
     while any(number in host.directory.replicas for host in cluster.hosts.values()):
         cluster.run(1)
-    kept = dict(cluster.engines)  # The crash loses nothing that the engine was given.
+    kept = dict(cluster.engines)  # The crash loses none of the engine's writes.
     for node in (1, 2, 3):
         cluster.kill(node)
     cluster.engines = kept

@@ -12,7 +12,7 @@ NIL = b"$-1\r\n"
 
 
 def cluster_with_one_replica(mode: str) -> tuple[Cluster, int, int]:
-    """Returns the cluster, its leader, and the only node that holds the keyspace `d`."""
+    """Return the cluster, its leader, and the only replica of the keyspace `d`."""
     cluster = Cluster(3)
     leader = cluster.elect()
     holder = leader % 3 + 1

@@ -14,7 +14,7 @@ from comity.store import layout
 from comity.store.limits import MAX_STRING_BYTES, ReplicatedLimits, StoreLimits
 
 OLD_BOOT = b"\x92\xa4boot\x01"
-"""The first record of a log segment as the first release wrote it: no format."""
+"""The first record of a WAL segment as the first release wrote it, without a format version."""
 SMALL = StoreLimits(
     replicated=ReplicatedLimits(made_per_entry=1000, answer_bytes=2000, string_bytes=3000, clients=1)
 )
@@ -30,7 +30,7 @@ REPLIES = b":5001\r\n:5002\r\n:1\r\n:1\r\n:2\r\n:3\r\n"
 
 
 class OldCluster(Cluster):
-    """The nodes in `old` start on a log that the first release began. Peers exchange hellos."""
+    """A cluster with peer handshakes, whose nodes in `old` start on a WAL of the first release."""
 
     def __init__(self, count: int = 3, old: tuple[int, ...] = (1, 2, 3), **options) -> None:
         self.old = old
@@ -123,7 +123,7 @@ def test_entries_of_format_1_are_replayed_with_the_limits_of_format_1(finalized:
     cluster.elect()
     assert cluster.call(1, *OVER_TODAYS_LIMITS) == REPLIES
     if finalized:
-        cluster.hosts[1].jobs.sync = lambda: None  # The crash comes before the state is durable.
+        cluster.hosts[1].jobs.sync = lambda: None  # Crash before the state is durable.
         cluster.finalize()
     assert cluster.hosts[1].default.machine.durable == 0
     cluster.restart_all()
@@ -141,7 +141,7 @@ def test_a_replica_that_lacks_entries_of_format_1_after_finalize_gets_a_snapshot
     cluster.kill(3)
     cluster.old, cluster.segments[3], cluster.cut = (), {}, set()
     for host in cluster.hosts.values():
-        host.peers._handshakes.clear()  # As for a node that joins under a new number.
+        host.peers._handshakes.clear()  # As if the node joined under a new ID.
     cluster.start(3)
     cluster.run(2000)
     assert_old_writes_are_there(cluster)

@@ -1,6 +1,8 @@
-"""One keyspace created, altered, dropped and created again at random, with crashes, cut links and snapshots
-of the control group that jump over catalogues: every client is answered, and in the end all nodes agree and
-serve it. That nothing is lost meanwhile is judged in simulations."""
+"""Randomized test: one keyspace is created, altered and dropped during crashes and partitions.
+
+Snapshots of the metadata group make nodes skip catalogue versions. Every client must get a reply, and all
+nodes must converge and serve the keyspace. The simulator checks separately that no data is lost.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,7 @@ ASKED: list[tuple[str | int, ...]] = [
 
 
 class Churn:
-    """One random run."""
+    """One randomized run."""
 
     def __init__(self, seed: int) -> None:
         self.draw = random.Random(seed)
@@ -50,7 +52,7 @@ class Churn:
         self.waiting: dict[tuple[int, int], tuple[int, tuple[str | int, ...]]] = {}
 
     def ask(self, command: tuple[str | int, ...]) -> None:
-        """A client of any node asks."""
+        """Send a command from a new client of a random node."""
         cluster = self.cluster
         node = self.draw.choice(sorted(cluster.hosts))
         connection = cluster.connect(node)
@@ -58,7 +60,7 @@ class Churn:
         self.waiting[node, connection] = (cluster.now_ns, command)
 
     def change(self) -> None:
-        """Somebody wants something else of the keyspace."""
+        """Request a random change of the keyspace."""
         replicas = self.draw.choice(NODES)
         wishes: list[tuple[str | int, ...]] = [
             ("CREATE", "k", "REPLICATION", self.draw.choice(KINDS), "REPLICAS", replicas),
@@ -71,7 +73,7 @@ class Churn:
         self.ask(("KEYSPACE", *self.draw.choice(wishes)))
 
     def fault(self) -> None:
-        """A node crashes or comes back, a link is cut, or all are whole again."""
+        """Crash or restart a node, cut a link, or heal all links."""
         cluster = self.cluster
         kind = self.draw.random()
         if kind < 0.2 and len(cluster.hosts) == len(NODES):
@@ -89,13 +91,13 @@ class Churn:
             cluster.cut.clear()
 
     def repair(self) -> None:
-        """All nodes run."""
+        """Restart every node that is down."""
         for node in NODES:
             if node not in self.cluster.hosts:
                 self.cluster.start(node)
 
     def let_pass(self, milliseconds: int) -> None:
-        """Time, in which everybody is answered."""
+        """Advance time, and assert that no client waits much longer than the request timeout."""
         cluster = self.cluster
         cluster.run(milliseconds)
         for key, (asked_ns, command) in list(self.waiting.items()):
@@ -105,7 +107,7 @@ class Churn:
                 assert cluster.now_ns - asked_ns < 2.5 * DEADLINE_NS, f"{command} was never answered"
 
     def settle(self) -> None:
-        """Everything works for a while: then all agree."""
+        """Heal all faults, wait, and assert that the nodes have converged."""
         cluster = self.cluster
         cluster.cut.clear()
         self.repair()
@@ -125,7 +127,7 @@ class Churn:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_whatever_happens_all_agree_and_everybody_is_answered(
+def test_nodes_converge_and_all_clients_get_replies_under_churn(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def configured(name: str) -> KeyspaceConfig:

@@ -1,4 +1,4 @@
-"""Keyspaces created, moved and dropped, with nodes away and crashes in between: nothing of before remains."""
+"""Creating, moving and dropping keyspaces during crashes and partitions leaves no stale state."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def write_much(cluster: Cluster, prefix: str = "") -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_a_dropped_keyspace_logged_pins_no_segment(kind: str) -> None:
+def test_dropped_keyspace_pins_no_wal_segment(kind: str) -> None:
     cluster = Cluster(1, bounds=SMALL)
     cluster.elect()
     assert ask(cluster, "CREATE", "k", "REPLICATION", kind) == OK
@@ -52,7 +52,7 @@ def test_what_a_dropped_keyspace_logged_pins_no_segment(kind: str) -> None:
     assert all(FIRST_GROUP_ID not in segment.highest for segment in segments)
 
 
-def test_records_on_their_way_when_a_keyspace_is_forgotten_pin_no_segment() -> None:
+def test_unwritten_records_of_a_dropped_keyspace_pin_no_wal_segment() -> None:
     cluster = Cluster(1)
     cluster.elect()
     journal = cluster.hosts[1].journal
@@ -72,7 +72,7 @@ def test_a_crash_right_after_a_drop_leaves_nothing_behind(kind: str) -> None:
     assert engine.get(layout.meta_key(FIRST_GROUP_ID)) is not None
     engine.sync()
     assert ask(cluster, "DROP", "k", "DELETE") == OK
-    cluster.kill(1)  # What was erased was not synced: it is there again.
+    cluster.kill(1)  # The deletion was not synced, so the data reappears.
     cluster.start(1)
     cluster.elect()
     cluster.run(500)
@@ -85,7 +85,7 @@ def test_a_crash_right_after_a_drop_leaves_nothing_behind(kind: str) -> None:
     assert all(FIRST_GROUP_ID not in segment.highest for segment in journal._segments)
 
 
-def test_a_change_that_nobody_decides_is_given_up_once_and_keeps_nobody_busy() -> None:
+def test_keyspace_change_without_a_quorum_times_out_and_does_not_busy_loop() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     for node in cluster.hosts.copy():
@@ -106,7 +106,7 @@ def test_a_change_that_nobody_decides_is_given_up_once_and_keeps_nobody_busy() -
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])
-def test_replicas_down_and_up_again_and_every_node_serves_all_the_time(kind: str) -> None:
+def test_every_node_serves_after_each_change_of_the_replica_count(kind: str) -> None:
     cluster = Cluster(3)
     cluster.elect()
     assert ask(cluster, "CREATE", "k", "REPLICATION", kind) == OK
@@ -129,7 +129,7 @@ def test_replicas_down_and_up_again_and_every_node_serves_all_the_time(kind: str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS[1:])
-def test_a_node_that_left_a_keyspace_restarts_without_it_and_comes_back_to_it(kind: str) -> None:
+def test_former_replica_restarts_as_a_proxy_and_can_rejoin(kind: str) -> None:
     cluster = Cluster(3, bounds=SMALL)
     cluster.elect()
     assert ask(cluster, "CREATE", "k", "REPLICATION", kind) == OK
@@ -144,7 +144,7 @@ def test_a_node_that_left_a_keyspace_restarts_without_it_and_comes_back_to_it(ki
     assert isinstance(host.directory.by_name[b"k"], GroupProxy)
     write_much(cluster)
     write_much(cluster)
-    # Its old records do not keep the log for ever.
+    # The former replica's old records do not pin the WAL.
     compacted = host.directory.replicas[FIRST_GROUP_ID].compaction_index()
     pins = [s for s in host.journal._segments if s.highest.get(FIRST_GROUP_ID, 0) > compacted]
     assert not pins or not host.directory.replicas[FIRST_GROUP_ID].keyed
@@ -158,7 +158,7 @@ def test_a_node_that_left_a_keyspace_restarts_without_it_and_comes_back_to_it(ki
     assert cluster.call(left, ("GET", "k:59"), within_ms=500) == b"$1000\r\n" + b"x" * 1000 + b"\r\n"
 
 
-def test_a_session_that_loses_its_replica_reads_its_writes_from_the_others() -> None:
+def test_session_token_survives_the_removal_of_the_local_replica() -> None:
     cluster = Cluster(3)
     cluster.elect()
     assert ask(cluster, "CREATE", "k", "REPLICATION", "chain", "REPLICAS", 3) == OK
@@ -177,7 +177,7 @@ def test_a_session_that_loses_its_replica_reads_its_writes_from_the_others() -> 
 
 
 @pytest.mark.parametrize("first", KINDS)
-def test_a_node_away_while_a_keyspace_goes_and_comes_under_the_same_name_serves_the_new_one(
+def test_node_that_missed_a_drop_and_recreate_serves_the_new_keyspace(
     first: str,
 ) -> None:
     cluster = Cluster(3)
@@ -189,7 +189,7 @@ def test_a_node_away_while_a_keyspace_goes_and_comes_under_the_same_name_serves_
     connection = cluster.connect(1)
     cluster.send(1, connection, ("KEYSPACE", "DROP", "k", "DELETE"))
     cluster.run(3000)
-    # Who is away is not waited for.
+    # The drop does not wait for the partitioned node.
     assert cluster.received(1, connection) == OK
     assert b"k" not in cluster.hosts[1].directory.owners
     cluster.cut.clear()
@@ -206,7 +206,7 @@ def test_a_node_away_while_a_keyspace_goes_and_comes_under_the_same_name_serves_
         assert cluster.call(node, ("GET", "k:a"), within_ms=500) == b"$-1\r\n"
 
 
-def test_a_node_that_stops_takes_no_more_for_keyspaces_it_cannot_hand_over() -> None:
+def test_stopping_chain_head_rejects_new_writes() -> None:
     cluster = Cluster(3)
     cluster.elect()
     assert ask(cluster, "CREATE", "k", "REPLICATION", "chain") == OK
@@ -217,14 +217,15 @@ def test_a_node_that_stops_takes_no_more_for_keyspaces_it_cannot_hand_over() -> 
     cluster.send(head, connection, ("SET", "k:a", 1))
     cluster.run(50)
     assert cluster.received(head, connection) == OK
-    host.clients.connections[connection].address = ""  # Within the process: others are closed.
+    # Mark the connection as in-process, because draining closes all others.
+    host.clients.connections[connection].address = ""
     host.stop()
     cluster.send(head, connection, ("SET", "k:a", 2))
     cluster.run(50)
     assert cluster.received(head, connection).startswith(b"-TRYAGAIN this node is stopping")
 
 
-def test_another_level_is_in_force_once_every_node_goes_by_it() -> None:
+def test_consistency_change_is_acknowledged_once_every_node_uses_it() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     assert ask(cluster, "CREATE", "k", "REPLICATION", "chain", "CONSISTENCY", "eventual") == OK
@@ -244,7 +245,7 @@ def test_another_level_is_in_force_once_every_node_goes_by_it() -> None:
 
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
-def test_with_fewer_replicas_those_who_are_away_go_first(kind: str) -> None:
+def test_reducing_replicas_removes_dead_nodes_first(kind: str) -> None:
     cluster = Cluster(3)
     cluster.elect()
     assert ask(cluster, "CREATE", "k", "REPLICATION", kind) == OK

@@ -17,7 +17,7 @@ FORMAT_7 = Formats(FIRST, 7)
 
 
 class NamedDisks(Cluster):
-    """Nodes have named directories and say hello. A refused link carries no frames."""
+    """A cluster with directory IDs and peer handshakes. A rejected connection carries no frames."""
 
     def __init__(self, count=3, absent=(), **options):
         self.names = {node: f"disk {node}" for node in range(1, count + 1)}
@@ -48,7 +48,7 @@ class NamedDisks(Cluster):
             self.cut.discard((source, target))
 
     def swap_disk(self, node, disk=None):
-        """Give a stopped node this disk, or an empty one. Returns the disk that it had."""
+        """Give a stopped node `disk`, or an empty disk, and return its previous one."""
         before = self.names[node], self.segments[node], self.engines[node]
         self.names[node], self.segments[node], self.engines[node] = disk or ("empty", {}, MemoryEngine())
         return before

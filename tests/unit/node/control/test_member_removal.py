@@ -1,4 +1,4 @@
-"""Members that are removed: others take their place in keyspaces, and they serve no keyspace any more."""
+"""A removed member stops serving, and other nodes take over its replicas."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def remove(cluster: Cluster, node: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("dead", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-def test_another_takes_the_place_of_a_member_that_is_removed(kind: str, dead: bool) -> None:
+def test_replica_of_a_removed_member_is_replaced(kind: str, dead: bool) -> None:
     cluster = cluster_with(kind)
     gone = next(node for node in keyspace(cluster).nodes if node != leader(cluster))
     if dead:
@@ -64,7 +64,7 @@ def test_another_takes_the_place_of_a_member_that_is_removed(kind: str, dead: bo
         assert cluster.call(node, ("SET", f"k:{node}", 1), within_ms=1000) == OK
     if not dead:
         assert cluster.call(gone, ("SET", "k:b", 1), within_ms=6000) == NO_MEMBER
-        # Whatever the catalogue says from now on, it would not know.
+        # The removed node no longer receives catalogue updates.
         assert cluster.call(found.nodes[0], ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=3000) == OK
         assert cluster.call(gone, ("GET", "k:a"), within_ms=6000) == NO_MEMBER
 
@@ -81,7 +81,7 @@ def administer(cluster: Cluster, operation: Operation) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_keyspace_has_as_many_replicas_as_it_ought_to_once_there_are_members_for_them(kind: str) -> None:
+def test_replica_count_is_restored_when_a_member_is_added(kind: str) -> None:
     cluster = Cluster(4)
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", kind), within_ms=3000) == OK
@@ -103,7 +103,7 @@ def test_a_keyspace_has_as_many_replicas_as_it_ought_to_once_there_are_members_f
 
 
 @pytest.mark.parametrize("kind", KINDS[:3])
-def test_a_move_to_a_node_that_never_comes_is_begun_anew_without_it(kind: str) -> None:
+def test_replica_move_restarts_when_its_unreachable_target_is_removed(kind: str) -> None:
     cluster = cluster_with(kind, 5)
     target = next(node for node in (1, 2, 3, 4, 5) if node not in keyspace(cluster).nodes)
     cluster.cut = {(target, other) for other in cluster.hosts} | {(other, target) for other in cluster.hosts}
@@ -123,7 +123,7 @@ def test_a_move_to_a_node_that_never_comes_is_begun_anew_without_it(kind: str) -
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_where_nobody_can_take_the_place_the_rest_goes_on(kind: str) -> None:
+def test_remaining_replicas_keep_serving_if_there_is_no_replacement(kind: str) -> None:
     cluster = cluster_with(kind, 3)
     gone = next(node for node in keyspace(cluster).nodes if node != leader(cluster))
     cluster.kill(gone)
@@ -137,7 +137,7 @@ def test_where_nobody_can_take_the_place_the_rest_goes_on(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_who_alone_holds_a_keyspace_is_not_removed(kind: str) -> None:
+def test_live_member_with_the_only_replica_cannot_be_removed(kind: str) -> None:
     cluster = Cluster(3)
     cluster.elect()
     words = ("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", 1)
@@ -156,14 +156,14 @@ def test_who_alone_holds_a_keyspace_is_not_removed(kind: str) -> None:
     assert all(
         isinstance(outcome, Refused) and "'k' has replicas on nodes" in outcome.detail for outcome in outcomes
     )
-    # One that is gone for good may be: it would stand in the way of dropping the keyspace too.
+    # A dead member can be removed. Otherwise it would also block dropping the keyspace.
     cluster.kill(only)
     cluster.run(3000)
     remove(cluster, only)
     assert cluster.call(leader(cluster), ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=3000) == OK
 
 
-def test_a_node_that_was_removed_while_it_was_dead_is_told_and_may_be_added_again() -> None:
+def test_node_removed_while_down_learns_of_it_and_can_be_added_again() -> None:
     cluster = Cluster(3)
     cluster.elect()
     gone = next(node for node in cluster.hosts if node != leader(cluster))
@@ -184,7 +184,7 @@ def test_a_node_that_was_removed_while_it_was_dead_is_told_and_may_be_added_agai
     assert cluster.call(gone, ("SET", "a", 1), within_ms=1000) == OK
 
 
-def test_a_number_whose_data_was_lost_is_not_added_again() -> None:
+def test_node_id_with_an_empty_data_directory_cannot_be_added_again() -> None:
     cluster = Cluster(3)
     cluster.elect()
     host = cluster.hosts[leader(cluster)]
@@ -201,13 +201,13 @@ def test_a_number_whose_data_was_lost_is_not_added_again() -> None:
     administer(cluster, AddMember(cluster.members[gone - 1]))
 
 
-def test_a_member_that_lags_behind_tells_nobody_that_he_is_removed() -> None:
+def test_removal_notice_from_a_lagging_member_is_ignored() -> None:
     cluster = Cluster(3)
     cluster.elect()
     host = cluster.hosts[3]
     ahead = messages.encode(messages.NotAMember(host.default.machine.applied + 1))
     level = messages.encode(messages.NotAMember(host.default.machine.applied))
-    for body in (level, ahead):  # While a leader is heard, nobody else is believed.
+    for body in (level, ahead):  # A node in contact with a leader ignores the notice.
         host.peer_input.frame(1, [(0, messages.KIND_STRANGER, body)])
         assert host.health() == (True, "ready")
     for node in (1, 2):

@@ -1,5 +1,4 @@
-"""Groups go by themselves where there is less to do, and are parted and joined, unless that is forbidden; and
-reads go to who is near."""
+"""Automatic rebalancing, shard splits and merges, and zone-local reads."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ def sharded(nodes: int, *words: str) -> Cluster:
 
 
 def work(cluster: Cluster, slow: int, milliseconds: int) -> None:
-    """Let one node be busy nearly all the time, and the others hardly, while all shards are written."""
+    """Write to all shards while node `slow` reports 90 % CPU utilization and the others 10 %."""
     for node, host in cluster.hosts.items():
         share = 90 if node == slow else 10
         host.keyspaces.effort.spent_ns = lambda share=share: cluster.now_ns * share // 100  # type: ignore[misc]
@@ -50,7 +49,7 @@ def info(cluster: Cluster) -> dict[str, Any]:
     return found
 
 
-def test_a_busy_node_is_relieved_and_it_is_told_why() -> None:
+def test_replicas_move_off_a_busy_node_and_the_reason_is_recorded() -> None:
     cluster = sharded(3, "SHARDS", "6", "REPLICAS", "1")
     held = sum(group.nodes == (2,) for group in catalogue(cluster).groups_of("k"))
     assert held
@@ -62,7 +61,7 @@ def test_a_busy_node_is_relieved_and_it_is_told_why() -> None:
     assert decisions[0]["at_ms"] > 1_700_000_000_000
 
 
-def test_where_balance_is_forbidden_all_stands_still() -> None:
+def test_nothing_moves_when_balancing_is_disabled() -> None:
     cluster = sharded(3, "SHARDS", "6", "REPLICAS", "1")
     assert cluster.call(1, ("CONFIG", "SET", "comity-balance", "no"), within_ms=2000) == b"+OK\r\n"
     before = catalogue(cluster).keyspaces
@@ -72,7 +71,7 @@ def test_where_balance_is_forbidden_all_stands_still() -> None:
 
 
 @pytest.mark.slow
-def test_nodes_without_anything_get_their_share_and_no_key_is_lost() -> None:
+def test_empty_nodes_get_their_share_of_replicas_without_data_loss() -> None:
     cluster = Cluster(5)
     cluster.elect()
     create = ("KEYSPACE", "CREATE", "o", "REPLICAS", "3", "SHARDS", "5", "NODES", "1,2,3")
@@ -88,8 +87,8 @@ def test_nodes_without_anything_get_their_share_and_no_key_is_lost() -> None:
         assert cluster.call(1 + number % 5, ("GET", f"o:{number}")).endswith(b"%d\r\n" % number)
 
 
-def test_a_group_stays_where_it_was_put_and_each_time_for_longer() -> None:
-    """One busy shard makes every node busy to which it goes."""
+def test_cooldown_of_a_group_doubles_with_each_move() -> None:
+    """A hot shard makes each node that receives it busy, so without backoff it would move forever."""
     cluster = Cluster(3)
     cluster.elect()
     balancing = cluster.hosts[1].keyspaces.governor.balancing
@@ -105,7 +104,7 @@ def test_a_group_stays_where_it_was_put_and_each_time_for_longer() -> None:
     assert list(balancing._rests) == ["o:2"], "who has stayed for as long again is forgotten"
 
 
-def test_a_shard_that_is_too_large_is_parted_and_joined_again_once_it_is_empty() -> None:
+def test_large_shard_is_split_and_merged_again_when_empty() -> None:
     cluster = Cluster(3)
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "o", "PARTITION", "hash"), within_ms=3000) == b"+OK\r\n"
@@ -125,7 +124,7 @@ def test_a_shard_that_is_too_large_is_parted_and_joined_again_once_it_is_empty()
 
 
 class Zoned(Cluster):
-    """Two zones: which node asks which for its clients."""
+    """A cluster in two zones that records which node proxies commands to which."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[int, int]] = []
@@ -139,14 +138,14 @@ class Zoned(Cluster):
         ]
 
     def ask(self, connection: int, node: int, *command: str) -> tuple[bytes, set[int]]:
-        """The answer, and who was asked for it."""
+        """Send a command, and return its reply and the nodes to which it was proxied."""
         self.asked.clear()
         self.send(node, connection, command)
         self.run(5)
         return self.received(node, connection), {peer for asking, peer in self.asked if asking == node}
 
 
-def test_a_session_reads_in_its_own_zone_what_it_has_written_elsewhere() -> None:
+def test_session_reads_its_writes_from_a_replica_in_its_own_zone() -> None:
     cluster = Zoned()
     cluster.elect()
     cluster.run(1000)
@@ -173,7 +172,7 @@ def test_a_session_reads_in_its_own_zone_what_it_has_written_elsewhere() -> None
             assert asked <= near
             if leader in near:
                 continue
-            # Who is near has not heard of the next write: the session waits rather than see the old value.
+            # The nearby replica misses the next write, so the read waits instead of returning the old value.
             cuts = {(leader, holder) for holder in near}
             cluster.cut |= cuts
             assert cluster.ask(connection, node, "SET", "k:a", "new") == (b"+OK\r\n", {leader})

@@ -1,4 +1,4 @@
-"""Moves and removals that come at the worst moment: nothing is lost, and every move ends."""
+"""Badly timed replica moves and member removals lose no data, and every move finishes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def log(cluster: Cluster, node: int) -> LogReplica:
 
 
 def leader(cluster: Cluster) -> int:
-    """Of the keyspace's log."""
+    """Return the leader of the keyspace's group."""
     return next(node for node in keyspace(cluster).view.nodes if log(cluster, node).is_leader)
 
 
@@ -69,7 +69,7 @@ def govern_from(cluster: Cluster, node: int) -> None:
 
 
 def hold_on(cluster: Cluster, nodes: tuple[int, ...]) -> None:
-    """As KEYSPACE ALTER would, with these nodes."""
+    """Place the keyspace on the given nodes, as KEYSPACE ALTER would."""
     host = cluster.hosts[governor(cluster)]
     found = keyspace(cluster)
     after = catalogue.alter(host.control.catalogue, "k", found.level, nodes, len(nodes))
@@ -94,17 +94,17 @@ def remove(cluster: Cluster, node: int) -> Outcome:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("replicas", [2, 3])
-def test_holders_removed_in_a_row_do_not_take_the_data_with_them(kind: str, replicas: int) -> None:
+def test_removing_all_replicas_in_a_row_loses_no_data(kind: str, replicas: int) -> None:
     cluster = cluster_with(6, replicas, kind)
     govern_from(cluster, 6)
     for node in keyspace(cluster).nodes:
         if isinstance(remove(cluster, node), Done):
-            cluster.kill(node)  # As somebody does who is told that it is done.
+            cluster.kill(node)  # An operator shuts the node down once its removal is acknowledged.
     cluster.run(20_000)
     assert cluster.call(6, ("GET", "k:a"), within_ms=8000) == ONE
 
 
-def test_the_advice_of_who_refuses_a_removal_can_be_followed() -> None:
+def test_only_replica_can_be_removed_after_raising_the_replica_count() -> None:
     cluster = cluster_with(4, 1)
     holder = keyspace(cluster).nodes[0]
     govern_from(cluster, next(node for node in cluster.hosts if node != holder))
@@ -119,16 +119,16 @@ def test_the_advice_of_who_refuses_a_removal_can_be_followed() -> None:
     assert cluster.call(governor(cluster), ("GET", "k:a"), within_ms=6000) == ONE
 
 
-def test_who_leaves_still_answers_at_once_what_its_clients_have_asked() -> None:
+def test_outgoing_replica_answers_its_clients_without_throttling() -> None:
     cluster = cluster_with()
     node = next(node for node in keyspace(cluster).view.nodes if node != leader(cluster))
-    # The others have it now, and what nobody waits for here has had its share of the time.
+    # Make the replica a standby whose background throttle is exhausted.
     log(cluster, node).is_standby = True
     cluster.hosts[node].context.leisure.until_ns = NEVER
     assert cluster.call(node, ("SET", "k:a", 2), within_ms=10) == OK
 
 
-def test_leadership_is_handed_over_only_once_those_to_come_are_up_to_date() -> None:
+def test_leadership_moves_only_after_the_new_replicas_have_caught_up() -> None:
     cluster = cluster_with(6)
     cluster.run(10_000)
     before = leader(cluster)
@@ -141,7 +141,7 @@ def test_leadership_is_handed_over_only_once_those_to_come_are_up_to_date() -> N
     assert leader(cluster) == first
 
 
-def test_nobody_is_removed_whom_the_log_still_needs_for_its_move() -> None:
+def test_member_that_a_replica_move_still_needs_is_not_removed() -> None:
     cluster = cluster_with(7)
     govern_from(cluster, 7)
     leading = leader(cluster)
@@ -151,7 +151,7 @@ def test_nobody_is_removed_whom_the_log_still_needs_for_its_move() -> None:
         if view.nodes == (4, 5, 6):
             break
         if view.joining and log(cluster, leading).core.members.learners == (4, 5, 6):
-            cluster.cut.add((7, leading))  # The log's leader does not hear of the next view.
+            cluster.cut.add((7, leading))  # The group's leader misses the next view.
         cluster.run(1)
     for node in (1, 2, 3):
         if node != leading and isinstance(remove(cluster, node), Done):
@@ -162,7 +162,7 @@ def test_nobody_is_removed_whom_the_log_still_needs_for_its_move() -> None:
     assert not keyspace(cluster).view.outgoing
 
 
-def test_a_log_led_by_who_is_no_member_any_more_gets_another_leader_and_moves() -> None:
+def test_group_led_by_a_removed_member_gets_a_new_leader_and_moves() -> None:
     cluster = cluster_with(5)
     if leader(cluster) == governor(cluster):
         transfer(cluster, "k", leader(cluster))
@@ -175,7 +175,7 @@ def test_a_log_led_by_who_is_no_member_any_more_gets_another_leader_and_moves() 
     assert log(cluster, view.nodes[0]).core.members.voters == tuple(sorted(view.nodes))
 
 
-def test_founders_that_never_met_found_their_keyspace_after_a_restart() -> None:
+def test_initial_replicas_that_never_connected_bootstrap_after_a_restart() -> None:
     cluster = Cluster(5)
     cluster.elect()
     founders = (1, 2, 3)
@@ -197,7 +197,7 @@ def test_founders_that_never_met_found_their_keyspace_after_a_restart() -> None:
     assert len(keyspace(cluster).view.nodes) == 4
 
 
-def test_a_node_that_joins_answers_all_the_while() -> None:
+def test_joining_node_serves_reads_throughout_the_move() -> None:
     cluster = cluster_with(4)
     joining = next(node for node in cluster.hosts if node not in keyspace(cluster).nodes)
     connection = cluster.connect(1)
@@ -211,7 +211,7 @@ def test_a_node_that_joins_answers_all_the_while() -> None:
 
 
 @pytest.mark.parametrize("kind", ["gossip", "quorum", "paxos", "chain"])
-def test_a_node_to_come_has_others_answer_until_it_is_in_the_view(kind: str) -> None:
+def test_future_replica_proxies_until_it_is_in_the_view(kind: str) -> None:
     cluster = cluster_with(5, kind=kind)
     govern_from(cluster, 1)
     assert keyspace(cluster).view.nodes == (1, 2, 3)
@@ -221,7 +221,7 @@ def test_a_node_to_come_has_others_answer_until_it_is_in_the_view(kind: str) -> 
     hold_on(cluster, (1, 2, 3, 4, 5))
     cluster.run(20)
     for _ in range(10):
-        # Some are asked of node 4, which is cut off; whoever else is asked knows.
+        # Some attempts are proxied to the partitioned node 4. Any other replica can serve them.
         if cluster.call(5, ("SET", "k:b", 2), within_ms=3000) == OK:
             break
     assert cluster.call(1, ("GET", "k:b"), within_ms=3000) == b"$1\r\n2\r\n"
@@ -234,7 +234,7 @@ def session_of(cluster: Cluster, node: int, connection: int) -> dict[int, bytes]
     return msgspec.msgpack.decode(base64.urlsafe_b64decode(token), type=dict[int, bytes])
 
 
-def test_what_a_replica_that_was_left_answers_after_all_is_in_the_session() -> None:
+def test_late_reply_from_a_removed_local_replica_updates_the_session() -> None:
     cluster = cluster_with(4)
     govern_from(cluster, 4)
     leading = leader(cluster)
@@ -244,7 +244,7 @@ def test_what_a_replica_that_was_left_answers_after_all_is_in_the_session() -> N
     cluster.send(node, connection, ("SET", "k:s", "x"))
     cluster.run(5)
     host = cluster.hosts[node]
-    # The view in which it has no part arrives before the answer does.
+    # The view that removes this replica arrives before the reply.
     host.holdings.serve_by_proxy(keyspace(cluster))
     cluster.cut = set()
     cluster.run(300)
@@ -253,7 +253,7 @@ def test_what_a_replica_that_was_left_answers_after_all_is_in_the_session() -> N
     assert int.from_bytes(seen, "big") >= log(cluster, node).machine.applied
 
 
-def test_what_is_read_after_a_watch_is_not_older_than_what_is_watched() -> None:
+def test_read_after_watch_is_not_older_than_the_watched_version() -> None:
     cluster = cluster_with(4)
     leading = leader(cluster)
     node = next(node for node in cluster.hosts if node not in keyspace(cluster).nodes)
@@ -267,7 +267,7 @@ def test_what_is_read_after_a_watch_is_not_older_than_what_is_watched() -> None:
     cluster.send(node, connection, ("COMITY.CONSISTENCY", "eventual"), ("WATCH", "k:x"))
     cluster.run(20)
     assert cluster.received(node, connection) == OK * 2
-    host.peers.up = {lagging}  # The link to the holder asked before went down.
+    host.peers.up = {lagging}  # The connection to the replica that served WATCH goes down.
     cluster.send(node, connection, ("GET", "k:x"))
     cluster.run(20)
     assert cluster.received(node, connection) == b""
@@ -278,13 +278,13 @@ def test_what_is_read_after_a_watch_is_not_older_than_what_is_watched() -> None:
 
 
 @pytest.mark.parametrize("word", ["WATCH", "watch", "Watch"])
-def test_a_watch_is_relayed_however_it_is_spelt(word: str) -> None:
+def test_watch_is_proxied_in_any_letter_case(word: str) -> None:
     cluster = cluster_with()
     other = next(node for node in cluster.hosts if node not in keyspace(cluster).nodes)
     assert cluster.call(other, (word, "k:a"), within_ms=200) == OK
 
 
-def test_who_holds_no_keyspace_speaks_too_lest_those_who_do_be_held_deaf() -> None:
+def test_nodes_without_replicas_send_heartbeats_so_no_replica_is_avoided() -> None:
     cluster = cluster_with(nodes=5, kind="chain")
     cluster.run(8000)
     control = cluster.hosts[governor(cluster)].keyspaces.governor
@@ -292,7 +292,7 @@ def test_who_holds_no_keyspace_speaks_too_lest_those_who_do_be_held_deaf() -> No
     assert set(keyspace(cluster).view.nodes) == set(keyspace(cluster).nodes)
 
 
-def test_a_keyspace_is_led_by_whom_somebody_has_chosen() -> None:
+def test_keyspace_lead_sets_a_lasting_leader() -> None:
     cluster = cluster_with(5)
     cluster.run(10_000)
     before = leader(cluster)
@@ -311,7 +311,7 @@ def test_a_keyspace_is_led_by_whom_somebody_has_chosen() -> None:
 
 
 @pytest.mark.parametrize("kind", ["chain", "paxos"])
-def test_where_nobody_is_elected_nobody_can_be_chosen(kind: str) -> None:
+def test_keyspace_lead_is_rejected_in_modes_without_elections(kind: str) -> None:
     cluster = cluster_with(3, kind=kind)
     refusal = cluster.call(1, ("KEYSPACE", "LEAD", "k", 2), within_ms=3000)
     assert refusal.startswith(b"-ERR cannot choose the leader of a " + kind.encode())

@@ -1,4 +1,4 @@
-"""Keyspaces of the settings are created by the leader where they are missing, and never changed."""
+"""The leader creates missing keyspaces from the configuration, and never alters existing ones."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def failures(cluster: Cluster) -> list[tuple[int, str]]:
     ]
 
 
-def test_the_leader_creates_what_is_missing_as_the_command_would() -> None:
+def test_leader_creates_missing_keyspaces_as_keyspace_create_would() -> None:
     cluster = Cluster(wanted=everywhere(CARTS, CHAT, STOCK))
     cluster.elect()
     run_until_active(cluster, "carts", "chat", "stock")
@@ -69,7 +69,7 @@ def test_the_leader_creates_what_is_missing_as_the_command_would() -> None:
     assert cluster.call(3, ("SET", "carts:1", "x"), within_ms=500) == b"+OK\r\n"
 
 
-def test_the_same_happens_every_time() -> None:
+def test_creation_is_deterministic() -> None:
     def notes() -> list[tuple[int, str, dict[str, object]]]:
         cluster = Cluster(wanted=everywhere(CARTS, CHAT, STOCK))
         cluster.elect()
@@ -79,7 +79,7 @@ def test_the_same_happens_every_time() -> None:
     assert notes() == notes()
 
 
-def test_it_is_done_once_and_what_is_there_stays() -> None:
+def test_restarts_do_not_recreate_an_existing_keyspace() -> None:
     cluster = Cluster(wanted=everywhere(CARTS))
     cluster.elect()
     run_until_active(cluster, "carts")
@@ -95,7 +95,7 @@ def test_it_is_done_once_and_what_is_there_stays() -> None:
     assert failures(cluster) == []
 
 
-def test_until_it_is_created_its_keys_are_refused_and_others_are_not() -> None:
+def test_only_keys_of_a_missing_keyspace_are_rejected() -> None:
     cluster = Cluster(wanted={3: (CARTS,)})
     assert cluster.elect() == 1
     cluster.run(1000)
@@ -124,9 +124,7 @@ def test_until_it_is_created_its_keys_are_refused_and_others_are_not() -> None:
         ),
     ],
 )
-def test_a_contradiction_is_said_on_every_node_and_nothing_is_changed(
-    wish: KeyspaceSpec, reason: str
-) -> None:
+def test_mismatch_is_reported_on_every_node_and_changes_nothing(wish: KeyspaceSpec, reason: str) -> None:
     cluster = Cluster(wanted=everywhere(CARTS))
     cluster.elect()
     run_until_active(cluster, "carts")
@@ -147,7 +145,7 @@ def test_a_contradiction_is_said_on_every_node_and_nothing_is_changed(
     assert cluster.call(2, ("SET", "carts:1", "x"), within_ms=500) == b"+OK\r\n"
 
 
-def test_what_is_not_stated_contradicts_nothing() -> None:
+def test_unspecified_fields_are_no_mismatch() -> None:
     found = GroupSpec(
         name="q",
         number=1,
@@ -166,7 +164,7 @@ def test_what_is_not_stated_contradicts_nothing() -> None:
     assert describe_mismatch(protocols, found, same) == ""
 
 
-def test_more_replicas_than_members_is_said_once_and_tried_until_there_are_enough() -> None:
+def test_too_few_members_is_reported_once_and_blocks_no_other_keyspace() -> None:
     wish = KeyspaceSpec(name="carts", replication="gossip", replicas=4)
     cluster = Cluster(wanted=everywhere(wish, CHAT))
     leader = cluster.elect()
@@ -183,7 +181,7 @@ def test_more_replicas_than_members_is_said_once_and_tried_until_there_are_enoug
     assert cluster.call(leader, ("SET", "plain", "x")) == b"+OK\r\n"
 
 
-def test_a_keyspace_dropped_by_command_stays_dropped_until_a_node_starts_with_such_settings() -> None:
+def test_dropped_keyspace_is_recreated_only_after_a_restart() -> None:
     cluster = Cluster(wanted=everywhere(CARTS))
     leader = cluster.elect()
     run_until_active(cluster, "carts")
@@ -201,7 +199,7 @@ def restart_all(cluster: Cluster) -> None:
         cluster.run(2000)
 
 
-def test_a_keyspace_of_the_settings_takes_its_keys_in() -> None:
+def test_static_keyspace_migrates_existing_keys() -> None:
     cluster = Cluster()
     cluster.elect()
     assert cluster.call(2, ("SET", "carts:1", "in default")) == b"+OK\r\n"
@@ -214,7 +212,7 @@ def test_a_keyspace_of_the_settings_takes_its_keys_in() -> None:
     assert cluster.hosts[leader].directory.route_key(b"carts:1").protocol.name == CARTS.replication
 
 
-def test_another_leader_goes_on_where_one_was_lost() -> None:
+def test_new_leader_continues_the_creation() -> None:
     cluster = Cluster(wanted=everywhere(CARTS, CHAT, STOCK))
     leader = cluster.elect()
     cluster.kill(leader)
@@ -244,17 +242,17 @@ def test_another_leader_goes_on_where_one_was_lost() -> None:
         (KeyspaceSpec(name="a", replicas=-1), "must be 1 or more, not -1"),
     ],
 )
-def test_what_no_cluster_could_have_is_named(wish: KeyspaceSpec, error: str) -> None:
+def test_invalid_spec_is_rejected_with_the_reason(wish: KeyspaceSpec, error: str) -> None:
     with pytest.raises(KeyspaceError) as raised:
         check(load(), wish)
     assert error in str(raised.value)
 
 
-def test_what_some_cluster_could_have_is_not_refused_before_its_members_are_known() -> None:
+def test_spec_check_does_not_depend_on_the_member_count() -> None:
     check(load(), KeyspaceSpec(name="a", replication="quorum", options={"r": "4", "w": "4"}))
 
 
-def test_a_keyspace_named_in_both_settings_is_refused() -> None:
+def test_keyspace_configured_twice_is_rejected() -> None:
     from comity.node import KeyspaceConfig
 
     with pytest.raises(ConfigError, match="duplicate keyspace name"):
@@ -267,7 +265,7 @@ def test_a_keyspace_named_in_both_settings_is_refused() -> None:
 
 
 @pytest.mark.parametrize("after_ms", range(0, 60, 4))
-def test_whenever_the_leader_is_lost_each_is_created_once(after_ms: int) -> None:
+def test_each_keyspace_is_created_once_whenever_the_leader_crashes(after_ms: int) -> None:
     cluster = Cluster(wanted=everywhere(CARTS, CHAT, STOCK))
     cluster.run(after_ms)
     cluster.kill(1)

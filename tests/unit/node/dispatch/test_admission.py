@@ -1,4 +1,4 @@
-"""Each command is looked at once, however it comes."""
+"""Admission looks up each command once, whatever the shape of the pipeline."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from comity.node.clients.command_info import CommandInfo
 
 
 class Looks(dict[bytes, CommandInfo]):
-    """Counts how often the route of a name is looked up."""
+    """A command table that counts the lookups of each name."""
 
     def __init__(self, routes: dict[bytes, CommandInfo]) -> None:
         super().__init__(routes)
@@ -33,7 +33,7 @@ class Looks(dict[bytes, CommandInfo]):
     ],
     ids=["alone", "alike", "mixed", "reads", "transaction"],
 )
-def test_each_command_of_a_pipeline_is_looked_at_once(commands: list[tuple[str, ...]]) -> None:
+def test_each_pipelined_command_is_looked_up_at_most_once(commands: list[tuple[str, ...]]) -> None:
     cluster = Cluster(3)
     node = cluster.elect()
     cluster.run(1000)

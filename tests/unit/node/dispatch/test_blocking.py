@@ -1,4 +1,4 @@
-"""Clients that wait get what comes, in their order, wherever it comes from; and who is gone gets nothing."""
+"""Blocking commands: clients are woken in order by writes on any node, and never after they disconnect."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _empty(cluster: Cluster) -> None:
 
 
 def waiting(cluster: Cluster, node: int, *command: str | int) -> int:
-    """A client that waits for the command's answer."""
+    """Send a command on a new connection, assert that it blocks, and return the connection."""
     connection = cluster.connect(node)
     cluster.send(node, connection, command)
     cluster.run(20)
@@ -53,7 +53,7 @@ def reply(*words: str) -> bytes:
         ("BLPOP l 0", "SORT filled ALPHA STORE l", reply("l", "x"), "LRANGE l 0 -1"),
     ],
 )
-def test_who_waits_gets_what_comes(
+def test_blocked_client_is_woken_by_a_write_on_any_node(
     cluster: Cluster, node: int, command: str, brings: str, gets: bytes, left: str
 ) -> None:
     cluster.call(2, ("RPUSH", "filled", "x", "y"))
@@ -69,7 +69,7 @@ def digest(cluster: Cluster, node: int, command: str) -> bytes:
     return cluster.call(node, tuple(command.split()))
 
 
-def test_those_who_came_first_are_served_first(cluster: Cluster) -> None:
+def test_blocked_clients_are_served_in_fifo_order(cluster: Cluster) -> None:
     clients = [waiting(cluster, 1, "BLPOP", "l", 0) for _ in range(5)]
     cluster.call(3, ("RPUSH", "l", *range(4)))
     cluster.run(50)
@@ -82,7 +82,7 @@ def test_those_who_came_first_are_served_first(cluster: Cluster) -> None:
     assert cluster.received(1, clients[-1]) == reply("l", "last")
 
 
-def test_one_element_goes_to_one_of_all_who_wait_anywhere(cluster: Cluster) -> None:
+def test_each_element_wakes_exactly_one_client_in_the_cluster(cluster: Cluster) -> None:
     clients = [(node, waiting(cluster, node, "BLPOP", "l", 0)) for node in (1, 2, 3) for _ in range(3)]
     for count in range(1, 10):
         cluster.call(1, ("RPUSH", "l", count))
@@ -92,7 +92,7 @@ def test_one_element_goes_to_one_of_all_who_wait_anywhere(cluster: Cluster) -> N
     assert sorted(cluster.received(*place) for place in clients) == [reply("l", str(n)) for n in range(1, 10)]
 
 
-def test_nothing_is_taken_for_a_client_that_is_gone(cluster: Cluster) -> None:
+def test_nothing_is_popped_for_a_disconnected_client(cluster: Cluster) -> None:
     client = waiting(cluster, 1, "BLPOP", "l", 0)
     cluster.hosts[1].client_input.disconnected(client)
     cluster.call(2, ("RPUSH", "l", "a"))
@@ -101,7 +101,7 @@ def test_nothing_is_taken_for_a_client_that_is_gone(cluster: Cluster) -> None:
     assert not cluster.hosts[1].waiting.waiters
 
 
-def test_waiting_ends_after_the_time_given_and_the_client_goes_on(cluster: Cluster) -> None:
+def test_blocking_times_out_and_the_pipeline_continues(cluster: Cluster) -> None:
     client = cluster.connect(1)
     cluster.send(1, client, ("BLPOP", "l", "0.1"), ("SET", "k", "v"), ("GET", "k"))
     cluster.run(90)
@@ -125,12 +125,12 @@ def test_waiting_ends_after_the_time_given_and_the_client_goes_on(cluster: Clust
         ("XREAD BLOCK 0 COUNT", b"-ERR syntax error\r\n"),
     ],
 )
-def test_mistakes_are_told_at_once(cluster: Cluster, command: str, error: bytes) -> None:
+def test_invalid_blocking_command_fails_immediately(cluster: Cluster, command: str, error: bytes) -> None:
     cluster.call(1, ("SET", "s", "v"))
     assert cluster.call(1, tuple(command.split())).startswith(error)
 
 
-def test_all_who_read_a_stream_from_its_end_get_what_is_added(cluster: Cluster) -> None:
+def test_all_blocked_xread_clients_get_a_new_entry(cluster: Cluster) -> None:
     cluster.call(1, ("XADD", "s", "1-1", "old", "x"))
     clients = [
         waiting(cluster, 1 + number % 3, "XREAD", "BLOCK", 0, "STREAMS", "t", "s", "$", "$")
@@ -142,7 +142,7 @@ def test_all_who_read_a_stream_from_its_end_get_what_is_added(cluster: Cluster) 
     assert [cluster.received(1 + number % 3, client) for number, client in enumerate(clients)] == [news] * 6
 
 
-def test_consumers_of_a_group_share_what_is_added_and_are_told_when_it_is_gone(cluster: Cluster) -> None:
+def test_blocked_group_consumers_share_entries_and_get_nogroup_after_destroy(cluster: Cluster) -> None:
     cluster.call(1, ("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM"), ("XGROUP", "CREATE", "s", "h", "$"))
     ask = ("XREADGROUP", "GROUP", "g")
     clients = [waiting(cluster, 1, *ask, name, "BLOCK", 0, "STREAMS", "s", ">") for name in "abc"]
@@ -160,7 +160,7 @@ def test_consumers_of_a_group_share_what_is_added_and_are_told_when_it_is_gone(c
     assert cluster.received(1, clients[2]).startswith(b"-NOGROUP")
 
 
-def test_a_value_of_another_type_is_waited_out(cluster: Cluster) -> None:
+def test_client_stays_blocked_while_the_key_has_another_type(cluster: Cluster) -> None:
     client = waiting(cluster, 1, "BLPOP", "l", 0)
     cluster.call(1, ("ZADD", "l", 1, "a"))
     cluster.run(20)
@@ -170,7 +170,7 @@ def test_a_value_of_another_type_is_waited_out(cluster: Cluster) -> None:
     assert cluster.received(1, client) == reply("l", "b")
 
 
-def test_in_a_transaction_nobody_waits(cluster: Cluster) -> None:
+def test_commands_do_not_block_in_a_transaction(cluster: Cluster) -> None:
     client = cluster.connect(1)
     cluster.send(1, client, ("MULTI",), ("BLPOP", "l", 0), ("RPUSH", "l", "a"), ("BRPOP", "l", 0), ("EXEC",))
     cluster.run(20)
@@ -178,7 +178,7 @@ def test_in_a_transaction_nobody_waits(cluster: Cluster) -> None:
     assert cluster.received(1, client) == expected
 
 
-def test_a_client_can_be_told_to_wait_no_longer(cluster: Cluster) -> None:
+def test_client_unblock_wakes_a_blocked_client(cluster: Cluster) -> None:
     clients = [waiting(cluster, 1, "BLPOP", "l", 0) for _ in range(2)]
     assert cluster.call(1, ("CLIENT", "UNBLOCK", clients[0])) == b":1\r\n"
     assert cluster.call(1, ("CLIENT", "UNBLOCK", clients[1], "ERROR")) == b":1\r\n"
@@ -187,7 +187,7 @@ def test_a_client_can_be_told_to_wait_no_longer(cluster: Cluster) -> None:
     assert cluster.received(1, clients[1]).startswith(b"-UNBLOCKED")
 
 
-def test_waiting_outlasts_a_change_of_leader() -> None:
+def test_client_stays_blocked_across_a_leader_change() -> None:
     cluster = settled_cluster(Cluster(3))
     leader = cluster.elect()
     node = leader % 3 + 1
@@ -199,7 +199,7 @@ def test_waiting_outlasts_a_change_of_leader() -> None:
     assert cluster.received(node, client) == reply("l", "a")
 
 
-def test_a_snapshot_may_bring_what_is_waited_for() -> None:
+def test_loading_a_snapshot_marks_blocked_keys_as_ready() -> None:
     machine = Cluster(1).hosts[1].default.machine
     machine.blocked_keys.add(b"l")
     machine._load()
@@ -207,7 +207,7 @@ def test_a_snapshot_may_bring_what_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize("replication", ["paxos", "chain"])
-def test_other_kinds_of_keyspaces_wait_as_well(replication: str) -> None:
+def test_blocking_works_in_paxos_and_chain_keyspaces(replication: str) -> None:
     cluster = settled_cluster(Cluster(4))
     asked = ("KEYSPACE", "CREATE", "q", "REPLICATION", replication, "REPLICAS", 3)
     assert cluster.call(1, asked, within_ms=5000) == b"+OK\r\n"
@@ -229,7 +229,7 @@ def test_large_entries_at_the_ends_of_streams_hide_no_new_ones(cluster: Cluster)
     assert [b"1-2" in cluster.received(1, client)[:60] for client in clients] == [True] * 12
 
 
-def test_an_element_that_cannot_be_moved_is_told_of_and_stays(cluster: Cluster) -> None:
+def test_blocked_move_to_a_wrong_type_fails_and_keeps_the_element(cluster: Cluster) -> None:
     cluster.call(1, ("SET", "target", "no list"))
     client = waiting(cluster, 1, "BRPOPLPUSH", "l", "target", 0)
     cluster.call(1, ("RPUSH", "l", "a"))
@@ -238,7 +238,7 @@ def test_an_element_that_cannot_be_moved_is_told_of_and_stays(cluster: Cluster) 
     assert cluster.call(1, ("LRANGE", "l", 0, -1)) == reply("a")
 
 
-def test_who_waits_in_a_keyspace_that_is_dropped_is_told_and_the_node_goes_on() -> None:
+def test_dropping_a_keyspace_with_a_blocked_client_leaves_no_waiter() -> None:
     cluster = settled_cluster(Cluster(1))
     assert cluster.call(1, ("KEYSPACE", "CREATE", "q", "REPLICATION", "raft"), within_ms=3000) == b"+OK\r\n"
     client = waiting(cluster, 1, "BLPOP", "q:l", 0)
@@ -249,16 +249,16 @@ def test_who_waits_in_a_keyspace_that_is_dropped_is_told_and_the_node_goes_on() 
     assert cluster.call(1, ("SET", "k", "v")) == b"+OK\r\n"
 
 
-def test_what_comes_right_behind_a_client_that_begins_to_wait_wakes_it(cluster: Cluster) -> None:
+def test_push_in_the_same_entry_wakes_the_blocked_client(cluster: Cluster) -> None:
     host, client, other = cluster.hosts[1], cluster.connect(1), cluster.connect(1)
     host.client_input.data(client, encode(("BLPOP", "l", "0")))
-    host.client_input.data(other, encode(("RPUSH", "l", "a")))  # In the same entry of the log.
+    host.client_input.data(other, encode(("RPUSH", "l", "a")))  # Both commands go in the same log entry.
     cluster.turn(1)
     cluster.run(50)
     assert cluster.received(1, client) == reply("l", "a")
 
 
-def test_who_is_gone_before_there_was_nothing_for_it_never_gets_anything(cluster: Cluster) -> None:
+def test_client_that_disconnects_before_it_blocks_pops_nothing(cluster: Cluster) -> None:
     host, client = cluster.hosts[2], cluster.connect(2)
     host.client_input.data(client, encode(("BLPOP", "l", "0")))
     cluster.turn(2)
@@ -269,7 +269,7 @@ def test_who_is_gone_before_there_was_nothing_for_it_never_gets_anything(cluster
     assert cluster.call(1, ("LLEN", "l")) == b":1\r\n"
 
 
-def test_an_element_wakes_who_wants_it_and_not_who_would_bring_more(cluster: Cluster) -> None:
+def test_push_does_not_wake_a_client_for_which_the_key_is_the_destination(cluster: Cluster) -> None:
     mover = waiting(cluster, 1, "BLMOVE", "a", "l", "LEFT", "RIGHT", 0)
     client = waiting(cluster, 1, "BLPOP", "l", 0)
     cluster.call(1, ("RPUSH", "l", "x"))

@@ -1,4 +1,4 @@
-"""Clients that keep what they have read hear of every change, or that all of it is void."""
+"""Client-side caching: a tracking client gets an invalidation for every changed key, or for all keys."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def told(cluster: Cluster, node: int, client: int, *commands: tuple[str | int, .
         ("FCALL", "append", 1, "k"),
     ],
 )
-def test_who_has_read_a_key_is_told_once_when_it_changes_anywhere(
+def test_tracked_key_is_invalidated_once_by_a_write_on_any_node(
     cluster: Cluster, node: int, change: tuple[str | int, ...]
 ) -> None:
     body = "function(KEYS) return redis.call('APPEND', KEYS[1], 'x') end"
@@ -64,7 +64,7 @@ def test_who_has_read_a_key_is_told_once_when_it_changes_anywhere(
     assert cluster.received(node, client) == void("k")
 
 
-def test_what_is_read_in_the_entry_that_changes_it_is_not_missed(cluster: Cluster) -> None:
+def test_key_read_and_written_in_one_entry_is_invalidated_after_the_reply(cluster: Cluster) -> None:
     client, other = tracking(cluster, 1), cluster.connect(1)
     host = cluster.hosts[1]
     host.client_input.data(client, encode(("INCR", "n")) + encode(("GET", "k")) + encode(("INCR", "n")))
@@ -75,7 +75,7 @@ def test_what_is_read_in_the_entry_that_changes_it_is_not_missed(cluster: Cluste
     assert answers.index(b":2\r\n") < answers.index(void("k")), "it would keep what was there before"
 
 
-def test_reads_of_transactions_and_scripts_count(cluster: Cluster) -> None:
+def test_reads_in_transactions_and_scripts_are_tracked(cluster: Cluster) -> None:
     client = tracking(cluster, 2)
     told(
         cluster, 2, client, ("MULTI",), ("GET", "a"), ("EXEC",), ("EVAL", "return redis.call('GET', 'b')", 0)
@@ -85,7 +85,7 @@ def test_reads_of_transactions_and_scripts_count(cluster: Cluster) -> None:
     assert cluster.received(2, client) == void("a") + void("b")
 
 
-def test_after_a_change_of_leader_nothing_counts_that_was_read_before(cluster: Cluster) -> None:
+def test_partitioned_node_invalidates_all_keys(cluster: Cluster) -> None:
     client = tracking(cluster, 3)
     told(cluster, 3, client, ("GET", "k"))
     for other in (1, 2):
@@ -96,14 +96,14 @@ def test_after_a_change_of_leader_nothing_counts_that_was_read_before(cluster: C
     cluster.run(3000)
 
 
-def test_keys_with_a_prefix_are_told_of_whoever_reads_them(cluster: Cluster) -> None:
+def test_bcast_invalidates_matching_prefixes_without_a_read(cluster: Cluster) -> None:
     client = tracking(cluster, 1, "BCAST", "PREFIX", "a", "PREFIX", "b")
     cluster.call(2, ("MSET", "a1", 1, "a2", 1, "b1", 1, "c1", 1))
     cluster.run(20)
     assert cluster.received(1, client) == void("a1", "a2") + void("b1")
 
 
-def test_own_changes_are_not_told_where_nobody_else_is_in_the_entry(cluster: Cluster) -> None:
+def test_noloop_skips_own_writes_and_keeps_tracking_the_key(cluster: Cluster) -> None:
     client = tracking(cluster, 1, "NOLOOP")
     assert told(cluster, 1, client, ("GET", "k"), ("SET", "k", 1)) == b"_\r\n+OK\r\n"
     cluster.call(2, ("SET", "k", 2))
@@ -111,9 +111,9 @@ def test_own_changes_are_not_told_where_nobody_else_is_in_the_entry(cluster: Clu
     assert cluster.received(1, client) == void("k"), "it may keep what it has written"
 
 
-def test_what_a_client_has_done_before_is_not_taken_for_what_others_do(cluster: Cluster) -> None:
+def test_noloop_does_not_hide_another_clients_write_after_an_own_no_op(cluster: Cluster) -> None:
     client = tracking(cluster, 1, "NOLOOP")
-    told(cluster, 1, client, ("GET", "k"), ("DEL", "missing"))  # Which changes nothing.
+    told(cluster, 1, client, ("GET", "k"), ("DEL", "missing"))  # The DEL changes nothing.
     cluster.call(1, ("SET", "k", 2))
     cluster.run(20)
     assert cluster.received(1, client) == void("k")
@@ -135,7 +135,7 @@ LONG = "x" * (512 << 10)
         (("OPTOUT",), [("CLIENT", "CACHING", "NO"), ("SET", "z", 1), ("GET", "k")], "k"),
     ],
 )
-def test_it_is_known_what_a_client_keeps_however_it_was_read(
+def test_tracking_covers_pipelines_transactions_optin_and_optout(
     cluster: Cluster, options: tuple[str, ...], commands: list[tuple[str | int, ...]], kept: str
 ) -> None:
     client = tracking(cluster, 2, *options)
@@ -147,13 +147,13 @@ def test_it_is_known_what_a_client_keeps_however_it_was_read(
     assert cluster.received(2, client) == b"".join(map(void, kept))
 
 
-def test_of_registers_what_was_read_is_void_at_once(cluster: Cluster) -> None:
+def test_read_in_a_leaderless_keyspace_is_invalidated_immediately(cluster: Cluster) -> None:
     cluster.call(1, ("KEYSPACE", "CREATE", "r", "REPLICATION", "quorum"), within_ms=3000)
     client = tracking(cluster, 1)
     assert told(cluster, 1, client, ("GET", "r:1")) == b"_\r\n" + void("r:1")
 
 
-def test_more_keys_than_are_remembered_are_void(cluster: Cluster) -> None:
+def test_full_tracking_table_invalidates_the_oldest_key(cluster: Cluster) -> None:
     assert cluster.call(1, ("CONFIG", "SET", "tracking-table-max-keys", 2)) == OK
     client = tracking(cluster, 1)
     said = told(cluster, 1, client, *(("GET", key) for key in "abc"))
@@ -161,7 +161,7 @@ def test_more_keys_than_are_remembered_are_void(cluster: Cluster) -> None:
     assert cluster.call(1, ("CONFIG", "SET", "tracking-table-max-keys", 1000000)) == OK
 
 
-def test_all_is_void_when_a_keyspace_gets_another_level() -> None:
+def test_consistency_change_invalidates_all_keys() -> None:
     cluster = settled_cluster(Cluster(3))
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "CONSISTENCY", "session"), within_ms=3000) == OK
     cluster.run(500)
@@ -171,7 +171,7 @@ def test_all_is_void_when_a_keyspace_gets_another_level() -> None:
     assert void() in cluster.received(2, client)
 
 
-def test_the_keys_of_a_transaction_are_void_before_it_is_acknowledged(cluster: Cluster) -> None:
+def test_transaction_keys_are_invalidated_before_the_next_reply(cluster: Cluster) -> None:
     leader = next(node for node, host in cluster.hosts.items() if host.default.is_leader)
     client = tracking(cluster, leader)
     told(cluster, leader, client, ("GET", "k"))

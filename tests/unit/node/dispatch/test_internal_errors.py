@@ -1,4 +1,4 @@
-"""A command that shows a defect of comity concerns its client alone."""
+"""An internal error in a command affects only the client that sent it."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from tests.support.memory_cluster import Cluster
 
 
 def fails(*_: Any) -> Any:
-    """A defect."""
+    """Simulate a bug."""
     raise IndexError("one too far")
 
 
 def cluster_with_notes() -> tuple[Cluster, list[str]]:
-    """One whose first node may show defects, and what that node notes."""
+    """Return a cluster whose node 1 may have internal errors, and the list of events that node 1 logs."""
     cluster, noted = Cluster(3), list[str]()
     cluster.elect()
     host = cluster.hosts[1]
@@ -22,7 +22,7 @@ def cluster_with_notes() -> tuple[Cluster, list[str]]:
     return cluster, noted
 
 
-def test_a_command_that_cannot_be_judged_is_an_error_and_its_client_is_closed() -> None:
+def test_exception_in_admission_returns_an_error_and_closes_the_connection() -> None:
     cluster, noted = cluster_with_notes()
     clients, connection = cluster.hosts[1].clients, cluster.connect(1)
     dispatcher: Any = cluster.hosts[1].client_input.dispatcher
@@ -36,7 +36,7 @@ def test_a_command_that_cannot_be_judged_is_an_error_and_its_client_is_closed() 
     assert cluster.call(1, ("SET", "a", 1)) == b"+OK\r\n"
 
 
-def test_a_command_that_fails_at_the_node_itself_is_an_error_and_its_client_goes_on() -> None:
+def test_exception_in_a_local_handler_keeps_the_connection_open() -> None:
     cluster, noted = cluster_with_notes()
     connection = cluster.connect(1)
     host = cluster.hosts[1]

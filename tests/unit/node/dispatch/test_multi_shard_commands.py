@@ -1,4 +1,4 @@
-"""Commands on keys of several groups: each group carries out its part, and the answers become one."""
+"""Scatter-gather: each group executes its part of a multi-key command, and the replies are merged."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def ask(cluster: Cluster, *words: str | bytes | int, node: int = 1) -> Any:
 
 
 def sharded(kind: str, replicas: int = 3, bounds: NodeLimits | None = None) -> Cluster:
-    """A cluster with a keyspace in four shards, and some keys beside it."""
+    """Return a cluster with a keyspace of four shards, and one key in `default`."""
     cluster = Cluster(3, bounds=bounds)
     cluster.elect()
     words = ("KEYSPACE", "CREATE", "o", "REPLICATION", kind, "SHARDS", 4, "REPLICAS", replicas)
@@ -57,7 +57,7 @@ def scan(cluster: Cluster, *words: str | int, node: int = 1) -> list[bytes]:
 
 
 @pytest.mark.parametrize(("kind", "replicas"), [("raft", 3), ("raft", 1), ("paxos", 3), ("gossip", 2)])
-def test_each_key_is_read_counted_and_deleted_where_it_is(kind: str, replicas: int) -> None:
+def test_multi_key_commands_reach_the_keys_of_every_shard(kind: str, replicas: int) -> None:
     cluster = sharded(kind, replicas)
     everything = sorted(key.encode() for key in [*keys(), "plain"])
     for node in cluster.hosts:
@@ -76,7 +76,7 @@ def test_each_key_is_read_counted_and_deleted_where_it_is(kind: str, replicas: i
     assert sorted(ask(cluster, "KEYS", "*")) == sorted(key.encode() for key in keys(15))
 
 
-def test_what_changes_all_keys_or_none_is_possible_over_the_shards_of_a_log() -> None:
+def test_atomic_commands_work_across_raft_shards() -> None:
     cluster = sharded("raft")
     assert ask(cluster, "MSET", "o:1", "a", "o:2", "b", "o:3", "c") == b"OK"
     assert ask(cluster, "RENAME", "o:1", "plain") == b"OK"
@@ -87,7 +87,7 @@ def test_what_changes_all_keys_or_none_is_possible_over_the_shards_of_a_log() ->
     assert cluster.received(1, connection).endswith(b"*1\r\n:%d\r\n" % (COUNT - 1))
 
 
-def test_commands_about_all_keys_are_in_no_transaction_with_other_shards() -> None:
+def test_flushall_is_rejected_in_a_transaction_with_other_shards() -> None:
     cluster = sharded("raft")
     said = cluster.call(1, ("MULTI",), ("SET", "o:1", "a"), ("FLUSHALL",), ("EXEC",), within_ms=500)
     assert said.endswith(ALL_KEYS)
@@ -108,7 +108,7 @@ def test_flushall_empties_all_shards_of_default_and_no_other_keyspace() -> None:
     assert ask(cluster, "GET", "o:1") == b"1"
 
 
-def test_answers_that_are_too_long_together_are_not_gathered() -> None:
+def test_combined_reply_over_the_output_limit_is_an_error() -> None:
     cluster = sharded("raft", bounds=NodeLimits(connection_output_bytes=100_000))
     for key in keys(0, 20):
         assert ask(cluster, "SET", key, "x" * 10_000) == b"OK"
@@ -119,9 +119,7 @@ def test_answers_that_are_too_long_together_are_not_gathered() -> None:
 
 
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
-def test_long_answers_of_several_shards_are_made_in_several_turns(
-    level: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_large_shard_replies_are_spread_over_turns(level: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(1)
     cluster.elect()
     assert ask(cluster, "KEYSPACE", "CREATE", "o", "SHARDS", 6) == b"OK"
@@ -142,10 +140,10 @@ def test_long_answers_of_several_shards_are_made_in_several_turns(
     values = ask(cluster, "COMITY.AT", level, "MGET", *found.values())
     assert [len(each) for each in values] == [9_000_000] * 6
     assert sum(read) > 54_000_000
-    assert sorted(read)[-2] < 20_000_000  # That of the whole is handed over in one.
+    assert sorted(read)[-2] < 20_000_000  # The merged reply is delivered in a single turn.
 
 
-def test_answers_stand_in_their_place_among_those_of_a_pipeline() -> None:
+def test_merged_replies_keep_their_position_in_a_pipeline() -> None:
     cluster = sharded("raft")
     connection = cluster.connect(1)
     cluster.send(
@@ -165,7 +163,7 @@ def test_answers_stand_in_their_place_among_those_of_a_pipeline() -> None:
     )
 
 
-def test_writes_of_a_pipeline_go_to_all_shards_at_once_and_are_answered_in_order() -> None:
+def test_pipelined_writes_go_to_all_shards_in_parallel_and_reply_in_order() -> None:
     cluster = sharded("raft")
     connection = cluster.connect(2)
     rounds = [("INCRBY", f"o:{number % 20}", 100) for number in range(100)]
@@ -183,17 +181,17 @@ def test_writes_of_a_pipeline_go_to_all_shards_at_once_and_are_answered_in_order
 
 
 @pytest.mark.parametrize("kind", ["raft", "paxos"])
-def test_reads_of_a_pipeline_go_to_all_shards_at_once_and_are_answered_in_order(kind: str) -> None:
+def test_pipelined_reads_go_to_all_shards_in_parallel_and_reply_in_order(kind: str) -> None:
     cluster = sharded(kind)
     connection = cluster.connect(2)
     cluster.send(2, connection, *(("GET", key) for key in keys()), ("SET", "o:3", "new"), ("GET", "o:3"))
-    for _ in range(20):  # One group after the other takes a round for almost every key.
+    for _ in range(20):  # Reading the groups sequentially would take a round trip for almost every key.
         cluster.run(1)
     told = b"".join(b"$%d\r\n%d\r\n" % (len(str(number)), number) for number in range(COUNT))
     assert cluster.received(2, connection) == told + b"+OK\r\n$3\r\nnew\r\n"
 
 
-def test_reads_whose_answers_are_too_long_to_wait_for_one_another_are_all_answered() -> None:
+def test_pipelined_reads_over_the_output_limit_all_get_replies() -> None:
     cluster = sharded("raft", bounds=NodeLimits(connection_output_bytes=3000))
     for key in keys(0, 10):
         assert ask(cluster, "SET", key, key[-1] * 1000) == b"OK"
@@ -209,7 +207,7 @@ def test_reads_whose_answers_are_too_long_to_wait_for_one_another_are_all_answer
     assert cluster.received(1, connection).count(b":1") == COUNT - 1, "it goes to all at once again"
 
 
-def test_a_client_that_is_closed_while_its_long_reads_are_under_way_is_closed(
+def test_connection_closes_while_large_reads_are_in_flight(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     closed: list[int] = []
@@ -228,7 +226,7 @@ def test_a_client_that_is_closed_while_its_long_reads_are_under_way_is_closed(
 
 
 @pytest.mark.parametrize("kind", ["raft", "paxos"])
-def test_while_keys_move_none_is_lost_and_none_counted_twice(kind: str) -> None:
+def test_no_key_is_lost_or_duplicated_during_resharding(kind: str) -> None:
     cluster = sharded(kind)
     mover = cluster.connect(2)
     cluster.send(2, mover, ("KEYSPACE", "ALTER", "o", "SHARDS", 3))
@@ -249,7 +247,7 @@ def test_while_keys_move_none_is_lost_and_none_counted_twice(kind: str) -> None:
     assert ask(cluster, "DBSIZE") == left + 1
 
 
-def test_a_shard_without_a_quorum_fails_what_concerns_it_and_says_what_is_known() -> None:
+def test_unavailable_shard_fails_only_the_commands_that_touch_it() -> None:
     cluster = sharded("raft", replicas=1)
     groups = cluster.hosts[1].directory.owners[b"o"].groups
     held = {node: host.directory for node, host in cluster.hosts.items()}
@@ -269,7 +267,7 @@ def test_a_shard_without_a_quorum_fails_what_concerns_it_and_says_what_is_known(
     assert said("KEYS", "*").startswith(b"-CLUSTERDOWN ")
 
 
-def test_writes_of_pipelines_are_done_once_and_in_order_while_keys_move() -> None:
+def test_pipelined_writes_execute_once_and_in_order_during_resharding() -> None:
     cluster = sharded("raft")
     mover, writer = cluster.connect(2), cluster.connect(3)
     cluster.send(2, mover, ("KEYSPACE", "ALTER", "o", "SHARDS", 3))

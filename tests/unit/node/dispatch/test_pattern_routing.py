@@ -1,4 +1,4 @@
-"""KEYS and SCAN go to the keyspace that their pattern names, whatever replicates it, whoever holds it."""
+"""KEYS and SCAN are routed to the keyspace that their pattern names, in every mode and on every node."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ def wanted(name: str) -> list[bytes]:
 
 @pytest.mark.parametrize("node", [1, 2, 3])
 @pytest.mark.parametrize("name", [*KINDS, "two"])
-def test_keys_with_the_name_of_a_keyspace_are_its_own_at_every_node(
+def test_keys_with_a_keyspace_prefix_lists_that_keyspace_on_every_node(
     cluster: Cluster, name: str, node: int
 ) -> None:
-    # Time passes for a log by what is written to it.
+    # A log's clock advances only with writes.
     cluster.call(node, ("SET", f"{name}:0", "0"), within_ms=1000)
     cluster.run(100)
     assert sorted(value(cluster.call(node, ("KEYS", f"{name}:*"), within_ms=1000))) == wanted(name)
@@ -57,7 +57,7 @@ def test_keys_with_the_name_of_a_keyspace_are_its_own_at_every_node(
 
 @pytest.mark.parametrize("node", [1, 2, 3])
 @pytest.mark.parametrize("name", [*KINDS, "two"])
-def test_scan_with_the_name_of_a_keyspace_finds_each_key_once(cluster: Cluster, name: str, node: int) -> None:
+def test_scan_with_a_keyspace_prefix_returns_each_key_once(cluster: Cluster, name: str, node: int) -> None:
     cursor, found = b"0", []
     while True:
         words = ("SCAN", cursor, "MATCH", f"{name}:*", "COUNT", "7")
@@ -68,7 +68,7 @@ def test_scan_with_the_name_of_a_keyspace_finds_each_key_once(cluster: Cluster, 
     assert sorted(found) == wanted(name)
 
 
-def test_other_patterns_and_commands_without_a_key_concern_all_keyspaces(cluster: Cluster) -> None:
+def test_other_patterns_and_keyless_commands_cover_all_keyspaces(cluster: Cluster) -> None:
     everything = [b"nowhere:1", b"plain", *(key for name in (*KINDS, "two") for key in wanted(name))]
     assert sorted(value(cluster.call(1, ("KEYS", "*")))) == sorted(everything)
     assert value(cluster.call(2, ("KEYS", "nowhere:*"))) == [b"nowhere:1"]
@@ -79,9 +79,7 @@ def test_other_patterns_and_commands_without_a_key_concern_all_keyspaces(cluster
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_a_listing_stands_in_its_place_among_the_commands_of_a_connection(
-    cluster: Cluster, name: str
-) -> None:
+def test_keys_reply_keeps_its_position_in_a_pipeline(cluster: Cluster, name: str) -> None:
     words = (("SET", f"{name}:x", "1"), ("KEYS", f"{name}:x"), ("DEL", f"{name}:x"), ("KEYS", "plain"))
     connection = cluster.connect(1)
     cluster.send(1, connection, *words)
@@ -91,7 +89,7 @@ def test_a_listing_stands_in_its_place_among_the_commands_of_a_connection(
     assert said == b"+OK\r\n*1\r\n" + shown + b":1\r\n*1\r\n$5\r\nplain\r\n"
 
 
-def test_a_listing_in_a_transaction_is_of_the_transactions_keyspace_or_refused(cluster: Cluster) -> None:
+def test_keys_in_a_transaction_is_limited_to_the_transactions_keyspace(cluster: Cluster) -> None:
     said = cluster.call(1, ("MULTI",), ("SET", "raft:0", "0"), ("KEYS", "raft:2"), ("EXEC",), within_ms=500)
     assert said.endswith(b"*2\r\n+OK\r\n*1\r\n$6\r\nraft:2\r\n")
     said = cluster.call(1, ("MULTI",), ("SET", "raft:0", "0"), ("KEYS", "chain:*"), ("EXEC",), within_ms=500)
@@ -101,12 +99,12 @@ def test_a_listing_in_a_transaction_is_of_the_transactions_keyspace_or_refused(c
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_a_keyspace_says_how_many_keys_it_has_here(cluster: Cluster, name: str) -> None:
+def test_keyspace_info_reports_the_local_key_count(cluster: Cluster, name: str) -> None:
     found = json.loads(value(cluster.call(2, ("KEYSPACE", "INFO", name))))
     assert (found["keys"], found["keys_exact"]) == (28, True)
 
 
-def test_a_node_that_holds_none_of_a_keyspace_does_not_count_its_keys(cluster: Cluster) -> None:
+def test_node_without_a_replica_reports_no_key_count(cluster: Cluster) -> None:
     counts = []
     for node in (1, 2, 3):
         found = json.loads(value(cluster.call(node, ("KEYSPACE", "INFO", "two"))))
@@ -115,14 +113,14 @@ def test_a_node_that_holds_none_of_a_keyspace_does_not_count_its_keys(cluster: C
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_a_malformed_scan_is_refused_in_redis_words(cluster: Cluster, name: str) -> None:
+def test_malformed_scan_gets_the_redis_error(cluster: Cluster, name: str) -> None:
     said = cluster.call(1, ("SCAN", "0", "MATCH", f"{name}:*", "COUNT", "0"))
     assert said == b"-ERR syntax error\r\n"
     said = cluster.call(1, ("SCAN", "x", "MATCH", f"{name}:*"))
     assert said == b"-ERR invalid cursor\r\n"
 
 
-def test_a_command_and_a_level_that_a_keyspace_does_not_give_are_named_with_the_reason(
+def test_unsupported_command_or_level_is_rejected_with_the_reason(
     cluster: Cluster,
 ) -> None:
     said = cluster.call(1, ("INCR", "quorum:1"))
@@ -135,7 +133,7 @@ def test_a_command_and_a_level_that_a_keyspace_does_not_give_are_named_with_the_
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_a_listing_may_be_asked_for_at_a_level_of_its_own(cluster: Cluster, name: str) -> None:
+def test_keys_works_with_comity_at(cluster: Cluster, name: str) -> None:
     said = cluster.call(2, ("COMITY.AT", "eventual", "KEYS", f"{name}:1"), within_ms=500)
     assert value(said) == [b"%b:1" % name.encode()]
     said = cluster.call(2, ("COMITY.AT", "linearizable", "KEYS", f"{name}:1"), within_ms=500)
@@ -146,7 +144,7 @@ def test_a_listing_may_be_asked_for_at_a_level_of_its_own(cluster: Cluster, name
 
 
 @pytest.mark.parametrize("name", ["paxos", "quorum", "gossip"])
-def test_listings_of_one_client_take_a_turn_each_so_that_others_are_served_between_them(
+def test_pipelined_keys_commands_take_one_turn_each(
     cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     turns = []

@@ -1,4 +1,4 @@
-"""What a node does not take now is refused in words that say so, and is certainly not done."""
+"""A command that a node cannot accept gets an explanatory error and is never executed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def answers_of(host: Host, *commands: tuple[str, ...]) -> bytes:
     return b"".join(data for _, data in host.turn().replies)
 
 
-def test_a_node_whose_journal_is_not_open_yet_is_loading() -> None:
+def test_node_replies_loading_until_its_wal_is_open() -> None:
     config = HostConfig(node=1, members=(Member(1, "host1:1"),))
     host = Host(config, WriteAheadLog.recover(()), MemoryEngine(), load(), seed=1)
     host.start()
@@ -32,7 +32,7 @@ def test_a_node_whose_journal_is_not_open_yet_is_loading() -> None:
         (("primary-backup", "OPTION", "mode", "async"), b"-ERR keyspace 'orders' (primary-backup) can lose "),
     ],
 )
-def test_a_keyspace_that_can_vote_on_nothing_is_refused_by_name_and_nothing_is_done(
+def test_cross_shard_write_is_rejected_by_a_keyspace_without_transactions(
     kind: tuple[str, ...], reason: bytes
 ) -> None:
     cluster = Cluster(3)
@@ -48,7 +48,7 @@ def test_a_keyspace_that_can_vote_on_nothing_is_refused_by_name_and_nothing_is_d
     assert cluster.call(1, ("GET", "orders:1"), ("GET", "plain"), within_ms=200).startswith(b"$-1\r\n")
 
 
-def test_a_node_with_too_many_commands_waiting_says_try_again_and_does_not_do_them_later() -> None:
+def test_overloaded_node_replies_tryagain_and_never_executes_the_command() -> None:
     cluster = Cluster(3, bounds=NodeLimits(commands_waiting=5, batches_in_flight=1))
     leader = cluster.elect()
     cluster.cut.update((leader, peer) for peer in (1, 2, 3))
@@ -63,7 +63,7 @@ def test_a_node_with_too_many_commands_waiting_says_try_again_and_does_not_do_th
     assert cluster.call(leader, ("GET", "count")) == b"$1\r\n6\r\n"
 
 
-def test_a_node_that_was_removed_says_so() -> None:
+def test_removed_node_replies_clusterdown() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     removed = leader % 3 + 1

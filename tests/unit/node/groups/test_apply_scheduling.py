@@ -1,4 +1,4 @@
-"""When committed entries are applied: after what others wait for has left, and never much later."""
+"""Large committed entries are applied after a turn's frames and WAL writes, with a bounded delay."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from comity.store.batches import encode_batch, encode_proposal
 
 
 def watched(cluster: Cluster, node: int, seen: list[tuple[bool, bool, bool]]) -> None:
-    """Note of every turn of a node: whether it had effects, applied something, and left something."""
+    """Record for each turn of a node whether it had output, applied entries, and left entries unapplied."""
     host = cluster.hosts[node]
     turn = host.turn
 
@@ -32,7 +32,7 @@ def watched(cluster: Cluster, node: int, seen: list[tuple[bool, bool, bool]]) ->
     host.turn = noted  # type: ignore[method-assign]
 
 
-def test_what_a_turn_sends_and_writes_leaves_before_large_entries_are_applied() -> None:
+def test_frames_and_wal_writes_go_out_before_large_entries_are_applied() -> None:
     cluster = Cluster(3, bounds=NodeLimits(apply_later_bytes=1))
     leader = cluster.elect()
     seen: list[tuple[bool, bool, bool]] = []
@@ -58,7 +58,7 @@ def test_small_entries_are_applied_at_once() -> None:
     assert not any(left for _, _, left in seen)
 
 
-def test_groups_with_much_to_apply_share_a_turn() -> None:
+def test_groups_with_an_apply_backlog_share_the_budget_of_a_turn() -> None:
     cluster = Cluster(1)
     cluster.elect()
     host = cluster.hosts[1]
@@ -81,7 +81,7 @@ def test_groups_with_much_to_apply_share_a_turn() -> None:
     assert applied[1] == applied[2]
 
 
-def test_a_second_batch_is_sent_ahead_only_when_it_is_large() -> None:
+def test_second_batch_is_pipelined_only_when_it_is_large() -> None:
     for ahead, most in ((1, 2), (100, 1)):
         cluster = Cluster(3, bounds=NodeLimits(batch_ahead_commands=ahead))
         leader = cluster.elect()
@@ -96,8 +96,8 @@ def test_a_second_batch_is_sent_ahead_only_when_it_is_large() -> None:
         assert all(cluster.received(leader, connection) == b"+OK\r\n" for connection in connections)
 
 
-def test_a_command_that_waited_for_the_batch_in_flight_leaves_soon_after_that_is_answered() -> None:
-    for step in (0, 1):  # a client of the leader, one of a follower
+def test_queued_command_is_sent_soon_after_the_batch_in_flight_completes() -> None:
+    for step in (0, 1):  # First a client of the leader, then a client of a follower.
         cluster = Cluster(3)
         node = 1 + (cluster.elect() - 1 + step) % 3
         cluster.cut |= {(one, other) for one in (1, 2, 3) for other in (1, 2, 3)}
@@ -116,7 +116,7 @@ def test_a_command_that_waited_for_the_batch_in_flight_leaves_soon_after_that_is
         assert cluster.received(node, second) == b"+OK\r\n"
 
 
-def test_a_batch_that_went_ahead_of_a_refused_one_is_sent_again_behind_it() -> None:
+def test_batch_that_overtook_a_rejected_batch_is_resent_after_it() -> None:
     bounds = NodeLimits(batches_in_flight=3, batch_commands=1, frame_bytes=1000)
     cluster = Cluster(3, bounds=bounds)
     leader = cluster.elect()
@@ -138,7 +138,7 @@ def test_a_batch_that_went_ahead_of_a_refused_one_is_sent_again_behind_it() -> N
     assert cluster.call(leader, ("STRLEN", "key")) == b":100\r\n"
 
 
-def test_a_second_batch_is_forwarded_without_the_first_and_both_again_where_one_was_lost() -> None:
+def test_forwarded_batches_are_resent_only_if_one_was_lost() -> None:
     cluster = Cluster(3, bounds=NodeLimits(batch_ahead_commands=1))
     leader = cluster.elect()
     node = 1 + leader % 3

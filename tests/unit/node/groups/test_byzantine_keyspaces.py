@@ -1,4 +1,4 @@
-"""A Byzantine keyspace does what its charter allows, once, whatever the control group says."""
+"""A Byzantine keyspace executes what its charter allows exactly once, independent of the metadata group."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from comity.store.batches import encode_batch, encode_proposal
 from comity.store.limits import ReplicatedLimits, StoreLimits
 
 
-def test_it_serves_and_restarts_without_the_control_group() -> None:
+def test_keyspace_serves_and_restarts_without_the_metadata_group() -> None:
     cluster = Chartered()
     assert cluster.order("INCR vault:n") == b":1\r\n"
     cluster.charters_only = True
@@ -34,7 +34,7 @@ def test_it_serves_and_restarts_without_the_control_group() -> None:
 
 
 @pytest.mark.parametrize(("open_", "reply"), [(False, b"-NOPERM"), (True, b"+OK")])
-def test_stock_clients_write_only_where_the_charter_says_so(open_: bool, reply: bytes) -> None:
+def test_unsigned_writes_require_an_open_charter(open_: bool, reply: bytes) -> None:
     cluster = Chartered(open_=open_)
     cluster.run(1000)
     assert cluster.call(2, ("SET", "vault:a", 1)).startswith(reply)
@@ -54,19 +54,19 @@ def test_stock_clients_write_only_where_the_charter_says_so(open_: bool, reply: 
         ("COMITY.CHARTER vault rubbish", b"signed by the operator"),
     ],
 )
-def test_what_it_cannot_be_asked_says_why(command: str, said: bytes) -> None:
+def test_unsupported_command_is_rejected_with_the_reason(command: str, said: bytes) -> None:
     cluster = Chartered(open_=True)
     cluster.run(1000)
     assert said in cluster.call(1, tuple(command.split()))
 
 
-def test_a_command_too_long_for_a_block_is_refused_and_holds_nobody_up() -> None:
+def test_command_larger_than_a_block_is_rejected_and_blocks_nothing() -> None:
     cluster = Chartered(open_=True)
     assert b"block_bytes" in cluster.call(1, ("SET", "vault:a", bytes(5 << 20)))
     assert cluster.call(1, ("SET", "vault:a", bytes(3 << 20))) == b"+OK\r\n"
 
 
-def test_an_order_of_a_stranger_or_of_a_client_that_was_removed_does_nothing() -> None:
+def test_request_of_an_unknown_or_removed_client_is_not_executed() -> None:
     cluster = Chartered()
     assert cluster.order("SET vault:a 1", asking=cluster.session(b"s", secret_of("stranger"))) is None
     cluster.call(1, ("COMITY.CHARTER", "vault", cluster.amend(clients={})))
@@ -74,7 +74,7 @@ def test_an_order_of_a_stranger_or_of_a_client_that_was_removed_does_nothing() -
     assert cluster.call(2, ("GET", "vault:a")) == b"$-1\r\n"
 
 
-def test_an_order_is_not_done_again_when_its_session_is_long_forgotten() -> None:
+def test_replayed_request_is_not_executed_after_its_session_is_evicted() -> None:
     cluster = Chartered(limits=StoreLimits(replicated=ReplicatedLimits(origins=1)))
     old = tuple(cluster.asking.order([[b"INCR", b"vault:n"]]))
     cluster.call(1, old, within_ms=1000)
@@ -90,7 +90,7 @@ def test_an_order_is_not_done_again_when_its_session_is_long_forgotten() -> None
     assert cluster.call(1, ("GET", "vault:n")) == b"$1\r\n1\r\n"
 
 
-def test_an_open_replica_can_neither_seal_it_nor_speak_for_another() -> None:
+def test_replica_of_an_open_keyspace_cannot_freeze_it_or_impersonate_another() -> None:
     cluster = Chartered(open_=True)
     seal, later = encode_batch(4, 9, 1, 0, 2, [[b"comity.seal", b"99"]]), encode_batch(1, 99, 1, 0, 2, [])
     cluster.log(4).core.submit_signed(BATCHES, encode_proposal(0, [seal, later]))
@@ -99,7 +99,7 @@ def test_an_open_replica_can_neither_seal_it_nor_speak_for_another() -> None:
     assert cluster.call(1, ("SET", "vault:a", 1)) == b"+OK\r\n"
 
 
-def test_a_replica_is_replaced_by_one_that_gets_the_state_from_the_others() -> None:
+def test_replacement_replica_gets_the_state_from_its_peers() -> None:
     cluster = Chartered(5)
     for number in range(40):
         cluster.order(f"RPUSH vault:list {number}")
@@ -118,7 +118,7 @@ def test_a_replica_is_replaced_by_one_that_gets_the_state_from_the_others() -> N
     assert cluster.order("LLEN vault:list") == b":40\r\n"
 
 
-def test_it_starts_whatever_the_disk_has_of_the_control_group() -> None:
+def test_keyspace_starts_with_corrupt_metadata_on_disk() -> None:
     cluster = Chartered()
     cluster.order("SET vault:a 1")
     for engine in cluster.engines.values():
@@ -129,7 +129,7 @@ def test_it_starts_whatever_the_disk_has_of_the_control_group() -> None:
     assert cluster.order("GET vault:a") == b"$1\r\n1\r\n"
 
 
-def test_a_request_sent_again_with_a_wrong_signature_spoils_no_proposal() -> None:
+def test_duplicate_request_with_a_bad_signature_does_not_invalidate_a_proposal() -> None:
     cluster = Chartered()
     cluster.kill(4)
     for node in cluster.hosts:
@@ -139,7 +139,7 @@ def test_a_request_sent_again_with_a_wrong_signature_spoils_no_proposal() -> Non
     assert cluster.order("SET vault:a 1") == b"+OK\r\n"
 
 
-def test_a_replica_that_was_removed_is_told_of_that_and_of_nothing_later() -> None:
+def test_removed_replica_gets_no_blocks_after_its_removal() -> None:
     cluster = Chartered(5)
     amendment = cluster.amend(replicas=replicas(1, 2, 3, 5))
     cluster.restart_all()
@@ -150,7 +150,7 @@ def test_a_replica_that_was_removed_is_told_of_that_and_of_nothing_later() -> No
     assert [send.message.height for send in core.effects.send if send.peer == 4] == [1]
 
 
-def test_keys_expire_though_nobody_asks_and_then_nothing_more_is_decided() -> None:
+def test_keys_expire_without_traffic_and_the_log_then_stays_idle() -> None:
     cluster = Chartered()
     cluster.order("SET vault:a 1 PX 100")
     cluster.run(2500)
@@ -160,7 +160,7 @@ def test_keys_expire_though_nobody_asks_and_then_nothing_more_is_decided() -> No
     assert cluster.log(1).machine.applied == height
 
 
-def test_a_charter_holds_only_as_the_operator_has_signed_it() -> None:
+def test_invalid_or_wrongly_signed_charters_are_rejected() -> None:
     (first,) = Chartered().versions
     second = replace(first, version=2, clients={})
     assert len(read_charters(write_charters([first, second.signed(OPERATOR)]))) == 2

@@ -1,4 +1,4 @@
-"""A keyspace that is created over live keys has them, and when it is dropped they are kept or deleted."""
+"""Creating a keyspace migrates the existing keys with its prefix. Dropping it keeps or deletes them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OK = b"+OK\r\n"
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_live_keys_go_into_a_keyspace_of_their_name_and_others_stay(kind: str) -> None:
+def test_create_migrates_only_the_keys_with_the_keyspace_prefix(kind: str) -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     keys = [f"session:{number}" for number in range(2000)]
@@ -39,8 +39,8 @@ def test_live_keys_go_into_a_keyspace_of_their_name_and_others_stay(kind: str) -
     assert cluster.call(leader, ("DBSIZE",)) == b":2001\r\n"
 
 
-def test_no_numbered_request_is_forgotten_where_a_target_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is told of clients goes on where it has stopped, after each pause."""
+def test_slow_migration_keeps_all_client_once_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The export of client records resumes where it stopped after each throttling pause."""
     told = MigrationWorker._told
 
     def slowly(driver: MigrationWorker, sent: InflightCopy, replies: list[bytes]) -> None:
@@ -49,7 +49,7 @@ def test_no_numbered_request_is_forgotten_where_a_target_is_slow(monkeypatch: py
 
     monkeypatch.setattr(MigrationWorker, "_told", slowly)
     monkeypatch.setattr(client_export, "CLIENTS_PER_COMMAND", 10)
-    monkeypatch.setattr(worker, "FEW", -1)  # It is copied for a while.
+    monkeypatch.setattr(worker, "FEW", -1)  # Prolong the copy phase.
     cluster = Cluster(3)
     leader = cluster.elect()
     keys = [f"k:{number}" for number in range(600)]
@@ -58,7 +58,7 @@ def test_no_numbered_request_is_forgotten_where_a_target_is_slow(monkeypatch: py
     cluster.send(leader, maker, ("KEYSPACE", "CREATE", "k", "SHARDS", 4))
     while not any(each.rounds for host in cluster.hosts.values() for each in _drivers(host)):
         cluster.run(1)
-    # They change no key, so all that is left to bring is what they were answered.
+    # These requests change no key, so only their stored replies remain to be copied.
     requests = [("CLIENT", "ONCE", f"c{at}", 1, "SETNX", key, "y") for at, key in enumerate(keys)]
     cluster.send(leader, client, *requests)
     cluster.run(5000)
@@ -74,7 +74,7 @@ def _drivers(host: Host) -> Iterable[MigrationWorker]:
     return host.keyspaces.drivers.drivers.values()
 
 
-def test_a_keyspace_is_dropped_only_by_who_says_what_becomes_of_them() -> None:
+def test_drop_requires_delete_or_keep() -> None:
     cluster = Cluster(3)
     cluster.elect()
     for name in ("kept", "gone"):
@@ -90,12 +90,12 @@ def test_a_keyspace_is_dropped_only_by_who_says_what_becomes_of_them() -> None:
     assert cluster.call(1, ("KEYSPACE", "LIST")).count(b"linearizable") == 1
     assert cluster.call(1, ("GET", "kept:1"), within_ms=500) == b"$1\r\nx\r\n"
     assert cluster.call(1, ("GET", "gone:1"), within_ms=500) == b"$-1\r\n"
-    # And they can be in a keyspace of that name again.
+    # The kept keys migrate into a new keyspace of the same name.
     assert cluster.call(1, ("KEYSPACE", "CREATE", "kept", "REPLICATION", "paxos"), within_ms=2000) == OK
     assert cluster.call(2, ("GET", "kept:1"), within_ms=500) == b"$1\r\nx\r\n"
 
 
-def test_what_cannot_be_in_a_keyspace_keeps_it_from_being_and_is_named() -> None:
+def test_create_fails_and_names_a_key_of_an_unsupported_type() -> None:
     cluster = Cluster(3)
     cluster.elect()
     assert cluster.call(1, ("RPUSH", "q:1", "a"), within_ms=500) == b":1\r\n"
@@ -104,7 +104,7 @@ def test_what_cannot_be_in_a_keyspace_keeps_it_from_being_and_is_named() -> None
     assert cluster.call(2, ("LRANGE", "q:1", 0, -1), within_ms=500) == b"*1\r\n$1\r\na\r\n"
 
 
-def test_keys_that_hold_much_leave_a_few_at_a_time() -> None:
+def test_cursor_returns_large_values_in_small_batches() -> None:
     cluster = Cluster(1)
     cluster.elect()
     names = {b"big:%d" % number for number in range(12)}
@@ -113,7 +113,7 @@ def test_keys_that_hold_much_leave_a_few_at_a_time() -> None:
     machine = cluster.hosts[1].default.machine
     departure = MigrationCursor(machine.context, b"big:")
     for again in (False, True):
-        if again:  # Now they are known to have changed.
+        if again:  # In the second pass the keys are dirty.
             departure.requeue(names)
         found: list[bytes] = []
         while some := departure.next(512):
@@ -124,7 +124,7 @@ def test_keys_that_hold_much_leave_a_few_at_a_time() -> None:
         assert departure.is_drained
 
 
-def test_a_target_that_cannot_be_told_of_clients_yet_is_told_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_export_of_client_records_is_retried_after_tryagain(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(3)
     cluster.elect()
     once = ("CLIENT", "ONCE", "somebody", 1, "INCR", "k:a")

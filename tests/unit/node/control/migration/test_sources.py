@@ -1,4 +1,4 @@
-"""What a move knows of the keys that leave: whether they still change, and which were written since."""
+"""Migration sources track whether they are frozen, and which keys were written since they were copied."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from comity.store import migration_cursor
 OK = b"+OK\r\n"
 
 
-def test_a_seal_that_was_broken_says_nothing_of_the_next() -> None:
+def test_cancelled_freeze_does_not_complete_the_next_freeze() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     source = LogSource(cluster.hosts[leader].default, b"k:", lambda _: None)
@@ -27,7 +27,7 @@ def test_a_seal_that_was_broken_says_nothing_of_the_next() -> None:
     assert source.sealed
 
 
-def test_what_was_over_at_a_register_under_a_broken_seal_is_asked_again() -> None:
+def test_leaderless_source_polls_its_replicas_again_after_a_cancelled_freeze() -> None:
     cluster = Cluster(3)
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos"), within_ms=2000) == OK
@@ -47,7 +47,7 @@ def test_what_was_over_at_a_register_under_a_broken_seal_is_asked_again() -> Non
     assert not source.sealed
 
 
-def test_a_move_that_waits_keeps_no_more_than_the_names_of_what_is_written(
+def test_stalled_migration_buffers_only_the_names_of_written_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = Cluster(1)
@@ -68,7 +68,7 @@ def test_a_move_that_waits_keeps_no_more_than_the_names_of_what_is_written(
     assert departure.emptied
 
 
-def test_who_tells_of_changed_keys_of_a_lattice_says_what_has_to_be_received_to_see_them() -> None:
+def test_dirty_keys_response_of_a_gossip_replica_carries_a_session_token() -> None:
     cluster = Cluster(3)
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", "gossip"), within_ms=2000) == OK
