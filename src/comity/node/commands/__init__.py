@@ -1,8 +1,9 @@
-"""Commands that a node answers itself, whoever replicates the keyspaces.
+"""Commands that a node answers itself, without passing them to a keyspace's state machine.
 
-Each module has a class with the parts it needs and a table `handlers`, from the name of a command to a method
-that returns the reply, or None where that comes later. `Host` brings the tables together in `own.py`.
+Each module has a class with its dependencies and a `handlers` table. The table maps a command name to a
+method that returns the reply, or None if the reply comes later. The tables are merged into one
+`LocalCommands` executor (`node/dispatch/local.py`).
 
-To add a command: an entry with the flag `connection` in the table of `store/`, and a method here. A command
-on keys has no place here: it is in `store/` alone.
+To add a command, add an entry with the flag `connection` to the command table in `store/`, and a handler
+here. A command that accesses keys belongs in `store/` alone.
 """

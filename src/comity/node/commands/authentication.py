@@ -1,6 +1,6 @@
-"""Who says that he is somebody: passwords and tokens, and how often one may be wrong.
+"""Client authentication with passwords and tokens, and throttling of failed logins.
 
-Passwords of people take long to check, on purpose: that is done off the loop.
+Argon2 hashes are slow by design, so they are verified off the event loop.
 """
 
 from __future__ import annotations
@@ -32,26 +32,29 @@ WRONG = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
 TOO_OFTEN = b"-WRONGPASS too many wrong passwords for this user from your address: wait %d s\r\n"
 BUSY = b"-TRYAGAIN too many logins are in progress: nothing was done; try again\r\n"
 FREE = 20
-"""So many wrong passwords in a row cost no time,"""
+"""The number of consecutive failed logins that are allowed without a lockout."""
 FIRST_PAUSE_NS, LONGEST_PAUSE_NS = SECOND_NS, 60 * SECOND_NS
-"""then each one twice as much as the one before."""
+"""The bounds of the lockout, which doubles with each further failure."""
 MOST_REMEMBERED = 10_000
 MOST_LOOKED_AT = 100
 MOST_NAME_BYTES = 256
 MOST_CHECKED = 32
-"""Slow passwords that are checked, or wait for that."""
+"""The maximum number of Argon2 verifications that are running or queued."""
 
 
 class Failures(msgspec.Struct, eq=False):
-    """Wrong passwords for one user from one address, one after the other."""
+    """The count of consecutive failed logins for one user from one host, and the end of the lockout."""
 
     count: int = 0
     until_ns: int = 0
 
 
 class AuthResult(NamedTuple):
-    """Whose password something is. slow: hashes that are still to be compared with it, which takes long.
-    refusal: why nobody looks."""
+    """The result of the fast credential check.
+
+    `rights` is set on success. `argon2_hashes` are the hashes that the password must still be verified
+    against. `rejection` is the error if the credentials were not checked at all.
+    """
 
     rights: Rights | None
     slow: tuple[str, ...] = ()
@@ -60,13 +63,13 @@ class AuthResult(NamedTuple):
 
 
 def host_of(connection: Connection) -> str:
-    """From where a client has come."""
+    """Return the client's address without the port."""
     return connection.address.rpartition(":")[0]
 
 
 @dataclass(eq=False)
 class Authenticator:
-    """The logins at one node."""
+    """The verifier of client credentials on one node."""
 
     context: NodeContext
     clients: ClientManager
@@ -77,20 +80,24 @@ class Authenticator:
     _checking: dict[tuple[bytes, tuple[str, ...], bytes], list[Callable[[bool], None]]] = field(
         default_factory=dict
     )
-    """Slow passwords that are being checked, each with who waits for that."""
+    """The Argon2 verifications in progress, each with the callbacks of the logins that wait for it."""
     _right: dict[bytes, tuple[tuple[str, ...], bytes]] = field(default_factory=dict)
-    """The last slow password of a user that was right."""
+    """For each user, the Argon2 hashes and a digest of the password that last matched them."""
     _sessions: dict[int, tuple[str, int]] = field(default_factory=dict)
-    """Connections that have come with a token -> its number, and when it ends."""
+    """The ID and expiry time of the token of each connection that logged in with one, by connection
+    number.
+    """
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.LOGINS, self.wake)
         self._secret = self.context.draw(32)
 
-    # -- who it is
+    # -- checking credentials
 
     def recognise(self, address: str, name: bytes, password: bytes) -> AuthResult:
-        """Whose password that is, as far as can be told at once."""
+        """Check a user name and a password or token, as far as is possible without computing an
+        Argon2 hash.
+        """
         if len(name) > MOST_NAME_BYTES:
             return AuthResult(None, refusal=WRONG)
         failures = self._failures.get((address, name))
@@ -110,11 +117,16 @@ class Authenticator:
         return AuthResult(None, slow=slow)
 
     def _digest(self, password: bytes) -> bytes:
-        """By which a password is known again that was right; nobody else can make it."""
+        """Return a hash of the password, keyed with this process's secret, for the cache of verified
+        passwords.
+        """
         return blake2b(password, key=self._secret).digest()
 
     def entered(self, name: bytes, slow: tuple[str, ...]) -> Rights | None:
-        """Who has shown a slow password that was right; None where user or passwords have changed since."""
+        """Return a user's permissions after Argon2 verification, or None if the user has changed meanwhile.
+
+        A change means that the user was deleted or disabled, or has different Argon2 hashes.
+        """
         rights = self.access.users.get(name)
         same = (
             rights is not None and rights.user.enabled and tuple(passwords.argon2_hashes(rights.user)) == slow
@@ -122,7 +134,7 @@ class Authenticator:
         return rights if same else None
 
     def remember(self, name: bytes, slow: tuple[str, ...], password: bytes) -> None:
-        """A password that took long to check was right: the next time it is quick."""
+        """Cache a password that passed Argon2 verification, so that the next login is fast."""
         self._right[name] = (slow, self._digest(password))
         if len(self._right) > MOST_REMEMBERED:
             del self._right[next(iter(self._right))]
@@ -138,18 +150,20 @@ class Authenticator:
         return AuthResult(rights if rights is not None and rights.user.enabled else None, token=token)
 
     def judge(self, address: str, name: bytes, *, right: bool) -> None:
-        """Remember whether a password was right."""
+        """Reset the failure count after a successful login, or raise it and extend the lockout after a
+        failure.
+        """
         failures = self._failures.pop((address, name), None)
         if right:
             return
         self.context.metrics.logins_refused += 1
-        failures = self._failures[address, name] = failures or Failures()  # The last that is forgotten.
+        failures = self._failures[address, name] = failures or Failures()  # Reinserted, so evicted last.
         failures.count += 1
         if failures.count > FREE:
             pause_ns = min(FIRST_PAUSE_NS << min(failures.count - FREE - 1, 10), LONGEST_PAUSE_NS)
             failures.until_ns = self.context.now_ns + pause_ns
         if len(self._failures) > MOST_REMEMBERED:
-            # The longest ago, but nobody who has to wait: else invented names would end that.
+            # Evict the oldest entry that is not locked out, or logins with made-up names could end a lockout.
             now_ns, some = self.context.now_ns, islice(self._failures.items(), MOST_LOOKED_AT)
             waits_not = (who for who, each in some if each.until_ns <= now_ns)
             del self._failures[next(waits_not, next(iter(self._failures)))]
@@ -159,7 +173,9 @@ class Authenticator:
     def attempt(
         self, connection: Connection, name: bytes, password: bytes, then: Callable[[], bytes]
     ) -> bytes | None:
-        """Log a client in, and answer with what `then` says; None where the answer comes later."""
+        """Log a client in. Return the result of `then` on success, an error, or None if the reply comes
+        later.
+        """
         found = self.recognise(host_of(connection), name, password)
         if not found.slow:
             return self._decided(connection, name, found, then)
@@ -176,7 +192,7 @@ class Authenticator:
             rights = self.entered(name, found.slow) if right else None
             self.clients.deliver([run], [self._decided(connection, name, AuthResult(rights), then)])
 
-        if same in self._checking:  # A pool of connections logs in as one.
+        if same in self._checking:  # The logins of a connection pool share one verification.
             self._checking[same].append(done)
             return None
         self._checking[same] = [done]
@@ -213,7 +229,7 @@ class Authenticator:
         self._sessions.pop(connection.number, None)
 
     def wake(self) -> None:
-        """Close whose tokens have ended, or were revoked."""
+        """Close the connections whose tokens have expired or been revoked."""
         revoked, now_ms = self.control.catalogue.revoked, self.context.wall_ms
         for number, (token, ends_ms) in list(self._sessions.items()):
             if token in revoked or now_ms > ends_ms + tokens.MAX_CLOCK_SKEW_MS:

@@ -1,4 +1,4 @@
-"""COMITY.BACKUP: what a node answers the process that backs its cluster up."""
+"""COMITY.BACKUP: the node's side of the protocol with the backup process."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ from comity.store.snapshots import SnapshotChunkData, SnapshotSender
 _Replica = TypeVar("_Replica", bound=LocalReplica)
 
 ANSWER_BYTES = 1 << 20
-"""The last entry or value of an answer may go beyond it."""
+"""The soft size limit of a reply: its last entry or value may exceed it."""
 READ_NS = 300 * MILLISECOND_NS
 LENT_NS = 60 * SECOND_NS
-"""A snapshot that nobody reads for so long is closed."""
+"""A snapshot is closed when it has not been read for this long."""
 HEARD_NS = SECOND_NS
 """Nodes that share a keyspace signal every 100 ms. A peer that is silent for this long counts as cut off."""
 LATER = object()
@@ -47,7 +47,11 @@ LATER = object()
 
 @dataclass(eq=False)
 class BackupCommands(Commands):
-    """Only the connection that has greeted last, with the run that the settings name, is given anything."""
+    """The handler of COMITY.BACKUP requests.
+
+    Data is served to one connection only: the last that sent `GetCatalogue` with the configured backup run
+    ID.
+    """
 
     control: ControlGroup
     jobs: StorageJobs
@@ -72,7 +76,7 @@ class BackupCommands(Commands):
         self._partner: Connection | None = None
         self._told, self._told_ns = Progress(), 0
         self._asked: dict[int, int] = {}
-        """By group, the number of the last `Changed`."""
+        """The sequence number of the last `Changed` request, by group."""
         self._reading: Callable[[], None] | None = None
         self._lent: tuple[int, SnapshotSender] | None = None
         self._lent_ns = 0
@@ -83,7 +87,8 @@ class BackupCommands(Commands):
         run, tails = self.context.settings.text(RUN), self.context.tails
         if run == self._run:
             return
-        if not self._run:  # Else what was told holds: a process that always starts anew must not look well.
+        # A new run inherits the old progress, or a backup process that keeps restarting would look healthy.
+        if not self._run:
             self._told, self._told_ns = Progress(), self.context.now_ns
         self._run, self._partner, tails.wanted = run, None, bool(run)
         self._asked.clear()
@@ -93,7 +98,9 @@ class BackupCommands(Commands):
                 served.machine.unsaved = None
 
     def progress(self) -> Progress | None:
-        """How the back-up does, as far as this node has heard; None where there is to be none."""
+        """Return the backup's last reported progress, aged to the present, or None if backups are
+        disabled.
+        """
         if not self._run:
             return None
         silent_ms = (self.context.now_ns - self._told_ns) // MILLISECOND_NS
@@ -114,7 +121,8 @@ class BackupCommands(Commands):
             )
         if connection is not self._partner and not isinstance(request, backup_messages.GetCatalogue):
             return resp.error("ERR this connection does not own the running backup")
-        self.clients.read_bytes += READ_BYTES_PER_TURN  # Others come first now.
+        # Yield to other clients.
+        self.clients.read_bytes += READ_BYTES_PER_TURN
         answer = self._answers[type(request)](connection, request)
         return None if answer is LATER else resp.bulk(backup_messages.encode(answer))
 
@@ -133,7 +141,9 @@ class BackupCommands(Commands):
         return served
 
     def wake(self) -> None:
-        """Registers were waited for long enough, or a snapshot."""
+        """Reply to a pending read of a leaderless group with the values so far, and close an idle
+        snapshot.
+        """
         reading, self._reading = self._reading, None
         if reading is not None:
             reading()
@@ -158,7 +168,9 @@ class BackupCommands(Commands):
         )
 
     def groups(self) -> dict[int, Group]:
-        """All that this node knows of, on whatever nodes. Other engines have their own back-ups."""
+        """Return all known groups, local or remote, except external backends, which have their own
+        backups.
+        """
         found = {
             number: Group(served.name, served.protocol.name, served.level, fixed=True)
             for number, served in self.directory.replicas.items()
@@ -170,11 +182,11 @@ class BackupCommands(Commands):
             served = self.directory.serving(each.number)
             nodes = each.view.nodes if served.uses_views else ()
             holders = 0 if served.has_log else served.guarantees.replication_factor
-            if holders and (old := each.view.outgoing):  # The new ones may have nothing yet.
+            if holders and (old := each.view.outgoing):  # The new replicas may still be empty.
                 nodes, holders = tuple(dict.fromkeys(old + nodes)), min(holders, len(old), len(nodes))
             elif (
                 served.has_log and served.guarantees.may_lose_writes
-            ):  # Only the first has all that is acknowledged.
+            ):  # Only the first replica has every acknowledged write.
                 nodes = nodes[:1]
             quorum = served.guarantees.write_quorum if holders else 0
             found[each.number] = Group(
@@ -222,7 +234,7 @@ class BackupCommands(Commands):
             try:
                 found = sender.chunk(request.cursor, request.index, context.bounds.snapshot_chunk_bytes, 0)
             except StoreError:
-                sender.close()  # The engine was mended meanwhile.
+                sender.close()  # The storage engine was repaired in the meantime.
 
         def then() -> None:
             self._lending = False
@@ -236,7 +248,7 @@ class BackupCommands(Commands):
             self.jobs.add("snapshot-read", self._lent[1].close, lambda: None)
             self._lent = None
 
-    # -- registers
+    # -- leaderless groups
 
     def _changed(self, connection: Connection, request: backup_messages.Changed) -> list[bytes] | None:
         keys: list[bytes] | None = self._held(request.group, KeyedReplica).machine.take_unsaved()

@@ -1,4 +1,4 @@
-"""What clients say of the caches that they keep: CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO."""
+"""Commands for client-side caching: CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ OVERLAPS = (
 
 @dataclass(eq=False)
 class CachingCommands(Commands):
-    """The sub-commands of CLIENT about caches."""
+    """The CLIENT subcommands that configure client-side caching."""
 
     caches: TrackingTable
 
@@ -65,7 +65,7 @@ class CachingCommands(Commands):
         return resp.OK
 
     def _options(self, connection: Connection, words: list[bytes]) -> tuple[Tracking, set[bytes]]:
-        """(what is asked for, the modes among the words)."""
+        """Parse the options of CLIENT TRACKING into tracking settings and the set of mode flags."""
         wanted, modes, given = Tracking(connection.number), set[bytes](), iter(words)
         for word in given:
             option = word.upper()
@@ -87,7 +87,9 @@ class CachingCommands(Commands):
 
 
 def _joined(held: tuple[bytes, ...], more: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """All prefixes of a client, of which none begins like another."""
+    """Return a client's tracked prefixes with the new ones added. Raises `CommandError` if any two
+    overlap.
+    """
     fresh = [prefix for prefix in dict.fromkeys(more or (() if held else (b"",))) if prefix not in held]
     if len(held) + len(fresh) > MOST_PREFIXES:
         raise CommandError(b"ERR a client can track at most %d prefixes" % MOST_PREFIXES)

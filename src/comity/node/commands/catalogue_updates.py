@@ -1,4 +1,4 @@
-"""Changes that a client asks for and the control group decides: of keyspaces, settings and functions."""
+"""Client-requested changes to the catalogue (keyspaces, settings, users, functions) in the metadata group."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from comity.node.runtime.errors import TOO_OLD
 
 @dataclass(eq=False)
 class CatalogueUpdates:
-    """Has the catalogue changed for clients, and answers them when that is in force."""
+    """A helper that proposes catalogue edits for clients, and replies once an edit has taken effect."""
 
     context: NodeContext
     clients: ClientManager
@@ -42,10 +42,14 @@ class CatalogueUpdates:
         url: str = "",
         removes: bool = False,
     ) -> bytes | None:
-        """Change the catalogue, unless it is so already; the client is answered when it holds. since: the
-        format from which on nodes know of such things, and do not leave them out. begun: whether what may
-        take long is under way. refused: why it never will hold. url: of an engine that has to answer
-        first. removes: the change only removes data, so a full disk does not prevent it."""
+        """Apply `edit` to the catalogue, and send `answer` once `holds` is true of the catalogue.
+
+        Return the reply if it is known at once, and otherwise None. `what` names the change in error
+        messages. `since` is the cluster format version that the change needs; older nodes would drop the new
+        fields. For a slow change, `begun` reports that it has durably started and `refused` returns why it
+        failed. `url` is an external backend that must be reachable first. `removes` means that the change
+        only removes data, so a full disk does not prevent it.
+        """
         if self.context.format < since:
             return TOO_OLD
         if begun is None and holds(self.control.catalogue):
@@ -70,7 +74,9 @@ class CatalogueUpdates:
     def answer_later(
         self, connection: Connection, begin: Callable[[Callable[[bytes], None]], None], removes: bool = False
     ) -> bytes | None:
-        """Begin something, and answer the connection with what that is told."""
+        """Call `begin` with a callback that delivers the reply. Return an error if writes are not admitted
+        now.
+        """
         refusal = self.admission.refusal(self.directory.default, write=True, removes=removes)
         if refusal is not None:
             return refusal

@@ -1,4 +1,4 @@
-"""Commands about the clients of this node: CLIENT LIST, KILL, PAUSE and the like."""
+"""Commands that manage this node's client connections: CLIENT LIST, KILL, PAUSE and others."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.store.commands.arguments import integer, positive, syntax_error
 from comity.store.errors import CommandError
 
 TYPES = {b"NORMAL": "normal", b"PUBSUB": "pubsub", b"MASTER": "", b"REPLICA": "", b"SLAVE": ""}
-"""What CLIENT LIST and KILL call clients; nobody here is a replica."""
+"""The client types of CLIENT LIST and CLIENT KILL. Redis's replication types match no connection."""
 
 UNBLOCKED = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"
 BAD_ID = b"ERR client-id should be greater than 0"
@@ -24,7 +24,7 @@ MOST_PAUSE_MS = 1 << 53
 
 @dataclass(eq=False)
 class ClientCommands(Commands):
-    """Shows and ends connections, and has them wait."""
+    """The CLIENT subcommands that list, close, unblock and pause connections."""
 
     waiting: BlockedClients
 
@@ -40,10 +40,10 @@ class ClientCommands(Commands):
             "client|no-touch": _accept,
         }
 
-    # -- looking
+    # -- listing
 
     def describe(self, connection: Connection) -> str:
-        """A line of CLIENT LIST: fields in the order of Redis, then comity's own."""
+        """Return a connection's line in CLIENT LIST: Redis's fields in Redis's order, then comity's own."""
         now, channels = self.context.now_ns, [kind for kind, _ in connection.listens]
         kinds = {kind: channels.count(kind) for kind in channels}
         tracking = connection.tracking
@@ -98,7 +98,7 @@ class ClientCommands(Commands):
 
     @property
     def address(self) -> str:
-        """Where clients connect to this node."""
+        """The address at which clients connect to this node."""
         known = {member.node: member.redis for member in self.directory.default.known_members()}
         return known.get(self.context.node, "") or "?:0"
 
@@ -127,7 +127,7 @@ class ClientCommands(Commands):
         connection.command = "client|info"
         return resp.verbatim((self.describe(connection) + "\n").encode(), connection.protocol)
 
-    # -- ending
+    # -- closing and unblocking
 
     def _kill(self, connection: Connection, args: list[bytes]) -> bytes:
         options = {b"ADDR": args[2], b"SKIPME": b"no"} if len(args) == 3 else {b"SKIPME": b"yes"}
@@ -146,7 +146,7 @@ class ClientCommands(Commands):
         return resp.OK if chosen else resp.error("ERR No such client")
 
     def _chosen(self, options: dict[bytes, bytes]) -> list[Connection]:
-        """The clients that fit all of these."""
+        """Return the connections that match all filters of CLIENT KILL."""
         chosen = list(self.clients.connections.values())
         for option, value in options.items():
             if option == b"ID":
@@ -181,7 +181,7 @@ class ClientCommands(Commands):
             return resp.error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
         return resp.integer(self.waiting.unblock(integer(args[2]), UNBLOCKED if how == b"ERROR" else b""))
 
-    # -- waiting
+    # -- pausing
 
     def _pause(self, connection: Connection, args: list[bytes]) -> bytes:
         mode = args[3].upper() if len(args) == 4 else b"ALL"
@@ -199,7 +199,7 @@ class ClientCommands(Commands):
 
 
 def _accept(connection: Connection, args: list[bytes]) -> bytes:
-    """Nobody is evicted, so nobody need be spared."""
+    """Accept CLIENT NO-EVICT and CLIENT NO-TOUCH for compatibility; they have no effect."""
     if args[2].upper() not in (b"ON", b"OFF"):
         raise syntax_error()
     return resp.OK

@@ -1,4 +1,4 @@
-"""COMITY.RESETCLOCK: set the time of the logs back after all clocks were ahead."""
+"""COMITY.RESETCLOCK: rewind the time recorded in the logs after all clocks ran ahead."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MOST_DIGITS = 10
 
 @dataclass(eq=False)
 class ClockCommands(Commands):
-    """Proposes a rewind in each log that this node leads and whose time is ahead."""
+    """The handler that proposes a rewind in each log that this node leads and whose time is ahead."""
 
     clock: ClusterClock
 

@@ -1,7 +1,7 @@
-"""What cluster clients ask to find the owner of a slot: CLUSTER, READONLY and the like.
+"""Redis Cluster commands, with which clients discover the owners of hash slots: CLUSTER, READONLY and others.
 
-Only the cluster port answers them. On the other one every node takes every command, and says so as a Redis
-does that is no Redis Cluster.
+They work only on the cluster port. On the ordinary port every node accepts every command, and replies to
+these as a standalone Redis server does.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from comity.store.layout import HASH_BYTES
 
 NO_CLUSTER = b"-ERR This instance has cluster support disabled\r\n"
 MOST_KEYS = 10_000
-"""Of one log that is searched for the keys of a slot: they are not kept in the order of slots."""
+"""The largest group that may be scanned for the keys of a slot. Keys are not indexed by slot."""
 
 
 @dataclass(eq=False)
 class ClusterCommands(Commands):
-    """The replies are those of Redis 7."""
+    """The Redis Cluster commands, with the reply formats of Redis 7."""
 
     slots: SlotMap
 
@@ -48,7 +48,9 @@ class ClusterCommands(Commands):
         self.handlers: dict[str, Handler] = {name: self._clustered(answer) for name, answer in found.items()}
 
     def _clustered(self, answer: Callable[[Connection, list[bytes]], bytes]) -> Handler:
-        """The same for clients on the cluster port only."""
+        """Wrap a handler so that it refreshes the slot map first, and rejects clients on the
+        ordinary port.
+        """
 
         def reply(connection: Connection, args: list[bytes]) -> bytes:
             if not connection.clustered:
@@ -58,10 +60,10 @@ class ClusterCommands(Commands):
 
         return reply
 
-    # -- who has what
+    # -- slot ownership
 
     def _owned(self) -> dict[int, list[tuple[int, int]]]:
-        """The slots of each node that owns some."""
+        """Return the inclusive slot ranges of each node that owns slots."""
         owned: dict[int, list[tuple[int, int]]] = {}
         for first, last, nodes in self.slots.stretches:
             ranges = owned.setdefault(nodes[0], [])
@@ -70,8 +72,10 @@ class ClusterCommands(Commands):
         return owned
 
     def _replicas(self) -> dict[int, list[int]]:
-        """By owner, the nodes that have replicas of its slots and own none themselves: clients take a node
-        for the one or the other."""
+        """Return, for each slot owner, the nodes that replicate its slots and own none themselves.
+
+        Redis Cluster clients expect a node to be either a master or a replica, never both.
+        """
         owned = self._owned()
         found: dict[int, list[int]] = {node: [] for node in owned}
         for _, _, nodes in self.slots.stretches:
@@ -179,7 +183,7 @@ class ClusterCommands(Commands):
         return resp.array([resp.bulk(key) for _, key in zip(range(most), found, strict=False)])
 
     def _keys(self, slot: int) -> Iterator[bytes]:
-        """Those in logs that this node holds."""
+        """Yield the keys of a hash slot that are in this node's log-replicated groups."""
         for served in self.directory.replicas.values():
             if served.keyed:
                 continue

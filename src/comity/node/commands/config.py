@@ -1,4 +1,4 @@
-"""CONFIG: settings, those that can change and those that a node is started with."""
+"""CONFIG: reading dynamic and startup settings, and changing the dynamic ones."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from comity.store.commands.arguments import integer
 
 MOST_PATTERNS = 100
 PATTERN_BYTES = 256
-"""CONFIG GET takes no longer pattern: compiled ones are kept, and settings have short names."""
+"""CONFIG GET ignores longer patterns: compiled patterns are cached, and setting names are short."""
 IN_TRANSACTION = resp.error("ERR CONFIG SET is not allowed in a transaction, because it changes all nodes")
 
 
 @dataclass(eq=False)
 class ConfigCommands(Commands):
-    """Shows settings, and changes them on all nodes or on one."""
+    """The CONFIG subcommands, which show settings and change them for the cluster or for one node."""
 
     decisions: CatalogueUpdates
     require: Callable[[Connection, bytes], bytes | None]
-    """Has the user `default` need a password."""
+    """Sets the password of the user `default`, for CONFIG SET requirepass."""
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
@@ -72,7 +72,7 @@ class ConfigCommands(Commands):
         return resp.mapping(pairs, connection.protocol)
 
     def _all(self) -> dict[str, str]:
-        """Redis's names where Redis has the setting, comity's own after them."""
+        """Return all settings as text, under their Redis names where Redis has an equivalent."""
         bounds, settings = self.context.bounds, self.context.settings
         found = {
             "appendonly": "yes",
@@ -82,7 +82,7 @@ class ConfigCommands(Commands):
             "databases": "1",
             "maxclients": str(bounds.connections),
             "proto-max-bulk-len": str(bounds.request_bytes),
-            "requirepass": "",  # Whatever it is.
+            "requirepass": "",  # Never revealed.
         }
         for name in SETTINGS:
             found[name] = found[name.replace("listpack", "ziplist")] = settings.text(name)
@@ -149,7 +149,7 @@ class ConfigCommands(Commands):
     def _change(
         self, connection: Connection, node: int, pairs: Iterable[tuple[bytes, bytes | None]], undoes: int = 0
     ) -> bytes | None:
-        """Check names and values, and have them kept: all, or none."""
+        """Validate the settings and store them in the catalogue: all of them, or none."""
         if connection.command == "exec":
             return IN_TRANSACTION
         wanted: dict[str, str | None] = {}
@@ -175,7 +175,9 @@ class ConfigCommands(Commands):
         return self._keep(connection, node, wanted, undoes)
 
     def _check_place(self, name: str, node: int, text: str | None) -> None:
-        """Raise `SettingError` where a setting is for a keyspace or a node that cannot have it."""
+        """Raise `SettingError` if the setting is scoped to an unknown keyspace or node, or cannot be per
+        node.
+        """
         keyspace, colon, _ = name.rpartition(":")
         catalogue = self.decisions.control.catalogue
         known = catalogue.has(keyspace) or keyspace.encode() in self.directory.by_name

@@ -1,4 +1,4 @@
-"""Commands about the connection they come on: HELLO, CLIENT, PING and the like."""
+"""Commands that concern the client's own connection: HELLO, PING, CLIENT SETNAME and others."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from comity.store.commands.arguments import (
 from comity.store.errors import CommandError
 
 REDIS_VERSION = b"7.4.0"
-"""The version of Redis whose replies are given; clients choose their features by it."""
+"""The Redis version that this server reports and imitates. Clients use it for feature detection."""
 
 NAME_BYTES = 1 << 10
 
@@ -30,12 +30,12 @@ NO_HELLO = (
 )
 
 ALL = 1 << 62
-"""So many answers are not wanted by who wants none."""
+"""The number of replies to suppress for CLIENT REPLY OFF: in effect, all of them."""
 
 
 @dataclass(eq=False)
 class ConnectionCommands(Commands):
-    """Commands about a client's own connection, and those of others."""
+    """The commands that read or change the state of the client's own connection."""
 
     version: str
     logins: Authenticator
@@ -75,7 +75,7 @@ class ConnectionCommands(Commands):
             index = integer(args[1])
         except CommandError as error:
             return replies.error(error.text)
-        if abs(index) >= 1 << 31:  # Redis reads an int of C.
+        if abs(index) >= 1 << 31:  # Redis parses the index as a C int.
             return replies.error(NOT_AN_INTEGER)
         return resp.OK if index == 0 else replies.error(WRONG_DATABASE)
 
@@ -138,7 +138,7 @@ class ConnectionCommands(Commands):
             (resp.bulk(b"proto"), resp.integer(protocol)),
             (resp.bulk(b"id"), resp.integer(connection.number)),
             (resp.bulk(b"mode"), resp.bulk(b"cluster" if connection.clustered else b"standalone")),
-            # Every node takes every command: to a Redis client each of them is a master.
+            # Every node accepts every command, so each is a master to a Redis client.
             (resp.bulk(b"role"), resp.bulk(b"master")),
             (resp.bulk(b"modules"), resp.array([])),
             (resp.bulk(b"comity"), resp.bulk(self.version.encode())),
@@ -147,11 +147,13 @@ class ConnectionCommands(Commands):
         return resp.mapping(pairs, protocol)
 
     def _once(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """CLIENT ONCE, which only comes here where something is wrong with it."""
+        """Return the error for a malformed CLIENT ONCE. The dispatcher routes well-formed ones to their
+        group.
+        """
         return check_once(self.admission.routes, args)
 
     def _reply(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """CLIENT REPLY: whether this client wants answers."""
+        """Handle CLIENT REPLY: turn replies on or off, or skip the next one."""
         wanted = args[2].upper()
         if wanted not in (b"ON", b"OFF", b"SKIP"):
             raise syntax_error()
@@ -190,5 +192,5 @@ def _setinfo(connection: Connection, args: list[bytes]) -> bytes:
 
 
 def _bad_name(name: bytes) -> bool:
-    """One with characters that CLIENT LIST cannot show, or one so long that names would fill the memory."""
+    """Return True if a client name is too long or has characters that CLIENT LIST cannot show."""
     return len(name) > NAME_BYTES or any(not 33 <= byte <= 126 for byte in name)

@@ -1,4 +1,4 @@
-"""Commands that show what clients do, and what took long: MONITOR, SLOWLOG and LATENCY."""
+"""Diagnostic commands: MONITOR, SLOWLOG and LATENCY."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ USUAL_ENTRIES = 10
 
 @dataclass(eq=False)
 class DiagnosticCommands(Commands):
-    """What people ask when something is slow."""
+    """The handlers of MONITOR, SLOWLOG and LATENCY."""
 
     def __post_init__(self) -> None:
         self.onlookers = self.clients.onlookers
@@ -111,7 +111,7 @@ class DiagnosticCommands(Commands):
 
 
 def _buckets(histogram: Histogram, protocol: int) -> bytes:
-    """How many calls took at most how many microseconds."""
+    """Encode a command's latency histogram as cumulative call counts by upper bound in microseconds."""
     total, pairs = 0, []
     for edge_ns, count in zip(histogram.edges_ns, histogram.buckets, strict=False):
         total += count

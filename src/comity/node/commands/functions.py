@@ -1,4 +1,4 @@
-"""FUNCTION: libraries of functions, which all nodes have and keep. Called as scripts are, by FCALL."""
+"""FUNCTION: managing the Lua function libraries that are stored in the catalogue and called with FCALL."""
 
 from __future__ import annotations
 
@@ -19,15 +19,17 @@ from comity.store.scripts.libraries import ENGINE, Library, LibraryError, decode
 from comity.store.scripts.lua import ScriptError
 
 MOST_BYTES = 1 << 20
-"""Of all libraries: they are part of the catalogue, which is written as a whole."""
+"""The limit on the total size of all libraries. They are part of the catalogue, which is written as
+a whole.
+"""
 MOST_LIBRARIES = 100
-"""Each node loads all of them at once, and does nothing else meanwhile."""
+"""The limit on the number of libraries. A node loads them all at once, blocking its event loop."""
 TOO_MANY = f"the limit is {MOST_LIBRARIES} libraries and {MOST_BYTES:,} bytes of code in total"
 
 
 @dataclass(eq=False)
 class FunctionCommands(Commands):
-    """The libraries of the cluster, as this node knows them."""
+    """The FUNCTION subcommands, which load, list and delete the cluster's function libraries."""
 
     decisions: CatalogueUpdates
     scripts: ScriptExecutor
@@ -44,13 +46,15 @@ class FunctionCommands(Commands):
             "function|kill": always(lambda: NOT_BUSY),
         }
 
-    # -- changing
+    # -- loading and deleting
 
     def _read_all(self, codes: list[bytes]) -> list[Library]:
-        """Libraries that a client has sent. Raises `CommandError`."""
+        """Compile the libraries that a client has sent. Raises `CommandError` if one is invalid or over a
+        limit.
+        """
         if len(codes) > MOST_LIBRARIES or sum(map(len, codes)) > MOST_BYTES:
             raise CommandError(f"ERR {TOO_MANY}".encode())
-        # What was loaded before, and then refused, takes no room.
+        # Free the libraries that were compiled earlier but then rejected.
         self.scripts.lua.retain({*self.decisions.control.catalogue.libraries.values()})
         return [self._read(code) for code in codes]
 
@@ -85,7 +89,7 @@ class FunctionCommands(Commands):
         flushes: bool = False,
         answer: bytes = resp.OK,
     ) -> bytes | None:
-        """Have all nodes keep these beside those that there are, or in place of them."""
+        """Add libraries to the catalogue. `replaces` allows overwriting, and `flushes` deletes all others."""
         staying = {} if flushes else dict(self.scripts.functions.libraries)
         for library in libraries:
             if library.name in staying and not replaces:
@@ -138,7 +142,7 @@ class FunctionCommands(Commands):
             return resp.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
         return self._keep(connection, [], flushes=True)
 
-    # -- in files
+    # -- dump and restore
 
     def _dump(self, connection: Connection, args: list[bytes]) -> bytes:
         return resp.bulk(
@@ -160,11 +164,12 @@ class FunctionCommands(Commands):
         except FormatError as error:
             return resp.error(f"ERR {error}")
         answer = self._keep(connection, libraries, policy == b"REPLACE", policy == b"FLUSH")
-        if answer is not None and answer.startswith(b"-ERR Library '"):  # In a restore Redis quotes no name.
+        # Redis's RESTORE error has no quotes.
+        if answer is not None and answer.startswith(b"-ERR Library '"):
             return replies.error(answer[1:-2].replace(b"'", b""))
         return answer
 
-    # -- looking
+    # -- listing
 
     def _list(self, connection: Connection, args: list[bytes]) -> bytes:
         with_code, pattern = False, b""

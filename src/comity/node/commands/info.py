@@ -1,4 +1,4 @@
-"""INFO: this node in figures, in the sections and by the names that clients of Redis look for."""
+"""INFO: this node's statistics, with the section and field names that Redis clients expect."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from comity.node.storage.health import DiskHealth
 from comity.node.txn.scripts import ScriptExecutor
 
 SELDOM = {"commandstats", "latencystats"}
-"""The sections that have to be asked for."""
+"""The sections that INFO omits by default."""
 
 Fields = dict[str, object]
 
 CLUSTERED: dict[str, Fields] = {"server": {"redis_mode": "cluster"}, "cluster": {"cluster_enabled": 1}}
-"""What is different for clients on the cluster port, by section."""
+"""The fields that differ for clients on the cluster port, by section."""
 
 
 @dataclass(eq=False)
 class InfoCommand(Commands):
-    """Each section is a method."""
+    """The handler of INFO, with one method for each section."""
 
     config: HostConfig
     peers: Peers
@@ -208,6 +208,6 @@ class InfoCommand(Commands):
 
 
 def page(section: str, fields: Fields) -> str:
-    """A section of INFO."""
+    """Format one section of the INFO reply."""
     lines: Iterable[str] = (f"{name}:{value}" for name, value in fields.items())
     return "\r\n".join([f"# {section.capitalize()}", *lines]) + "\r\n"

@@ -1,4 +1,4 @@
-"""The words of the KEYSPACE command, as they are typed."""
+"""Parsing of the KEYSPACE command's arguments. All functions raise `KeyspaceError` on invalid input."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ WORDS = ("REPLICATION", "CONSISTENCY", "REPLICAS", "PARTITION", "SHARDS", "NODES
 
 
 def text_of(data: bytes) -> str:
-    """A word, which is text. Raises `KeyspaceError`, like all here."""
+    """Decode an argument as UTF-8."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -18,14 +18,14 @@ def text_of(data: bytes) -> str:
 
 
 def name_of(args: Sequence[bytes]) -> str:
-    """The keyspace that a command is about."""
+    """Return the keyspace name of a KEYSPACE subcommand."""
     if len(args) < 3:
         raise KeyspaceError("the keyspace name is missing; see KEYSPACE HELP")
     return text_of(args[2])
 
 
 def options_of(args: Sequence[bytes]) -> tuple[dict[str, str], dict[str, str]]:
-    """({word: value}, {option of the protocol: value}) after the name."""
+    """Parse the arguments after the keyspace name into keyword values and replication protocol options."""
     words: dict[str, str] = {}
     options: dict[str, str] = {}
     position = 3
@@ -49,7 +49,7 @@ def options_of(args: Sequence[bytes]) -> tuple[dict[str, str], dict[str, str]]:
 
 
 def count_of(text: str, word: str) -> int:
-    """The number behind a word."""
+    """Parse the value of the keyword `word` as a non-negative integer of at most four digits."""
     # Some characters are digits to isdigit() and not to int().
     if not (text.isascii() and text.isdigit()) or len(text) > 4:
         raise KeyspaceError(f"{word} is {text!r}; it must be a number")

@@ -1,4 +1,4 @@
-"""What there is to know of keyspaces: KEYSPACE LIST, INFO and EXPLAIN."""
+"""The read-only KEYSPACE subcommands: LIST, INFO and EXPLAIN."""
 
 from __future__ import annotations
 
@@ -32,12 +32,14 @@ from comity.node.status.ineffective_settings import ineffective_settings
 from comity.placement import RANGE, Shards
 
 LOOKED_AT = 500
-"""So many keys are looked at to say how many there are: whoever asks holds everybody up meanwhile."""
+"""The number of keys that KEYSPACE INFO samples to count a keyspace's keys. The scan blocks the
+event loop.
+"""
 
 
 @dataclass(eq=False)
 class KeyspaceInfo:
-    """Tells what this node knows."""
+    """The handlers that describe keyspaces from this node's copy of the catalogue."""
 
     context: NodeContext
     directory: KeyRouter
@@ -45,11 +47,13 @@ class KeyspaceInfo:
     keyspaces: CatalogueReconciler
     protocols: Mapping[str, AnyProtocol]
     settings: Sequence[KeyspaceConfig]
-    """The keyspaces that were there from the start."""
+    """The keyspaces that are defined in the node's startup configuration."""
     decisions: CatalogueUpdates
 
     def listed(self, connection: Connection, args: list[bytes]) -> bytes:
-        """KEYSPACE LIST."""
+        """Handle KEYSPACE LIST: return each keyspace's name, replication mode, consistency level
+        and state.
+        """
         catalogue = self.control.catalogue
         names = [
             name for name in catalogue.shard_maps() if catalogue.has(name) and name != definition.DEFAULT
@@ -80,7 +84,7 @@ class KeyspaceInfo:
         return resp.array([resp.array([resp.bulk(word.encode()) for word in row]) for row in rows])
 
     def described(self, connection: Connection, args: list[bytes]) -> bytes:
-        """KEYSPACE INFO name."""
+        """Handle KEYSPACE INFO name: describe a keyspace as JSON."""
         name, catalogue = name_of(args), self.control.catalogue
         found = definition.find(catalogue, name) if catalogue.has(name) else None
         served = self.directory.by_name.get(name.encode() if found is None else found.name.encode())
@@ -109,7 +113,7 @@ class KeyspaceInfo:
             words["trouble"] = catalogue.errors[name]
         shards = catalogue.shard_maps().get(name)
         groups = list(shards.groups if shards is not None else (served.number,))
-        if name == definition.DEFAULT:  # It has the keys of keyspaces that were dropped and are kept.
+        if name == definition.DEFAULT:  # `default` also owns the keys of keyspaces dropped with KEEP.
             groups += [
                 group
                 for other in catalogue.dropped_with_keys
@@ -132,7 +136,7 @@ class KeyspaceInfo:
         return resp.bulk(json.dumps(words, indent=1, default=str).encode())
 
     def _progress(self, name: str) -> dict[str, Any]:
-        """How far the move of a keyspace is, as far as this node knows: whoever governs knows all."""
+        """Return the progress of a keyspace's migration. The counters are complete only on the controller."""
         move = self.control.catalogue.migrations[name]
         told = [
             found for report in self.keyspaces.governor.reports.values() for found in report.moves.items()
@@ -149,7 +153,7 @@ class KeyspaceInfo:
         }
 
     def _shards(self, shards: Shards, counts: Mapping[int, tuple[int | None, bool]]) -> list[dict[str, Any]]:
-        """Each shard: where it begins, who has it, and as much as this node knows of it."""
+        """Describe each shard: its start, its replicas, and its leader and key count if known locally."""
         known = {group.number: group for group in self.control.catalogue.keyspaces.values()}
         told = []
         for start, number in zip(shards.starts, shards.groups, strict=True):
@@ -170,7 +174,7 @@ class KeyspaceInfo:
         return told
 
     def explained(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """KEYSPACE EXPLAIN name [TEXT|JSON]."""
+        """Handle KEYSPACE EXPLAIN name [TEXT|JSON]: describe the guarantees of a keyspace."""
         name = name_of(args)
         form = text_of(args[3]).upper() if len(args) > 3 else "TEXT"
         if len(args) > 4 or form not in ("TEXT", "JSON"):

@@ -1,4 +1,4 @@
-"""KEYSPACE: which keyspaces there are, what they promise, and how they are changed."""
+"""KEYSPACE: creating, inspecting, altering and dropping keyspaces."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class KeyspaceCommands(Commands):
     keyspaces: CatalogueReconciler
     protocols: Mapping[str, AnyProtocol]
     settings: Sequence[KeyspaceConfig]
-    """The keyspaces that were there from the start."""
+    """The keyspaces that are defined in the node's startup configuration."""
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"keyspace": self._keyspace}
@@ -105,7 +105,7 @@ class KeyspaceCommands(Commands):
         }
 
     def _keyspace(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """KEYSPACE: see `HELP`."""
+        """Dispatch a KEYSPACE subcommand; `HELP` lists them."""
         handler = self._subcommands.get(args[1].upper())
         if handler is None:
             return resp.error(f"ERR unknown subcommand '{shown(args[1])}'. Try KEYSPACE HELP.")
@@ -119,11 +119,12 @@ class KeyspaceCommands(Commands):
         try:
             return handler(connection, args)
         except KeyspaceError as error:
-            # What another node has answered is so here too: it is refused once this one knows as much.
+            # The local catalogue may lag behind a change that another node has acknowledged, so catch up and
+            # retry once before reporting the error.
             return resp.error(f"ERR {error}") if looked else self._look(connection, args)
 
     def _look(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """Learn of all that was decided before now, and try a command again."""
+        """Catch up with the metadata group through a linearizable read, then run the command again."""
         default = self.directory.default
         refusal = self.decisions.admission.refusal(default, write=False)
         if refusal is not None:
@@ -174,9 +175,12 @@ class KeyspaceCommands(Commands):
     def _begin(
         self, connection: Connection, name: str, edit: Edit, what: str, *, ends: bool = False, url: str = ""
     ) -> bytes | None:
-        """Begin what may take long: the client is answered when it is done, or durably begun and not soon.
-        ends: whether keys are to go. Then nobody can write them any more once that is answered. url: of an
-        engine, which has to answer first."""
+        """Start a slow keyspace change. Reply when it is done or, if that takes long, once it has durably
+        begun.
+
+        With `deletes_keys`, the reply also waits until the keys can no longer be written. `url` is an
+        external backend that must be reachable first.
+        """
 
         def done(catalogue: Catalogue) -> bool:
             return name not in catalogue.desired and name not in catalogue.errors
@@ -202,11 +206,13 @@ class KeyspaceCommands(Commands):
         )
 
     def _wanted(self, name: str) -> DesiredState:
-        """How a keyspace is to be, as of now."""
+        """Return the current desired state of a keyspace."""
         return migrations.current_spec(self.control.catalogue, name, len(self.control.members.voters))
 
     def _homes(self, text: str) -> tuple[int, ...]:
-        """The nodes that a keyspace may be on, none for any."""
+        """Parse the NODES option into the node IDs that may host a keyspace. An empty result allows
+        any node.
+        """
         if text == "any":
             return ()
         homes = tuple(sorted({count_of(part.strip(), "NODES") for part in text.split(",")}))
@@ -254,7 +260,7 @@ class KeyspaceCommands(Commands):
         known = find_protocol(self.protocols, before.replication)
         usual = levels_of(known, before.options, before.replicas)[0]
         if level is None and before.level != usual and before.level in levels_of(protocol, chosen, replicas):
-            level = before.level  # Somebody has chosen it; else it is the strongest there is.
+            level = before.level  # Keep a level that was chosen explicitly; the default is the strongest.
         after = DesiredState(
             replication=replication,
             level=chosen_level(protocol, chosen, replicas, level),
@@ -286,7 +292,7 @@ class KeyspaceCommands(Commands):
         return self._alter_in_place(connection, name, after)
 
     def _alter_in_place(self, connection: Connection, name: str, after: DesiredState) -> bytes | None:
-        """Change what holds for the groups of a keyspace as they are."""
+        """Change a keyspace's consistency level and replica placement, without migrating to new groups."""
         members = self.control.members.voters
         homes, layout = after.allowed_nodes or members, definition.layout_of(self.control.catalogue)
 
@@ -295,11 +301,11 @@ class KeyspaceCommands(Commands):
 
         chosen: dict[str, tuple[int, ...]] = {}
         for group in self.control.catalogue.groups_of(name):
-            # Who holds it now stays, a primary before its backups.
+            # Prefer the current replicas, a primary before its backups.
             holding = [*group.view.nodes, *(node for node in group.nodes if node not in group.view.nodes)]
             kept = [node for node in holding if node in members and node in group.nodes and node in homes]
             others = [node for node in homes if node not in kept]
-            # A move ends when everybody who is to hold it has everything: rather not with one that is away.
+            # Avoid unreachable nodes: the change completes only when every new replica has caught up.
             others = layout.choose(others, len(others), kept)
             others.sort(key=away)
             protocol = find_protocol(self.protocols, group.replication)
@@ -326,7 +332,7 @@ class KeyspaceCommands(Commands):
         return self.decisions.change(connection, edit, f"the change to keyspace '{name}'", holds)
 
     def _lead(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """KEYSPACE LEAD name node: the first of a group's nodes leads it, see `placement`."""
+        """Handle KEYSPACE LEAD name node: list the node first in its shards, as their preferred leader."""
         name = name_of(args)
         if len(args) != 4:
             raise KeyspaceError(f"specify a node ID, for example KEYSPACE LEAD {name} 2")
@@ -363,7 +369,7 @@ class KeyspaceCommands(Commands):
             return catalogue
 
         def left(catalogue: Catalogue) -> list[GroupSpec]:
-            """Those that others lead, and that the node still holds."""
+            """Return the groups in which the node has a replica but is not yet the preferred leader."""
             now = [catalogue.keyspaces[name] for name in held if name in catalogue.keyspaces]
             return [group for group in now if node in group.nodes[1:]]
 
@@ -417,7 +423,7 @@ class KeyspaceCommands(Commands):
 
 
 def _shards_of(words: Mapping[str, str], otherwise: int) -> int:
-    """How many shards are asked for. Raises `KeyspaceError`."""
+    """Return the value of the SHARDS option, or `otherwise` if absent. Raises `KeyspaceError` if invalid."""
     if "SHARDS" not in words:
         return otherwise
     count = count_of(words["SHARDS"], "SHARDS")
@@ -427,7 +433,7 @@ def _shards_of(words: Mapping[str, str], otherwise: int) -> int:
 
 
 def _check_room(name: str, replicas: int, homes: Collection[int], voters: Collection[int]) -> None:
-    """Raise `KeyspaceError` where new groups could not have as many replicas."""
+    """Raise `KeyspaceError` unless there are enough eligible nodes for this number of replicas."""
     count = len(homes or voters)
     if not 1 <= replicas <= count:
         there = "NODES lists" if homes else "the cluster has"

@@ -1,5 +1,7 @@
-"""Commands about this node and its cluster: COMMAND, COMITY.STATUS, COMITY.DIGEST, COMITY.CLUSTER,
-COMITY.EVENTS and COMITY.VERDICT."""
+"""Commands that inspect this node and its cluster.
+
+They are COMMAND, COMITY.STATUS, COMITY.DIGEST, COMITY.CLUSTER, COMITY.EVENTS and COMITY.VERDICT.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +22,12 @@ from comity.node.status.cluster import ClusterStatus
 from comity.observe.tables import aligned
 
 MOST_DIGITS = 20
-"""Of the time of an event."""
+"""An event timestamp in a command must have fewer digits than this."""
 
 
 @dataclass(eq=False)
 class NodeCommands(Commands):
-    """Commands with which people and tools look at this node."""
+    """The commands with which operators and tools inspect this node."""
 
     status: Callable[[], dict[str, Any]]
     sights: ClusterStatus
@@ -46,11 +48,14 @@ class NodeCommands(Commands):
         return introspection.command(args, connection.protocol)
 
     def _digest(self, connection: Connection, args: list[bytes]) -> bytes:
-        """COMITY.DIGEST [keyspace]: applied index and a digest of the whole state of this replica."""
+        """Handle COMITY.DIGEST [keyspace]: return the local replica's applied index and a digest of its
+        state.
+        """
         served = self.directory.by_name.get(args[1] if len(args) > 1 else b"default")
         if served is None:
             return resp.error("ERR no such keyspace")
-        self.clients.read_bytes += READ_BYTES_PER_TURN  # Every key is looked at: others come first now.
+        # The digest reads every key, so yield to other clients.
+        self.clients.read_bytes += READ_BYTES_PER_TURN
         position, digest = served.digest() if isinstance(served, LocalReplica) else (0, b"")
         return resp.array([resp.integer(position), resp.bulk(digest.hex().encode())])
 
@@ -64,15 +69,15 @@ class NodeCommands(Commands):
         return resp.bulk(json.dumps(status, indent=1).encode())
 
     def _cluster(self, connection: Connection, args: list[bytes]) -> bytes:
-        """COMITY.CLUSTER [since]: all nodes, as JSON."""
+        """Handle COMITY.CLUSTER [since]: return the status of all nodes as JSON."""
         return _since(args, lambda since: json.dumps(self.sights.cluster(since)).encode())
 
     def _events(self, connection: Connection, args: list[bytes]) -> bytes:
-        """COMITY.EVENTS [since]: what has happened at this node, as JSON."""
+        """Handle COMITY.EVENTS [since]: return this node's event log as JSON."""
         return _since(args, lambda since: msgspec.json.encode(self.context.events.since(since)))
 
     def _verdict(self, connection: Connection, args: list[bytes]) -> bytes:
-        """COMITY.VERDICT json: what `comity watch` has found."""
+        """Handle COMITY.VERDICT json: record a result of the consistency probe, `comity watch`."""
         try:
             self.sights.judge(msgspec.json.decode(args[1], type=Verdict))
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -81,14 +86,14 @@ class NodeCommands(Commands):
 
 
 def _since(args: list[bytes], tell: Callable[[int], bytes]) -> bytes:
-    """Tell what came after the time that is given, the time of an event."""
+    """Parse a command's optional timestamp argument (default 0), and reply with `render(timestamp)`."""
     if len(args) > 2 or not (args[1:] == [] or (args[1].isdigit() and len(args[1]) < MOST_DIGITS)):
         return resp.error(f"ERR syntax error: use {args[0].decode().upper()} [timestamp]")
     return resp.bulk(tell(int(args[1]) if len(args) > 1 else 0))
 
 
 def status_text(status: dict[str, Any]) -> str:
-    """The status of a node, as `Host.status` has it, in lines."""
+    """Format a node's status dictionary as text, for COMITY.STATUS TEXT."""
     links = {
         up: [str(peer) for peer, linked in status["links"].items() if linked is up] for up in (True, False)
     }

@@ -1,8 +1,7 @@
-"""Messages on channels: SUBSCRIBE, PUBLISH and the like; and notifications of what happens to keys.
+"""Pub/Sub (SUBSCRIBE, PUBLISH and related commands) and keyspace notifications.
 
-Who publishes sends the message to every node, and each passes it on to its own clients: once, in the order
-in which one client has published, to whoever listens then. Nothing is kept, so a client that was away, or a
-node, has missed what was said meanwhile.
+The publisher's node broadcasts each message, and every node delivers it to its current subscribers: at most
+once, and in order for each publisher. Messages are not stored, so a disconnected client or node misses them.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from comity.store.glob import matcher
 from comity.store.notifications import events_of
 
 Listeners = dict[bytes, dict[int, Connection]]
-"""Channel or pattern -> who listens, by the number of the connection."""
+"""The subscribers of each channel or pattern, by connection number."""
 
 ONLY_THESE = (
     b"-ERR Can't execute '%b': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in "
@@ -31,21 +30,21 @@ ONLY_THESE = (
 CHANNEL_BYTES = 4096
 TOO_LONG = b"-ERR a channel name can have at most %d bytes\r\n" % CHANNEL_BYTES
 MOST_CHANNELS = 10_000
-"""Of one connection."""
+"""The maximum number of subscriptions of one connection."""
 
 
 @dataclass(eq=False)
 class PubSub(Commands):
-    """The channels that clients of this node listen to."""
+    """The subscriptions of this node's clients, and the delivery of messages to them."""
 
     peers: Peers
     own: Callable[[CommandGroup], None]
-    """Carries out what this node answers itself."""
+    """Runs a command that the node answers itself."""
     channels: Listeners = field(default_factory=dict)
     patterns: Listeners = field(default_factory=dict)
     sharded: Listeners = field(default_factory=dict)
     heard: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Peer -> (its incarnation, the number of its last message)."""
+    """The incarnation and sequence number of the last message from each peer, for deduplication."""
     _matchers: dict[bytes, Callable[[bytes], object | None]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -64,7 +63,10 @@ class PubSub(Commands):
         self.context.settings.watch(self._configure)
 
     def take(self, run: CommandGroup) -> None:
-        """A command of a client that listens, and speaks RESP2: there its messages look like answers."""
+        """Handle a command from a subscribed RESP2 client.
+
+        Only a few commands are allowed, because RESP2 cannot distinguish messages from replies.
+        """
         connection, name = run.connection, run.route.name
         if "in_subscribe" not in run.route.command.flags:
             self.clients.answer(connection, ONLY_THESE % name.encode())
@@ -74,7 +76,7 @@ class PubSub(Commands):
         else:
             self.own(run)
 
-    # -- who listens
+    # -- subscriptions
 
     def _listener(self, kind: str, listeners: Listeners) -> Handler:
         def listen(connection: Connection, args: list[bytes]) -> bytes | None:
@@ -83,7 +85,7 @@ class PubSub(Commands):
             if max(map(len, args[1:])) > CHANNEL_BYTES:
                 return TOO_LONG
             if listeners is self.patterns:
-                for pattern in args[1:]:  # Raises where one is too long.
+                for pattern in args[1:]:  # `matcher` raises if a pattern is too long.
                     self._matchers[pattern] = matcher(pattern)
             connection.partings.add(self.part)
             self.context.timers.invalidate(TimerId.SENTINEL)  # It runs only while there are subscribers.
@@ -110,7 +112,7 @@ class PubSub(Commands):
         return leave
 
     def _confirmed(self, connection: Connection, told: bytes) -> bytes | None:
-        """The answer; it comes also to who wants no answers, for it is a message as well."""
+        """Return a subscription confirmation as the reply, or push it if CLIENT REPLY suppresses replies."""
         if not connection.silent:
             return told
         connection.silent -= 1
@@ -118,12 +120,14 @@ class PubSub(Commands):
         return None
 
     def _count(self, connection: Connection, listeners: Listeners) -> int:
-        """How many channels and patterns a client listens to; sharded channels are counted apart."""
+        """Return a connection's number of subscriptions. Shard channels are counted separately from
+        the rest.
+        """
         apart = listeners is self.sharded
         return sum([(held is self.sharded) == apart for held in connection.listens.values()])
 
     def _leave(self, connection: Connection, kind: str, listeners: Listeners, channel: bytes) -> bool:
-        """Listen to a channel no more; whether it did."""
+        """Remove one subscription, and return whether it existed."""
         if connection.listens.pop((kind, channel), None) is None:
             return False
         del listeners[channel][connection.number]
@@ -134,14 +138,14 @@ class PubSub(Commands):
         return True
 
     def part(self, connection: Connection) -> None:
-        """A client listens no more."""
+        """Remove all subscriptions of a connection."""
         for (kind, channel), listeners in list(connection.listens.items()):
             self._leave(connection, kind, listeners, channel)
 
     # -- messages
 
     def _publish(self, connection: Connection, args: list[bytes]) -> bytes:
-        """Send a message to all who listen; how many of them this node has."""
+        """Broadcast a message to all nodes, and reply with the number of receivers on this node."""
         if len(args[1]) > CHANNEL_BYTES:
             return TOO_LONG
         sharded = args[0].upper() == b"SPUBLISH"
@@ -154,12 +158,12 @@ class PubSub(Commands):
         return resp.integer(self.deliver(args[1], args[2], sharded, connection))
 
     def on_publication(self, peer: int, number: int, said: messages.Publication) -> None:
-        """A client of another node has published."""
+        """Deliver a message that was published on another node."""
         if self._is_new(peer, said):
             self.deliver(said.channel, said.message, said.sharded)
 
     def _is_new(self, peer: int, said: messages.Publication) -> bool:
-        """Whether a message is not an old one that comes again, or late."""
+        """Record a peer's message number, and return False if the message is a duplicate or out of order."""
         if (said.incarnation, said.number) <= self.heard.get(peer, (0, 0)):
             return False
         self.heard[peer] = said.incarnation, said.number
@@ -168,7 +172,7 @@ class PubSub(Commands):
     def deliver(
         self, channel: bytes, message: bytes, sharded: bool = False, publisher: Connection | None = None
     ) -> int:
-        """Pass a message on to this node's clients; how many."""
+        """Send a message to this node's subscribers, and return the number of deliveries."""
         listeners = self.sharded if sharded else self.channels
         said = [resp.bulk(b"smessage" if sharded else b"message"), resp.bulk(channel), resp.bulk(message)]
         count = self._tell(listeners.get(channel, {}).values(), said, publisher)
@@ -183,7 +187,7 @@ class PubSub(Commands):
     def _matches(self, pattern: bytes, channel: bytes) -> bool:
         try:
             return bool(self._matchers[pattern](channel))
-        except CommandError:  # It would take too long to find out.
+        except CommandError:  # The match exceeded its work limit.
             return False
 
     def _tell(
@@ -198,7 +202,7 @@ class PubSub(Commands):
         return len(connections)
 
     def _notify(self) -> None:
-        """Tell of what the log has done to keys: each node its own clients."""
+        """Send keyspace notifications for the locally applied writes to this node's subscribers."""
         chosen = self.context.settings.text("notify-keyspace-events")
         wanted = set(chosen) | set(EVENTS if "A" in chosen else "")
         for args, touched in self.context.changes.done:
@@ -235,6 +239,6 @@ class PubSub(Commands):
 
 
 def _told(connection: Connection, name: bytes, channel: bytes, count: int) -> bytes:
-    """What a client is told of a channel, and of how many there are now."""
+    """Encode the confirmation of a subscribe or unsubscribe, with the resulting subscription count."""
     parts = [resp.bulk(name.lower()), channel, resp.integer(count)]
     return resp.push(parts) if connection.protocol == 3 else resp.array(parts)

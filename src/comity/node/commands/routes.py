@@ -1,4 +1,4 @@
-"""COMITY.ROUTES: what a client needs to know to choose a node for each request."""
+"""COMITY.ROUTES: the routing table with which a client chooses a node for each request."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ZONE = "zone"
 
 @dataclass(eq=False)
 class RouteCommands(Commands):
-    """The nodes, who leads what, and how quick this one is."""
+    """The handler of COMITY.ROUTES, which reports the nodes, the shards' leaders and this node's latency."""
 
     places: NodeLocator
 
@@ -23,8 +23,10 @@ class RouteCommands(Commands):
         self.handlers: dict[str, Handler] = {"comity.routes": self._routes}
 
     def _routes(self, connection: Connection, args: list[bytes]) -> bytes:
-        """Three arrays: the nodes, the keyspaces, and how many requests this node has answered, and in how
-        long."""
+        """Return three arrays: the nodes, the keyspaces, and this node's latency totals.
+
+        The totals are the node ID, the number of non-blocking commands, and their total time in microseconds.
+        """
         by_name = self.admission.routes.by_name
         usual = [
             each

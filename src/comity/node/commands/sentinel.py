@@ -1,7 +1,7 @@
-"""SENTINEL: how clients that know Redis Sentinel find a node to speak to, and hear when that is another.
+"""SENTINEL: node discovery and failover notifications for Redis Sentinel clients.
 
-Every node answers as a sentinel would, on its ordinary port. What such clients call a master is a keyspace,
-and its address is that of the node which leads it: any that is up would do, this one needs fewest messages.
+Every node acts as a sentinel on its ordinary port. A Sentinel "master" is a keyspace, and its address is that
+of the keyspace's leader. Any live node would work, but the leader needs the fewest messages.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from comity.store.errors import CommandError
 
 CHANNEL = b"+switch-master"
 LOOK_NS = 50 * MILLISECOND_NS
-"""So often is looked, while anybody listens, whether another node leads,"""
+"""The interval between checks for leader changes, while a client subscribes to them."""
 AT_ONCE = 50
-"""where there are so many keyspaces: where there are more, more rarely, for it is the same work then."""
+"""The interval grows by `POLL_INTERVAL_NS` for each this many groups, to bound the cost of polling."""
 DOWN_AFTER_MS = 1000
 
 
 @dataclass(eq=False)
 class SentinelCommands(Commands):
-    """What a sentinel is asked, and what it tells by itself."""
+    """The SENTINEL subcommands, and the publisher of `+switch-master` notifications."""
 
     places: NodeLocator
     slots: SlotMap
     publishing: PubSub
     _looked_ns: int = 0
     _told: dict[str, Place] = field(default_factory=dict)
-    """Where each keyspace was led when this was last looked at."""
+    """The address of each keyspace's leader at the last poll."""
 
     def __post_init__(self) -> None:
         self.context.timers.register_computed(TimerId.SENTINEL, self.wake, self._deadline_ns)
@@ -52,13 +52,13 @@ class SentinelCommands(Commands):
         }
 
     def _known(self, name: bytes) -> str:
-        """The keyspace that a client has named."""
+        """Decode a master name and return it. Raises `CommandError` if no keyspace has that name."""
         found = name.decode("utf-8", "replace")
         if not self.places.knows(found):
             raise CommandError(b"ERR No such master with that name")
         return found
 
-    # -- what is asked
+    # -- queries
 
     def _address(self, connection: Connection, args: list[bytes]) -> bytes:
         name = args[2].decode("utf-8", "replace")
@@ -96,7 +96,7 @@ class SentinelCommands(Commands):
     def _described(
         self, name: str, node: int, flags: str, connection: Connection, more: dict[str, object]
     ) -> bytes:
-        """As Redis Sentinel describes an instance, as far as clients look."""
+        """Describe a node in Redis Sentinel's format, with the fields that clients use."""
         host, port = self.places.of(node)
         up = self.places.is_up(node)
         fields: dict[str, object] = {
@@ -124,7 +124,7 @@ class SentinelCommands(Commands):
             return resp.error(f"NOQUORUM {usable} usable nodes of {len(members)}: a majority is required")
         return resp.simple(f"OK {usable} usable Sentinels. Quorum and failover authorization can be reached")
 
-    # -- what is told
+    # -- failover notifications
 
     def _deadline_ns(self) -> int:
         """Return when to check for new leaders, or `NEVER` if no client subscribes to such news."""
@@ -135,7 +135,7 @@ class SentinelCommands(Commands):
         return self._looked_ns + LOOK_NS * (1 + self.places.groups // AT_ONCE)
 
     def wake(self) -> None:
-        """Look again."""
+        """Publish `+switch-master` for each keyspace whose leader has changed since the last poll."""
         self._looked_ns = self.context.now_ns
         before = self._told
         self._told = {name: self.places.of(self.places.holders(name)[0]) for name in self.places.names()}

@@ -1,4 +1,4 @@
-"""What clients ask a Redis server about itself and its replicas: ROLE, WAIT, MODULE."""
+"""Redis commands about replication and persistence, for compatibility: ROLE, WAIT, SAVE and others."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from comity.store.errors import CommandError
 
 @dataclass(eq=False)
 class ServerCommands(Commands):
-    """Answers as a master gives them, for every node takes every command."""
+    """Compatibility handlers that reply as a Redis master would, because every node accepts every command."""
 
     peers: Peers
 
@@ -42,7 +42,7 @@ class ServerCommands(Commands):
         return resp.array([resp.bulk(b"master"), resp.integer(applied), resp.array(others)])
 
     def _others(self) -> int:
-        """On how many other nodes everything is that was acknowledged: a majority has it."""
+        """Return how many other nodes are sure to have every acknowledged write: a majority, less one."""
         return len(self.directory.default.core.members.voters) // 2
 
     def _wait(self, connection: Connection, args: list[bytes]) -> bytes:

@@ -1,4 +1,4 @@
-"""Commands about levels, quorums of a connection's own, and sessions."""
+"""Commands for a connection's consistency level, quorum sizes and session token."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ UNKNOWN_LEVEL = f"ERR unknown consistency level; use one of {', '.join(LEVELS)}"
 
 @runtime_checkable
 class SiblingCore(Protocol):
-    """A core that keeps concurrent values of a key."""
+    """A replication core that stores concurrent values (siblings) of a key."""
 
     def siblings(self, key: bytes) -> tuple[tuple[bytes, ...], object]:
         """Return this replica's concurrent values of a key, newest first, and their causal context."""
@@ -35,7 +35,7 @@ class SiblingCore(Protocol):
 
 @dataclass(eq=False)
 class SessionCommands(Commands):
-    """The commands of comity about levels, quorums, sessions and siblings."""
+    """The handlers of COMITY.AT, COMITY.CONSISTENCY, COMITY.QUORUM, COMITY.SESSION and COMITY.SIBLINGS."""
 
     dispatch: Callable[[Connection], None]
     """Executes the commands in a connection's queue."""
@@ -50,7 +50,9 @@ class SessionCommands(Commands):
         }
 
     def _at(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """COMITY.AT level [QUORUM read write] command [argument ...]: one command at that level."""
+        """Handle COMITY.AT level [QUORUM read write] command [argument ...]: run one command at
+        that level.
+        """
         level = args[1].decode("latin-1").lower()
         if level not in LEVELS:
             return resp.error(UNKNOWN_LEVEL)
@@ -73,14 +75,16 @@ class SessionCommands(Commands):
             left, connection.queue, connection.queue_bytes = connection.queue, rest, waiting
             connection.level, connection.read_quorum, connection.write_quorum = before
         if left and not connection.closing:
-            connection.queue.appendleft(args)  # It has to wait: all of it, then.
+            connection.queue.appendleft(args)  # The inner command must wait, so requeue it with its wrapper.
             connection.covered = 0
         elif connection.outstanding:
             connection.whole = args
         return None
 
     def _quorum(self, connection: Connection, args: list[bytes]) -> bytes:
-        """COMITY.QUORUM [read write]: how many replicas must answer; 0 for the keyspace's own."""
+        """Handle COMITY.QUORUM [read write]: get or set the connection's quorums; 0 means the keyspace's
+        default.
+        """
         if len(args) == 1:
             return resp.array([resp.integer(connection.read_quorum), resp.integer(connection.write_quorum)])
         if len(args) != 3:
@@ -92,7 +96,7 @@ class SessionCommands(Commands):
         return resp.OK
 
     def _siblings(self, connection: Connection, args: list[bytes]) -> bytes:
-        """COMITY.SIBLINGS key: every value that no other has superseded, as far as this replica knows."""
+        """Handle COMITY.SIBLINGS key: return the concurrent values of a key on the local replica."""
         served = self.directory.route_key(args[1])
         if served.closed_reason:
             return resp.error(served.closed_reason)
@@ -106,7 +110,7 @@ class SessionCommands(Commands):
         return resp.array([resp.bulk(client_data(value)) for value in values])
 
     def _consistency(self, connection: Connection, args: list[bytes]) -> bytes:
-        """COMITY.CONSISTENCY [level]: what reads of this connection promise."""
+        """Handle COMITY.CONSISTENCY [level]: get or set the connection's consistency level."""
         if len(args) == 1:
             return resp.bulk((connection.level or self.directory.default.level).encode())
         level = args[1].decode("latin-1").lower()
@@ -116,7 +120,7 @@ class SessionCommands(Commands):
         return resp.OK
 
     def _session(self, connection: Connection, args: list[bytes]) -> bytes:
-        """COMITY.SESSION [token]: what this session has seen in each keyspace, to be taken elsewhere."""
+        """Handle COMITY.SESSION [token]: export the connection's session token, or merge another into it."""
         if len(args) == 1:
             connection.arrived()
             for number, served in self.directory.replicas.items():
@@ -138,7 +142,7 @@ class SessionCommands(Commands):
             before = joined.get(number, b"")
             if known is None:
                 if not self.directory.ready:
-                    joined[number] = token  # Its keyspace may be known soon.
+                    joined[number] = token  # The node is starting and may not know this group yet.
                 continue
             if known.has_log and len(token) != TOKEN_INDEX_BYTES:
                 return resp.error("ERR the session token belongs to another cluster")

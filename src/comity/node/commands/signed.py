@@ -1,4 +1,8 @@
-"""What is signed for a Byzantine keyspace. It needs no login: users are for the control group to decide."""
+"""Signed commands for Byzantine keyspaces.
+
+They need no login: the signature authorizes them, whereas ACL users are defined by the metadata group, which
+is not Byzantine fault tolerant.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ from comity.store.errors import CommandError
 
 @dataclass(eq=False)
 class SignedCommands(Commands):
-    """Orders of clients, and amendments of the operator."""
+    """The handlers for clients' signed requests and the operator's charter amendments."""
 
     logs: Sequence[ByzantineReplica]
 
@@ -37,7 +41,7 @@ class SignedCommands(Commands):
         raise CommandError(b"ERR this node has no charter of that name: start it with --charters")
 
     def _signed(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """COMITY.SIGNED keyspace order."""
+        """Handle COMITY.SIGNED keyspace request: verify a client's signed request and submit it."""
         log, request = self._log(args[1]), read(REQUEST, args[2])
         if request is None or request.kind != ORDER or not is_allowed(log.core.charter, request):
             return FORGED
@@ -49,7 +53,9 @@ class SignedCommands(Commands):
         return None
 
     def _charter(self, connection: Connection, args: list[bytes]) -> bytes:
-        """COMITY.CHARTER keyspace [amendment]."""
+        """Handle COMITY.CHARTER keyspace [amendment]: submit any amendment, and return the
+        replica's status.
+        """
         if len(args) > 3:
             raise arity_error(args[0])
         log = self._log(args[1])

@@ -1,4 +1,4 @@
-"""Commands about traces: COMITY.TRACE and COMITY.SPANS."""
+"""Distributed tracing commands: COMITY.TRACE and COMITY.SPANS."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from comity.node.status.trace_collector import TraceCollector
 
 @dataclass(eq=False)
 class TraceCommands(Commands):
-    """What clients say of traces, and ask."""
+    """The commands that pass a trace context to the node and retrieve a trace's spans."""
 
     together: TraceCollector
 
@@ -22,7 +22,9 @@ class TraceCommands(Commands):
         self.handlers: dict[str, Handler] = {"comity.trace": self._trace, "comity.spans": self._spans}
 
     def _trace(self, connection: Connection, args: list[bytes]) -> bytes:
-        """COMITY.TRACE traceparent: the next command is a part of that, if it is traced."""
+        """Handle COMITY.TRACE traceparent: if the trace is sampled, make it the parent of the next
+        command.
+        """
         found = read_mark(args[1].decode("latin-1"))
         if found is None:
             return resp.error(
@@ -34,7 +36,9 @@ class TraceCommands(Commands):
         return resp.OK
 
     def _spans(self, connection: Connection, args: list[bytes]) -> bytes:
-        """COMITY.SPANS trace: its steps at all nodes, as JSON."""
+        """Handle COMITY.SPANS trace-id: ask the peers for the trace's spans, and return those known
+        so far.
+        """
         name = args[1].decode("latin-1")
         if not is_trace(name):
             return resp.error("ERR a trace ID must have 32 hexadecimal digits")

@@ -1,4 +1,4 @@
-"""COMITY.FINALIZE: the end of an upgrade."""
+"""COMITY.FINALIZE: the last step of a rolling upgrade."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.node.dispatch.local import Commands, Handler
 
 @dataclass(eq=False)
 class UpgradeCommands(Commands):
-    """Has the cluster go on to the newest format of this node's version."""
+    """The handler that raises the cluster format version to the newest that this node supports."""
 
     decisions: CatalogueUpdates
     format: ClusterVersion

@@ -1,4 +1,4 @@
-"""AUTH, ACL and COMITY.TOKEN: who one is, and who there is."""
+"""AUTH, ACL and COMITY.TOKEN: logging in, and managing users and tokens."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ from comity.store.errors import CommandError
 
 MOST_USERS = 1000
 MOST_BYTES = 1 << 20
-"""Of the rules of all users: they are part of the catalogue, which is written as a whole."""
+"""The limit on the total size of all ACL rules. They are part of the catalogue, which is written as
+a whole.
+"""
 MOST_REVOKED = 10_000
 MOST_BITS = 4096
 NO_FILE = (
@@ -48,7 +50,7 @@ NOBODY_LEFT = (
 
 @dataclass(eq=False)
 class UserCommands(Commands):
-    """The users of the cluster, for people."""
+    """The commands that authenticate clients and manage the cluster's users and tokens."""
 
     decisions: CatalogueUpdates
     logins: Authenticator
@@ -86,11 +88,13 @@ class UserCommands(Commands):
         return self.logins.attempt(connection, name, password, lambda: resp.OK)
 
     def require(self, connection: Connection, password: bytes) -> bytes | None:
-        """CONFIG SET requirepass: whoever connects has to log in, or with an empty one has not."""
+        """Handle CONFIG SET requirepass: set the default user's password, or remove it if `password` is
+        empty.
+        """
         rules = [b"resetpass", b">" + password] if password else [b"nopass"]
         return self._setuser(connection, [b"ACL", b"SETUSER", DEFAULT, *rules])
 
-    # -- looking
+    # -- inspecting users
 
     def _list(self) -> bytes:
         named = sorted(self.access.users.items())
@@ -156,7 +160,7 @@ class UserCommands(Commands):
         now_ms, protocol = self.context.wall_ms, connection.protocol
         return resp.array([_logged(entry, now_ms, protocol) for entry in islice(entries, count)])
 
-    # -- changing
+    # -- changing users
 
     def _setuser(self, connection: Connection, args: list[bytes]) -> bytes | None:
         name, rules = args[2], args[3:]
@@ -193,7 +197,7 @@ class UserCommands(Commands):
         return self._change(connection, wanted, "the deletion of users", resp.integer(len(gone)), {}, gone)
 
     def _known(self, catalogue: Catalogue) -> dict[bytes, bytes]:
-        """The users that a change begins with."""
+        """Return the users that an edit starts from: the catalogue's, or the initial ones if it has none."""
         first = {DEFAULT: users.described(DEFAULT_USER)}
         return first | (catalogue.users or self.decisions.control.first_users)
 
@@ -206,7 +210,7 @@ class UserCommands(Commands):
         there: dict[bytes, bytes],
         gone: Collection[bytes] = (),
     ) -> bytes | None:
-        """Change the users. there, gone: what must be so in the end."""
+        """Change the users, and reply once those in `present` have the given rules and `deleted` are gone."""
 
         def edit(catalogue: Catalogue) -> Catalogue:
             try:
@@ -229,12 +233,14 @@ class UserCommands(Commands):
     # -- tokens
 
     def _without_tokens(self, catalogue: Catalogue, gone: Collection[bytes]) -> Catalogue:
-        """The catalogue where tokens of these users are worth nothing, even where others get their names."""
+        """Return the catalogue with the deleted users' tokens revoked, even if their names are
+        reused later.
+        """
         if not gone or not catalogue.token_key:
             return catalogue
         until_ms = self.context.wall_ms + tokens.MAX_CLOCK_SKEW_MS + tokens.MAX_LIFETIME_MS
         revoked = {**catalogue.revoked, **{tokens.deleted_user_key(name): until_ms for name in gone}}
-        if len(revoked) > MOST_REVOKED:  # All end: with another key none is right.
+        if len(revoked) > MOST_REVOKED:  # Too many entries: drop the signing key, which revokes all tokens.
             return with_tokens(catalogue, "", {})
         return with_tokens(catalogue, catalogue.token_key, revoked)
 
@@ -269,7 +275,7 @@ class UserCommands(Commands):
                 raise KeyspaceError(
                     f"at most {MOST_REVOKED} tokens can be revoked at a time; delete the user instead"
                 )
-            # Nobody knows when it ends: no token lasts longer.
+            # The token's expiry is unknown here, so keep the entry for the maximum lifetime.
             return with_tokens(
                 catalogue, catalogue.token_key, {**kept, number: now_ms + tokens.MAX_LIFETIME_MS}
             )
@@ -302,7 +308,7 @@ class UserCommands(Commands):
 
 
 def _governed(found: dict[bytes, bytes]) -> bool:
-    """Whether there is somebody who may change users."""
+    """Return True if at least one enabled user may run ACL SETUSER."""
     return any(
         user.enabled and any("acl|setuser" in each.allowed() for each in (user.root, *user.selectors))
         for user in map(users.read, found.values())
@@ -318,7 +324,7 @@ def _fields(selector: Selector) -> list[tuple[bytes, bytes]]:
 
 
 def _in_full(name: bytes, denied: Denial) -> bytes:
-    """A denial with the name of the key or channel."""
+    """Return the ACL DRYRUN message for a denial, naming the command, key or channel."""
     if denied.missing == COMMAND:
         return b"User %b has no permissions to run the '%b' command" % (name, denied.name)
     return b"User %b has no permissions to access the '%b' %b" % (name, denied.name, denied.missing.encode())

@@ -1,8 +1,9 @@
-"""Transactions whose keys are in several groups: this node sees to those of its clients, and to those that
-others have left undecided in groups that it leads.
+"""The two-phase commit coordinator for transactions whose keys are in several groups.
 
-The rules are in `comity.protocols.two_phase`. Each group carries out its part when it votes, on a state of
-its own, and keeps the keys locked until all have voted; the answers come with the votes.
+A node coordinates the transactions of its own clients, and recovers those that other coordinators left
+undecided in groups that it leads. The protocol is in `comity.protocols.two_phase`. Each group executes its
+part on an overlay when it votes, returns the replies with its vote, and keeps the keys locked until it learns
+the outcome.
 """
 
 from __future__ import annotations
@@ -37,16 +38,16 @@ from comity.store.scripts.effects import Read
 from comity.store.txn_table import TxnTable
 
 LEFT_MS = 300
-"""A group that has voted, and has not heard of the outcome for so long, asks for it."""
+"""How long a prepared transaction may stay undecided before the group's leader starts to recover it."""
 KEPT_MS = 30_000
-"""Outcomes that nobody has told it to forget for so long it tells all participants again."""
+"""How long a group may store an outcome before its leader resends the outcome to all participants."""
 TELL_NS = MILLISECOND_NS
-"""So long an outcome may wait for another transaction with which it can travel."""
+"""How long an outcome may be delayed so that it can be sent with the next transaction's prepare request."""
 LOOK_NS = 100 * MILLISECOND_NS
-"""So often is looked who waits too long."""
+"""The interval between checks for transactions that have passed the request deadline."""
 AGAIN_NS = MILLISECOND_NS
 MOST_AGAIN_NS = 32 * MILLISECOND_NS
-"""A transaction that met another one is begun again after about so long."""
+"""The upper bound of the randomized backoff before a conflicting transaction is retried."""
 
 CHARTERED = (
     b"-CROSSSLOT keyspace '%b' (%b) does not support transactions with other keyspaces: nothing was "
@@ -68,26 +69,26 @@ CONTENDED = (
 OBJECTIONS = frozenset(
     {two_phase.CHANGED, two_phase.LOCKED, migration.MOVED, two_phase.REFUSED, two_phase.FORGOTTEN}
 )
-"""Votes against a transaction."""
+"""The replies with which a participant votes to abort, apart from client errors."""
 
 
 @dataclass(eq=False)
 class TxnCoordinator(Commands):
-    """All that this node sees to."""
+    """A node's two-phase commit coordinator: queues, batches, commits and retries transactions."""
 
     gone: Callable[[int], bool]
-    """Whether there was such a group, and is none any more."""
+    """Returns True if the group with this number once existed and has been deleted."""
     waits: bool = False
-    """Whether the next turn has something to do here."""
+    """True if `tick` must run in the next event-loop turn."""
     _ready: list[Txn] = field(default_factory=list)
-    """Those whose turn it is."""
+    """Transactions that have left the wait queue and can be prepared."""
     _works: dict[Name, TxnBatch] = field(default_factory=dict)
     _telling: dict[Name, TxnBatch] = field(default_factory=dict)
-    """Those whose keys are still locked."""
+    """The batches that still hold locks in at least one participant."""
     _outcomes: list[Request] = field(default_factory=list)
-    """Of transactions that are answered, to be told to the groups soon."""
+    """Outcomes that the clients already know, buffered to be sent to the participants."""
     _held_bytes: int = 0
-    """Of the commands of all transactions that are not answered."""
+    """The total size of the commands of all unanswered transactions, for backpressure."""
     _tell_ns: int = NEVER
     _look_ns: int = NEVER
 
@@ -97,17 +98,20 @@ class TxnCoordinator(Commands):
         self.context.timers.register_computed(TimerId.TRANSACTIONS, self.wake, self._deadline_ns)
 
     def _ledgers(self) -> list[TxnTable]:
-        """Those of the groups of which this node has a replica, where keys are locked."""
+        """Return the lock tables of the local replicas that currently have locked keys."""
         replicas = self.directory.replicas.values()
         return [served.machine.context.txns for served in replicas if served.has_log and served.has_locks]
 
-    # -- what clients send
+    # -- client requests
 
     def refusal(
         self, served: Iterable[GroupHandle], growing: Iterable[GroupHandle] = (), removes: bool = False
     ) -> bytes | None:
-        """Why these groups cannot take part in one transaction now; None where they can. growing: those that
-        would have more data. removes: the transaction only removes data."""
+        """Return the error if these groups cannot join one transaction now, or None if they can.
+
+        The groups in `growing` would gain data, so their memory limits apply. `removes` means that the
+        transaction only removes data.
+        """
         for each in growing:
             if (overfull := each.oom_rejection()) is not None:
                 return overfull
@@ -125,7 +129,7 @@ class TxnCoordinator(Commands):
 
     @property
     def possible(self) -> bool:
-        """Whether all nodes know such transactions."""
+        """Whether the cluster format version supports cross-shard transactions."""
         return self.context.format >= WITH_TRANSACTIONS
 
     def execute(
@@ -140,11 +144,11 @@ class TxnCoordinator(Commands):
         begin: Callable[[Txn], None] | None = None,
         once: bytes = b"",
     ) -> bytes | None:
-        """Carry out commands of several groups at once, each with its group, or a reply that is known. Why
-        that cannot be, None where it is under way.
+        """Start an atomic transaction across groups. Return an error, or None if the reply comes later.
 
-        adds: whether any of them adds data. begin: who sees to it, where that is somebody else. once: a name
-        under which it is done once only.
+        Each element of `commands` is a command with its group, or a reply that is already known. `adds` says
+        whether any command adds data. `begin` replaces `self.begin`, for example for read-only transactions.
+        A non-empty `once` is the request ID that makes retries idempotent.
         """
         groups: dict[int, GroupHandle] = {}
         parts: dict[int, TxnParticipant] = {}
@@ -207,12 +211,14 @@ class TxnCoordinator(Commands):
             part.commands.insert(0, [two_phase.ONCE, once, *identity])
 
     def _finished(self, run: CommandGroup, replies: list[bytes]) -> list[bytes]:
-        """It is answered, or goes elsewhere."""
+        """Release the bytes charged for a transaction that has been answered or requeued."""
         self._held_bytes -= run.size
         return replies
 
     def begin(self, work: Txn, not_before_ns: int = 0, *, again: bool = False) -> None:
-        """Have all groups vote, when it is its turn. again: it has met others."""
+        """Queue a transaction to be prepared once its keys are free. `again` marks a retry after a
+        conflict.
+        """
         for part in work.parts.values():
             part.answered = False  # What an attempt before was answered does not count for this one.
         keys = [key for part in work.parts.values() for key in part.look()]
@@ -235,18 +241,20 @@ class TxnCoordinator(Commands):
 
     @staticmethod
     def _see_again(work: Txn, keys: Collection[bytes]) -> None:
-        """Its keys have changed: what is to be done follows from what they are now."""
+        """Re-execute a speculative transaction, because the keys that it read may have changed."""
         assert work.again is not None
         work.again(keys)
 
     def end_turn(self, keys: Collection[bytes]) -> None:
-        """Nothing is done with these after all."""
+        """Release the reservation of keys whose transaction will not be prepared after all."""
         self._turns.end(keys)
         self._stir()
 
     def _vote(self) -> None:
-        """Have the groups vote on all whose turn it is. What many clients want of the same groups is one
-        transaction to these."""
+        """Start the prepare phase for all ready transactions.
+
+        Transactions with the same batch key are combined, and the participants see them as one transaction.
+        """
         together: dict[Hashable, list[Txn]] = {}
         for work in self._ready:
             together.setdefault(work.company() or id(work), []).append(work)
@@ -254,7 +262,8 @@ class TxnCoordinator(Commands):
         for works in together.values():
             parts = works[0].parts
             keys = {number: [key for work in works for key in work.parts[number].locks] for number in parts}
-            # Who has met others before has the groups vote in one order that all keep to.
+            # A retry prepares its groups one by one in a global order, so that two retries cannot abort each
+            # other.
             name = self.core.begin(list(parts), in_turn=works[0].tries > 0)
             joint = self._works[name] = self._telling[name] = TxnBatch(works, keys)
             traces = [trace for work in works if (trace := work.run.trace) is not None]
@@ -263,10 +272,10 @@ class TxnCoordinator(Commands):
                 self.context.spans.note("lock wait", marks[0], works[0].run.arrived_ns)
                 joint.trace = self.context.spans.join("transaction", marks, groups=len(parts))
 
-    # -- on its way
+    # -- two-phase commit
 
     def consider(self) -> None:
-        """Do what the protocol asks for. What comes together in a turn goes to each group together."""
+        """Start ready transactions, answer decided ones, and send the protocol's requests in batches."""
         core, turns = self.core, self._turns
         self.context.timers.invalidate(TimerId.TRANSACTIONS)
         while self.waits:
@@ -280,7 +289,8 @@ class TxnCoordinator(Commands):
                 self._decided(each)
             requests, core.requests = core.requests, []
             if not turns.waiting:
-                # Nobody waits for these keys: the outcomes travel with the next transaction.
+                # No transaction waits for these keys, so the outcomes can be sent with the next prepare
+                # request.
                 self._outcomes += [request for request in requests if request.step is Step.DECIDE]
                 requests = [request for request in requests if request.step is not Step.DECIDE]
             if turns.waiting or any(request.step is Step.PREPARE for request in requests):
@@ -296,7 +306,7 @@ class TxnCoordinator(Commands):
         return outcomes
 
     def _send(self, requests: Sequence[Request]) -> None:
-        """Ask groups, each for all at once."""
+        """Send protocol requests, in as few batches per participant as the size limits allow."""
         asked: dict[tuple[int, int], list[Request]] = {}
         for request in requests:
             joint = self._telling.get(request.name)
@@ -322,8 +332,11 @@ class TxnCoordinator(Commands):
             self._ask(served, protocol, part, commands)
 
     def _let_be(self, requests: Sequence[Request]) -> None:
-        """A group is no more. It went when nobody had to ask any more for what it had voted for: the rest it
-        has not done."""
+        """Answer requests on behalf of a deleted group: vote no, and acknowledge outcomes.
+
+        A group is deleted only when none of its votes can still be needed, so it has not prepared any
+        transaction that is still undecided.
+        """
         for name, participant, step in [(each.name, each.participant, each.step) for each in requests]:
             if step in (Step.PREPARE, Step.ASK):
                 self.core.on_vote(name, participant, yes=False)
@@ -359,7 +372,7 @@ class TxnCoordinator(Commands):
                 self.context.spans.end(trace, "unavailable")
 
     def _trace(self, requests: Iterable[Request], served: GroupHandle) -> ActiveSpan | None:
-        """Note how long a group takes, where any of that is traced."""
+        """Start a span for a batch of requests to one group, if any of their transactions is traced."""
         for request in requests:
             joint = self._telling.get(request.name)
             if joint is not None and joint.trace is not None:
@@ -371,7 +384,7 @@ class TxnCoordinator(Commands):
     def _answered(
         self, asked: deque[Request], served: GroupHandle, connection: Connection, replies: list[bytes]
     ) -> None:
-        """A group has done some of what it was asked for, or could not."""
+        """Handle a participant's replies to the oldest requests in `pending`."""
         served.advance_session(connection)
         for reply in replies:
             self._hear(asked.popleft(), reply, connection.tokens)
@@ -409,7 +422,7 @@ class TxnCoordinator(Commands):
             core.on_failure(now_ns, name, participant)
 
     def _told(self, name: Name, participant: int) -> None:
-        """A group knows the outcome, and has unlocked what was locked for it."""
+        """Release a batch's keys in a participant that has acknowledged the outcome and unlocked them."""
         joint = self._telling.get(name)
         if joint is not None and participant in joint.keys:
             keys = joint.keys.pop(participant)
@@ -427,7 +440,7 @@ class TxnCoordinator(Commands):
                 del self._telling[name]
 
     def _decided(self, decided: Decided) -> None:
-        """It is certain what becomes of transactions: their clients can be told."""
+        """Reply to the clients of a committed batch, or retry or fail the transactions of an aborted one."""
         joint = self._works.pop(decided.name, None)
         if joint is None:
             return
@@ -439,13 +452,13 @@ class TxnCoordinator(Commands):
             return
         for work in works:
             if len(joint.works) > 1 and joint.objection not in OBJECTIONS:
-                work.alone = True  # Perhaps the reason was another.
+                work.alone = True  # The error may belong to another transaction of the batch.
                 self._objected(work, two_phase.REFUSED)
             else:
                 self._objected(work, joint.objection)
 
     def _objected(self, work: Txn, objection: bytes) -> None:
-        """It has not come to be. objection: why not."""
+        """Retry, requeue or fail an aborted transaction, depending on the participant's `abort_reason`."""
         connection, now_ns = work.run.connection, self.context.now_ns
         if objection == two_phase.FORGOTTEN:
             self.clients.deliver([work.run], [INDETERMINATE])
@@ -462,17 +475,17 @@ class TxnCoordinator(Commands):
             self.clients.deliver([work.run], [CONTENDED])
         else:
             work.tries += 1
-            # Where this node has all of the groups, it learns when the keys are free.
+            # With local replicas of all groups, the wait queue sees the locks, so a short backoff is enough.
             blind = any(number not in self.directory.replicas for number in work.parts)
             most_ns = min(AGAIN_NS << min(work.tries, 8), MOST_AGAIN_NS) if blind else AGAIN_NS
             drawn = int.from_bytes(self.context.draw(2), "big")
             after_ns = now_ns + (most_ns * drawn >> 16)
             self.begin(msgspec.structs.replace(work, turn=()), after_ns, again=True)
 
-    # -- what others have left
+    # -- recovery of abandoned transactions
 
     def settle(self, number: int) -> None:
-        """See to what a group that this node leads has heard nothing of for long."""
+        """Resolve the overdue prepared transactions and stored outcomes of a group that this node leads."""
         served = self.directory.replicas.get(number)
         if served is None or not served.has_log:
             return
@@ -485,7 +498,7 @@ class TxnCoordinator(Commands):
             if now_ms - outcome.at_ms >= KEPT_MS:
                 self.core.resolve(name, outcome.participants, outcome.committed)
 
-    # -- time
+    # -- timers
 
     def _deadline_ns(self) -> int:
         """Return when the next request must be resent, or a transaction retried or timed out."""
@@ -496,7 +509,7 @@ class TxnCoordinator(Commands):
         return min(turns.due_ns, self._tell_ns, self._look_ns, self.core.deadline_ns)
 
     def wake(self) -> None:
-        """That time has come."""
+        """Start recoveries, time out transactions, send buffered outcomes and resend requests, as due."""
         now_ns = self.context.now_ns
         undecided, self.context.undecided = self.context.undecided, {}
         for number in undecided:
@@ -512,7 +525,7 @@ class TxnCoordinator(Commands):
             self._stir()
 
     def _refuse_late(self, late_ns: int) -> None:
-        """Who has asked by then waits no more."""
+        """Fail the transactions that arrived at or before `late_ns`."""
         for turn in self._turns.late(late_ns):
             turn.give_up()
         for name, joint in list(self._works.items()):

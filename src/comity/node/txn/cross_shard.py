@@ -1,8 +1,8 @@
-"""Commands, scripts and transactions that look at keys of several groups at once.
+"""Optimistic execution of commands, scripts and transactions that access keys of several groups.
 
-The keys are brought to this node, and what is to be done is tried here, as a script is. It may look at
-others: these are brought as well, and it is tried anew. What comes out is carried out by all groups together,
-unless a key has changed meanwhile: see `across`.
+This node fetches the keys and executes the request speculatively on an overlay. If the execution accesses
+further keys, they are fetched too and the request is executed again. `TxnCoordinator` then commits the writes
+in all groups, unless a key that was read has changed.
 
 Of a large collection only the rows that the commands read are fetched, and only their edits are sent back.
 """
@@ -36,7 +36,7 @@ from comity.store.scripts.overlay import Overlay
 
 PUBLISHING = names_with("publishes")
 MOST_ROUNDS = 100
-"""So often are further keys brought for one command."""
+"""The maximum number of rounds in which one request may fetch undeclared keys."""
 TOO_MANY_ROUNDS = (
     b"-ERR the command accesses too many undeclared keys in other keyspaces or shards: nothing was "
     b"done; pass the keys as arguments\r\n"
@@ -44,31 +44,31 @@ TOO_MANY_ROUNDS = (
 
 
 ELSEWHERE = frozenset({HELD, MOVED, migration.MOVED})
-"""What a group answers whose keys others have, or will have soon."""
+"""The errors with which a group reports that its keys have migrated or are migrating."""
 
 
 class CrossShardRequest(msgspec.Struct, eq=False):
-    """What a client wants to be done with keys of several groups."""
+    """The state of one client request that accesses keys of several groups."""
 
     run: CommandGroup
     keys: list[bytes]
     do: Callable[[Overlay], bytes]
-    """Does it on a trial; the reply."""
+    """Executes the request on an overlay and returns the reply."""
     back: Callable[[], None]
     watches: tuple[Read, ...] = ()
     found: FetchedKeys | None = None
     awaited: int = 0
     rounds: int = 0
     tries: int = 0
-    """How often its keys had changed before it was done."""
+    """The number of earlier attempts that were aborted by a conflict."""
     turn: Collection[bytes] = ()
-    """Keys for which no other transaction of this node has the turn meanwhile."""
+    """The keys reserved for this request in the wait queue; other transactions of this node wait for them."""
     size: int = 0
-    """Bytes of the keys that were brought."""
+    """The size in bytes of the fetched data."""
     reply: bytes = b""
-    """Why it cannot be done, where it cannot."""
+    """The error that a fetch ended with, or empty."""
     version: int = 0
-    """Of the catalogue by which the groups of the keys were found."""
+    """The catalogue version with which the keys were routed to groups."""
 
 
 def _done(_: list[bytes]) -> bytes:
@@ -77,23 +77,23 @@ def _done(_: list[bytes]) -> bytes:
 
 @dataclass(eq=False)
 class CrossShardExecutor(Commands):
-    """All that is being tried so."""
+    """The executor that fetches keys from several groups, runs a request on them, and commits its writes."""
 
     across: TxnCoordinator
     collects: ReadOnlyTxns
     publish: Callable[[list[bytes]], None]
-    """Sends what a script has published."""
+    """Sends a message that a script has published."""
     _drawn: int = 0
     _held_bytes: int = 0
-    """Of all keys that were brought and not let go of."""
+    """The total size of the fetched data that requests still hold, for backpressure."""
 
     @property
     def possible(self) -> bool:
-        """Whether several groups can agree on something."""
+        """Whether the cluster format version supports cross-shard transactions."""
         return self.across.possible
 
     def take(self, run: CommandGroup) -> None:
-        """Carry out a command by itself."""
+        """Execute a single command whose keys are in several groups."""
         connection, route, args = run.connection, run.route, run.commands[0]
         back = partial(self.clients.return_to, connection, [args], hold=True)
         if route.name != "mset" or len(args) % 2 == 0:
@@ -110,7 +110,7 @@ class CrossShardExecutor(Commands):
             self.clients.answer(connection, refusal)
 
     def watch(self, connection: Connection, keys: list[bytes], back: Callable[[], None]) -> bytes | None:
-        """WATCH keys of several groups. Why that cannot be; None where it is under way."""
+        """Start a WATCH of keys in several groups. Return an error, or None if the reply comes later."""
         parts: dict[int, tuple[GroupHandle, list[bytes]]] = {}
         for key in dict.fromkeys(keys):
             served = self.directory.route_key(key)
@@ -160,13 +160,16 @@ class CrossShardExecutor(Commands):
         back: Callable[[], None],
         watches: Iterable[Read] = (),
     ) -> None:
-        """Have something done with these keys, and others. back: has the client send it again."""
+        """Fetch `keys`, run `execute` on them, and commit the result.
+
+        `requeue` puts the command back in the client's queue if a key is migrating.
+        """
         connection.begin(LOG, NOBODY)
         run = CommandGroup(connection, self, route, LOG, LINEARIZABLE, [], self.context.now_ns)
         self._start(CrossShardRequest(run, list(dict.fromkeys(keys)), do, back, tuple(watches)))
 
     def _start_again(self, wanted: CrossShardRequest, turn: Collection[bytes]) -> None:
-        """Its keys have changed, and it is its turn."""
+        """Restart a request after a conflict, now that the wait queue has reserved its keys."""
         wanted.turn = turn
         self._start(wanted)
 
@@ -204,7 +207,7 @@ class CrossShardExecutor(Commands):
     def _refused(
         self, wanted: CrossShardRequest, groups: list[GroupHandle], growing: Sequence[GroupHandle] = ()
     ) -> bool:
-        """Whether these groups cannot take part now: then its client is told, or sends it again."""
+        """Return True if these groups reject the transaction now, after failing or requeueing the request."""
         refusal = self.across.refusal(groups, growing)
         if refusal is HELD:
             wanted.run.done = True
@@ -214,7 +217,7 @@ class CrossShardExecutor(Commands):
         return refusal is not None
 
     def _brought(self, wanted: CrossShardRequest, keys: list[bytes], replies: list[bytes]) -> None:
-        """A group has told what these keys are."""
+        """Store the keys fetched from one group, and execute the request once all groups have replied."""
         wanted.awaited -= 1
         assert wanted.found is not None
         if replies[0][:1] == b"$":
@@ -244,7 +247,7 @@ class CrossShardExecutor(Commands):
             self.across.end_turn(turn)
 
     def _needs_more(self, wanted: CrossShardRequest) -> bool:
-        """All keys that were known to be needed are here: try it. Whether others are on their way."""
+        """Execute the request on the keys fetched so far. Return True if it started to fetch more."""
         self._try(wanted)
         return wanted.awaited > 0
 
@@ -255,7 +258,8 @@ class CrossShardExecutor(Commands):
         if run.connection.closed or run.arrived_ns < late_ns:
             self.clients.deliver([run], [CONTENDED])
             return
-        if self.context.version != wanted.version:  # A key may be in a group that counts its versions anew.
+        # A key may have migrated to a group with its own version numbers.
+        if self.context.version != wanted.version:
             self._held_bytes -= wanted.size
             wanted.size = wanted.rounds = 0
             self._start(wanted)
@@ -265,7 +269,7 @@ class CrossShardExecutor(Commands):
             return
         trial, reply, outcome = run_on(found, wanted.do, run.connection.protocol)
         if lacking := found.keys_to_fetch():
-            wanted.rounds += bool(found.missing)  # `Gathered` bounds the rounds that fetch rows.
+            wanted.rounds += bool(found.missing)  # `FetchedKeys` bounds the rounds that fetch rows.
             if wanted.rounds > MOST_ROUNDS:
                 self.clients.deliver([run], [TOO_MANY_ROUNDS])
             else:
@@ -295,7 +299,8 @@ class CrossShardExecutor(Commands):
         if not parts:
             self.clients.deliver([run], [join([])])
             return
-        if self._refused(wanted, list(groups.values()), growing):  # They may have begun to move meanwhile.
+        # A migration may have started since the fetch.
+        if self._refused(wanted, list(groups.values()), growing):
             return
         anew = msgspec.structs.replace(wanted, tries=wanted.tries + 1, found=None, size=0, turn=())
         work = Txn(run, dict(sorted(parts.items())), [], join, wanted.back, self.context.version)

@@ -1,4 +1,4 @@
-"""Transactions of clients over several groups, and how several of them are carried out as one."""
+"""The coordinator's state for a cross-shard transaction, and for a batch of such transactions."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from comity.store.lock_checks import key_accesses
 from comity.store.scripts.effects import Read
 
 SMALL_BYTES = 4096
-"""Larger ones are carried out by themselves."""
+"""Transactions larger than this are never batched with others."""
 
 _decode_replies = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 class TxnParticipant(msgspec.Struct, eq=False):
-    """What one group has to do."""
+    """One group's part of a transaction."""
 
     commands: list[list[bytes]] = []
     places: list[int] = []
-    """Where the answers belong."""
+    """The position of each command's reply in `Txn.replies`."""
     watches: list[Read] = []
     answered: bool = False
     locks: Collection[bytes] = ()
-    """Keys that will be locked, as far as can be seen."""
+    """The keys that the group will lock, as far as the commands' arguments show."""
 
     def look(self) -> Collection[bytes]:
-        """Find out which."""
+        """Set `locks` to the watched keys and the keys that the commands name, and return it."""
         named = {watch[0] for watch in self.watches}
         for args in self.commands:
             if args[0] in PLAIN_SET:
@@ -43,59 +43,61 @@ class TxnParticipant(msgspec.Struct, eq=False):
 
 
 class Txn(msgspec.Struct, eq=False):
-    """The transaction of a client."""
+    """One client's cross-shard transaction."""
 
     run: CommandGroup
     parts: dict[int, TxnParticipant]
-    """By the number of the group."""
+    """The participants' parts, by group number."""
     replies: list[bytes]
     join: Callable[[list[bytes]], bytes]
-    """Makes one answer of all."""
+    """Combines the replies of the commands into the reply to the client."""
     back: Callable[[], None]
-    """Has the client send it again, where its keys are elsewhere now."""
+    """Puts the command back in the client's queue, to be routed again after its keys have migrated."""
     version: int
-    """Of the catalogue by which the parts were made."""
+    """The catalogue version with which the keys were routed to groups."""
     again: Callable[[Collection[bytes]], None] | None = None
-    """Finds out anew what the groups have to do, where that follows from what keys are. It is given the keys
-    for which it has the turn."""
+    """Re-executes a transaction whose writes depend on the values that it read. The argument is the keys that
+    the wait queue has reserved for the transaction.
+    """
     turn: Collection[bytes] = ()
-    """Keys for which it has the turn already."""
+    """The keys that the wait queue has already reserved for this transaction."""
     tries: int = 0
     alone: bool = False
-    """Whether it may fail where others would not, and they should not fail with it."""
+    """True if the transaction must not be batched, because its failure would abort the whole batch."""
 
     def answer(self) -> bytes:
-        """Of its client, once it is committed."""
+        """Return the reply to the client of a committed transaction."""
         known = all(part.answered or not part.places for part in self.parts.values())
         return self.join(self.replies) if known else NOT_KEPT
 
     def company(self) -> Hashable:
-        """Whoever has the same may be carried out together with it. None: nobody."""
+        """Return a key that is equal for transactions that may share a batch, or None to run unbatched."""
         if self.alone or self.again is not None or self.run.size > SMALL_BYTES:
             return None
-        # Of those that were refused perhaps only one was to blame: who wants other keys leaves it.
+        # A single conflicting key aborts a whole batch, so retries are batched only if their keys in the
+        # first group are the same.
         first = tuple(sorted(next(iter(self.parts.values())).locks)) if self.tries else None
         return (*self.parts, self.run.connection.protocol, self.version, first)
 
 
 class TxnBatch(msgspec.Struct, eq=False):
-    """Transactions that are carried out as one, in this order: each group votes once on all of them."""
+    """Transactions that commit as one, in list order: each group votes once on the whole batch."""
 
     works: list[Txn]
     keys: dict[int, list[bytes]]
-    """By the number of the group, what is locked there until it knows the outcome."""
+    """The keys that stay locked until a group learns the outcome, by group number."""
     objection: bytes = b""
     trace: ActiveSpan | None = None
 
     def asked_of(self, number: int) -> tuple[list[Read], Sequence[Sequence[bytes]]]:
-        """What a group has to do: which keys have to be what they were, and the commands."""
+        """Return the watched key versions and the commands for a group's prepare request."""
         if len(self.works) == 1:
             part = self.works[0].parts[number]
             return part.watches, part.commands
         return [], [args for work in self.works for args in work.parts[number].commands]
 
     def hear(self, number: int, reply: bytes, tokens: dict[int, bytes]) -> None:
-        """A group has voted for it, and this is what its commands are answered."""
+        """Store the command replies and session tokens that came with a group's vote to commit."""
         given = iter(_decode_replies(reply.partition(b"\r\n")[2][:-2]))
         for work in self.works:
             part = work.parts[number]

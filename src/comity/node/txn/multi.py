@@ -1,8 +1,8 @@
-"""MULTI, EXEC, DISCARD, WATCH, UNWATCH: optimistic transactions, decided in the log.
+"""MULTI, EXEC, DISCARD, WATCH and UNWATCH: optimistic transactions that are validated in the log.
 
-WATCH reads the version of each key at a linearizable index; EXEC travels as one command with those
-versions, and the state machine runs it only if none of them has changed. So the check and the
-commands are one step on every replica. Where other nodes hold the keyspace, both are relayed to one of them.
+WATCH reads the version of each key at a linearizable index. EXEC is replicated as one command that carries
+those versions, and the state machine runs it only if none of them has changed, so validation and execution
+are one atomic step on every replica. A node without a replica of the keyspace proxies both to a replica.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import Overlay
 
 ARGUMENT_BYTES = 50
-"""What an argument takes in memory beside its own bytes."""
+"""The memory overhead of a queued argument, in addition to its length."""
 
 QUEUED = b"+QUEUED\r\n"
 ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
@@ -61,18 +61,18 @@ Queued = list[tuple[CommandInfo, list[bytes]]]
 
 @dataclass(eq=False)
 class MultiExec(Commands):
-    """The transaction commands of all clients of one node."""
+    """The executor of MULTI/EXEC transactions for all clients of one node."""
 
     own: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
-    """Carries out what this node answers itself."""
+    """Runs a command that the node answers itself, such as PING."""
     scripts: ScriptExecutor
-    """Carries out transactions with scripts in them."""
+    """Runs transactions that contain scripts."""
     across: TxnCoordinator
-    """Carries out those whose keys are in several groups,"""
+    """Commits transactions whose keys are in several groups."""
     collects: ReadOnlyTxns
-    """those that only read,"""
+    """Runs read-only transactions whose keys are in several groups."""
     gathering: CrossShardExecutor
-    """and those with commands that look at several of them at once."""
+    """Runs cross-shard transactions that contain a script, or a single command that spans groups."""
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
@@ -84,7 +84,7 @@ class MultiExec(Commands):
         }
 
     def take(self, run: CommandGroup) -> None:
-        """A command between MULTI and EXEC."""
+        """Handle a command that arrives after MULTI: queue it, reject it, or end the transaction."""
         connection, route, args = run.connection, run.route, run.commands[0]
         if route.name == "exec":
             reply = self._execute(connection, route)
@@ -138,8 +138,11 @@ class MultiExec(Commands):
     def _execute(
         self, connection: Connection, route: CommandInfo, once: Sequence[bytes] = ()
     ) -> bytes | None:
-        """EXEC: the queued commands as one command in the log. once: as whose request, and which; then it is
-        a transaction over several groups, also where there is one."""
+        """Handle EXEC by submitting the queued commands as one replicated command.
+
+        `once` holds the client ID and sequence number of CLIENT ONCE. Such a transaction always uses
+        two-phase commit, even within one group.
+        """
         commands, watches = connection.queued or [], connection.watches.copy()
         failed = connection.queued_error
         connection.forget_transaction()
@@ -161,7 +164,8 @@ class MultiExec(Commands):
         if refusal is not None:
             return refusal
         if any(number != self.directory.route_key(key).number for number, key in watches):
-            return resp.null_array(connection.protocol)  # Others have them now, with versions of their own.
+            # A watched key has migrated, so its versions are not comparable.
+            return resp.null_array(connection.protocol)
         if (
             any(route.does == ADDS for route, _ in commands)
             and (refusal := served.oom_rejection()) is not None
@@ -189,7 +193,7 @@ class MultiExec(Commands):
         back: Callable[[], None],
         once: bytes,
     ) -> bytes | None:
-        """EXEC over several groups: each command is carried out by the one that has its keys."""
+        """Handle an EXEC that spans groups, sending each command to the group that owns its keys."""
         directory = self.directory
         if any(number != directory.route_key(key).number for number, key in watches):
             return resp.null_array(connection.protocol)
@@ -236,7 +240,9 @@ class MultiExec(Commands):
         watches: dict[tuple[int, bytes], tuple[int, int]],
         once: Sequence[bytes],
     ) -> None:
-        """The keys of a transaction are elsewhere now: EXEC comes again, as if it had not been sent."""
+        """Restore the transaction's state and requeue its EXEC, because its keys are migrating or
+        have moved.
+        """
         connection.queued, connection.watches = commands, watches
         words = [b"CLIENT", b"ONCE", *once, b"EXEC"] if once else [b"EXEC"]
         self.clients.return_to(connection, [words], hold=True)
@@ -244,7 +250,7 @@ class MultiExec(Commands):
     def _executed(
         self, connection: Connection, commands: Queued, back: Callable[[], None], replies: list[bytes]
     ) -> list[bytes] | None:
-        """The answers of a transaction have come."""
+        """Pass on the reply to EXEC, or requeue the transaction and return None if its keys have moved."""
         if replies[0] in (HELD, MOVED):
             back()
             return None
@@ -253,7 +259,7 @@ class MultiExec(Commands):
         return replies
 
     def _watch(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """WATCH: remember what the keys are now, as of a linearizable read."""
+        """Handle WATCH: record the keys' versions with a linearizable read."""
         keys, bounds = args[1:], self.context.bounds
         served = self.directory.common_group([self.directory.route_key(key) for key in keys])
         several = served is self.directory.several and self.across.possible
@@ -297,14 +303,17 @@ class MultiExec(Commands):
         return refusal if refusal is not None or served.has_log else NO_LOG % served.keyspace_name.encode()
 
     def _known(self, connection: Connection, commands: Queued) -> list[list[bytes] | bytes] | None:
-        """The queued commands, with the reply in place of those that need no log; None where the replies are
-        too long."""
+        """Return the queued commands, with node-local and denied commands replaced by their replies.
+
+        Return None if those replies exceed the transaction size limit.
+        """
         known: list[list[bytes] | bytes] = []
         room = self.context.bounds.transaction_bytes
         access = self.admission.access
         for route, args in commands:
             if connection.restricted and (denied := access.denial(connection, route, args)) is not None:
-                known.append(access.refuse(connection, route, args, denied, "multi"))  # It has changed.
+                # The ACL changed since queueing.
+                known.append(access.refuse(connection, route, args, denied, "multi"))
                 continue
             if route.kind != HERE or self.admission.is_once(route, args):
                 known.append(args)
@@ -317,7 +326,9 @@ class MultiExec(Commands):
         return known
 
     def _keyspace(self, commands: Queued, watches: dict[tuple[int, bytes], tuple[int, int]]) -> GroupHandle:
-        """The keyspace that all of it is about."""
+        """Return the group that owns all keys of the transaction, or the router's marker for
+        several groups.
+        """
         return self.directory.common_group(
             [
                 *(self.directory.route_key(key) for _, key in watches),
@@ -332,7 +343,7 @@ class MultiExec(Commands):
     def _watched(
         self, connection: Connection, number: int, keys: list[bytes], replies: list[bytes]
     ) -> list[bytes] | None:
-        """Remember the versions that came, and answer with OK, or with the error that came."""
+        """Record the versions that WATCH read and reply OK, or pass on the error, or requeue the WATCH."""
         if replies[0] in (HELD, MOVED):
             self.clients.return_to(connection, [[b"WATCH", *keys]], hold=True)
             return None

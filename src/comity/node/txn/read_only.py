@@ -1,10 +1,10 @@
-"""Transactions over several groups that only read: nothing of them is in any log.
+"""Read-only cross-shard transactions, which normally take no locks and write to no log.
 
-Each group says in which versions the keys are, and reads; then each is asked again for the versions. Where
-these are equal there was a moment between the two at which all that was read was true (a double collect: Afek
-and others, "Atomic snapshots of shared memory", 1993). A key that another transaction has locked does not
-count: that one may be committed already. Where somebody writes all the time, the keys are locked for reading,
-as they are by a transaction that writes.
+Each group returns the versions of the keys along with the results of the reads; then the versions are read a
+second time. If they are equal, all results were valid at one instant between the two rounds (a double
+collect: Afek et al., "Atomic snapshots of shared memory", 1993). A key that another transaction has locked
+fails the check, because that transaction may already have committed. Under constant writes the transaction
+falls back to two-phase commit, which locks the keys.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ from comity.store.commands import migration, two_phase
 from comity.store.lock_checks import key_accesses
 
 TRIES = 3
-"""So often is looked without locks."""
+"""The number of lock-free attempts before a transaction falls back to two-phase commit."""
 
 PASSING = frozenset({HELD, MOVED, OVERLOADED, migration.MOVED})
-"""What a group refuses for a while, or because it is asked for too much at once."""
+"""The errors that mean a group is temporarily unavailable or overloaded, or that its keys have moved."""
 
 Versions = Mapping[int, tuple[Sequence[bytes], bytes]]
-"""By the number of a group, keys, and their versions as it told them."""
+"""The keys that were read and the encoded reply with their versions, by group number."""
 
 
 @dataclass(eq=False)
 class ReadOnlyTxns(Commands):
-    """Those of this node's clients."""
+    """The executor of lock-free, read-only cross-shard transactions for this node's clients."""
 
     across: TxnCoordinator
 
     def begin(self, work: Txn, tries: int = TRIES) -> None:
-        """Read, and see whether all of it was true at the same time."""
+        """Read from all groups, then validate that the results form a consistent snapshot."""
         keys = _keys(work)
         if keys is None or not tries:
             self.across.begin(work)
@@ -62,7 +62,7 @@ class ReadOnlyTxns(Commands):
             if refusals:
                 self.clients.deliver([work.run], refusals[:1])
             elif len(found) < len(keys):
-                self.across.begin(work)  # Some are locked, or elsewhere now: it waits for them.
+                self.across.begin(work)  # Some keys are locked or have moved; the coordinator handles both.
             elif self._have_changed(work, found):
                 self.clients.deliver([work.run], [resp.null_array(work.run.connection.protocol)])
             else:
@@ -73,7 +73,9 @@ class ReadOnlyTxns(Commands):
             self._ask(work, number, commands, partial(read, number))
 
     def confirm(self, work: Txn, found: Versions, otherwise: Callable[[], None]) -> None:
-        """Answer, if all keys are still what they were; else something else is done."""
+        """Read the versions again. Reply to the client if none has changed, and otherwise call
+        `otherwise`.
+        """
         awaited, agreed = set(found), [True]
         refusals: list[bytes] = []
 
@@ -105,7 +107,7 @@ class ReadOnlyTxns(Commands):
             submit_or_fail(served, commands, then, work.run.connection.protocol)
 
     def _have_changed(self, work: Txn, found: Versions) -> bool:
-        """Whether a watched key is not what it was."""
+        """Return True if a watched key has changed since WATCH."""
         for number, part in work.parts.items():
             if part.watches:
                 keys, told = found[number]
@@ -116,7 +118,7 @@ class ReadOnlyTxns(Commands):
 
 
 def _keys(work: Txn) -> dict[int, list[bytes]] | None:
-    """What is looked at, by group; None where that cannot be said."""
+    """Return the keys that the transaction reads, by group, or None if its arguments do not name them all."""
     found = {}
     for number, part in work.parts.items():
         named = [keys for args in part.commands for keys, _ in key_accesses(args)]

@@ -1,9 +1,9 @@
-"""EVAL, EVALSHA, SCRIPT; and transactions with scripts in them.
+"""EVAL, EVALSHA, FCALL and SCRIPT, and transactions that contain scripts.
 
-A script runs once, at the node of its client, on a state of its own above what is applied here. Into the log
-goes what it has read, with versions, and what it has done; where a key has changed meanwhile, nothing of it
-is done, and it runs again. Scripts that come while others are under way run together, each on what those
-before it have done: so many on one key still get on.
+A script runs on one node only, speculatively, on an overlay above the replica's applied state. Its read set,
+with versions, and its writes are replicated. If a key that it read has changed by then, none of the writes is
+applied and the script runs again. Scripts that arrive while others are in flight run as a batch, each seeing
+the writes of the earlier ones, so that many scripts on one key still make progress.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ ELSEWHERE = (
 )
 
 NOWHERE_YET = {b"WAIT": b":0\r\n", b"WAITAOF": b"*2\r\n:0\r\n:0\r\n"}
-"""On how many nodes is what a script has done, while it runs."""
+"""The replies to WAIT and WAITAOF inside a script, whose writes have not reached any replica yet."""
 
 UNKNOWN = b"-ERR Unknown command called from script\r\n"
 WRONG_NUMBER = b"-ERR Wrong number of args calling command from script\r\n"
@@ -61,11 +61,11 @@ WRITES_TOO_MUCH = b"-ERR a script can write at most %d bytes; split the work int
 NOT_BUSY = b"-NOTBUSY No scripts in execution right now.\r\n"
 MOST_SCRIPT_BYTES = 1 << 20
 SCRIPT_BYTES = 64 << 20
-"""Of the scripts that are remembered; the oldest go."""
+"""The capacity of the script cache. The oldest scripts are evicted first."""
 
 
 class ScriptCall(NamedTuple):
-    """What a client wants to be run."""
+    """A parsed EVAL, EVALSHA or FCALL command."""
 
     program: Program
     keys: list[bytes]
@@ -75,25 +75,25 @@ class ScriptCall(NamedTuple):
 
 @dataclass(eq=False)
 class ScriptExecutor(Commands):
-    """The scripts of this node's clients."""
+    """The executor of Lua scripts and functions for this node's clients."""
 
     peers: Peers
     own: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
-    """Carries out what this node answers itself."""
+    """Runs a command that the node answers itself, such as PING."""
     gathering: CrossShardExecutor
     """Runs the scripts whose keys are in several groups."""
     publisher: ScriptPublisher
     library_sources: Callable[[], Mapping[str, bytes]]
     """Returns the source code of the cluster's function libraries, by name."""
     programs: dict[bytes, Program] = field(default_factory=dict)
-    """By their SHA-1."""
+    """The script cache, by SHA-1."""
     _bytes: int = 0
     _held_bytes: int = 0
-    """Of what clients have sent and is not answered."""
+    """The total size of the unanswered requests, for backpressure."""
     _lines: dict[int, SpeculationQueue] = field(default_factory=dict)
-    """What is to be tried, by keyspace."""
+    """The requests that are waiting or in flight, by group number."""
     _stirred: dict[int, None] = field(default_factory=dict)
-    """Keyspaces of which something may be tried now."""
+    """The groups whose queues may have a runnable request, as an ordered set."""
 
     def __post_init__(self) -> None:
         self.lua = Lua(
@@ -112,10 +112,10 @@ class ScriptExecutor(Commands):
     def _configure(self) -> None:
         self.lua.timeout_ms = self.context.settings.number("comity-script-milliseconds")
 
-    # -- what clients send
+    # -- client requests
 
     def take(self, run: CommandGroup) -> None:
-        """EVAL and the like."""
+        """Handle EVAL, EVALSHA, FCALL and their read-only variants."""
         connection, route, args = run.connection, run.route, run.commands[0]
         served = self.directory.route_command(route, args)
         try:
@@ -136,7 +136,7 @@ class ScriptExecutor(Commands):
             self.clients.held.put_back(connection, args)
         elif refusal is not None:
             self.clients.answer(connection, refusal)
-        elif not isinstance(served, LocalReplica):  # Others hold it, and run the script there.
+        elif not isinstance(served, LocalReplica):  # No local replica: proxy the script to one.
             whole = args if program.is_function else [b"EVAL", program.text, *args[2:]]
             elsewhere = CommandGroup(
                 connection, served, route, LOG, LINEARIZABLE, [whole], self.context.now_ns
@@ -151,12 +151,12 @@ class ScriptExecutor(Commands):
             self._submit(served.number, SpeculativeRequest(run, work, marks, back), args)
 
     def refusal(self, served: GroupHandle) -> bytes | None:
-        """Why nothing can be tried on a keyspace now."""
+        """Return the error if the group cannot run scripts now, or None if it can."""
         refusal = self.admission.refusal(served, write=True)
         return refusal if refusal is not None or served.has_log else NO_LOG % served.keyspace_name.encode()
 
     def _asked(self, args: list[bytes]) -> ScriptCall:
-        """The script or function that is meant, and what for. Raises `ScriptError`."""
+        """Parse a script command and look up its script or function. Raises `ScriptError`."""
         name = args[0].upper()
         function = self.functions.find(args[1]) if name.startswith(b"FCALL") else None
         if function is None and name.startswith(b"FCALL"):
@@ -185,7 +185,7 @@ class ScriptExecutor(Commands):
     def _evaluate(
         self, served: GroupHandle, connection: Connection, asked: ScriptCall, trial: Overlay
     ) -> bytes:
-        """Run a script or a function."""
+        """Run a script or function on an overlay and return its reply."""
         program, keys, words, reads_only = asked
         most = self.context.bounds.transaction_bytes
         overfull = None if "allow-oom" in program.flags else served.oom_rejection()
@@ -214,7 +214,7 @@ class ScriptExecutor(Commands):
                     return WRITES_TOO_MUCH % most
                 if name in PUBLISHING:
                     trial.effects.append(words)
-                    return b":0\r\n"  # It is sent once the rest is done: nobody knows yet who listens then.
+                    return b":0\r\n"  # Sent only after the commit, so the number of receivers is unknown.
                 if reads_only:
                     return b"-ERR Write commands are not allowed from read-only scripts.\r\n"
                 if overfull is not None and "denyoom" in command.flags:
@@ -242,7 +242,7 @@ class ScriptExecutor(Commands):
             trial.abort_reason = reply
         return reply
 
-    # -- trying
+    # -- speculative execution
 
     def _run(
         self, connection: Connection, served: GroupHandle, route: CommandInfo, size: int
@@ -250,14 +250,14 @@ class ScriptExecutor(Commands):
         return CommandGroup(connection, served, route, LOG, LINEARIZABLE, [], self.context.now_ns, size)
 
     def _submit(self, number: int, item: SpeculativeRequest, args: list[bytes]) -> None:
-        """Have something tried, logged, and answered."""
+        """Queue a request for speculative execution, or reject it if too many bytes are pending."""
         connection = item.run.connection
         if self._held_bytes >= self.context.bounds.waiting_bytes:
             self.clients.answer(connection, OVERLOADED)
             return
         self._held_bytes += item.run.size
         connection.begin(LOG, number)
-        connection.whole = args  # Nothing joins it.
+        connection.whole = args  # Keeps later commands from being pipelined with this one.
         self._lines.setdefault(number, SpeculationQueue()).fresh.append(item)
         self._stir(number)
 
@@ -273,8 +273,10 @@ class ScriptExecutor(Commands):
         watches: Collection[Read],
         back: Callable[[], None],
     ) -> None:
-        """Carry out a transaction with scripts in it. commands: see `encode_exec`. back: see
-        `SpeculativeRequest`.
+        """Submit a MULTI/EXEC transaction that contains scripts.
+
+        Each element of `commands` is a command or a reply that is already known. `requeue` is called if the
+        keys migrate.
         """
 
         def work(trial: Overlay) -> bytes:
@@ -289,7 +291,7 @@ class ScriptExecutor(Commands):
     def within(
         self, served: GroupHandle, connection: Connection, trial: Overlay, given: list[bytes] | bytes
     ) -> bytes:
-        """Carry out a command of a transaction, or know its reply."""
+        """Run one command of a transaction on the overlay. If `given` is already a reply, return it."""
         if isinstance(given, bytes):
             return given
         if not self.admission.routes.by_name[given[0].upper()].scripted:
@@ -304,7 +306,7 @@ class ScriptExecutor(Commands):
         return self._evaluate(served, connection, asked, trial)
 
     def recall(self, number: int) -> None:
-        """Others may have the keys of a group now: what is not in its log yet goes where they are."""
+        """Requeue a group's requests that are not yet proposed, because its keys may have a new owner."""
         line = self._lines.get(number)
         if line is not None:
             items = [*line.held, *line.fresh]
@@ -319,15 +321,15 @@ class ScriptExecutor(Commands):
 
     @property
     def waits(self) -> bool:
-        """Whether there may be something to try."""
+        """Whether a queue may have a runnable request, so that `tick` should be called."""
         return bool(self._stirred)
 
     def consider(self) -> None:
-        """Try what waits for nothing that is under way; called in each pass of a turn."""
+        """Execute the queued requests that conflict with none in flight. Called in each pass of a turn."""
         stirred, self._stirred = self._stirred, {}
         for number in stirred:
             line = self._lines.get(number)
-            if line is None:  # All of it was refused meanwhile.
+            if line is None:  # All its requests were rejected in the meantime.
                 continue
             served = self.directory.serving(number)
             refusal = self.refusal(served) if isinstance(served, LocalReplica) else MOVED
@@ -339,7 +341,8 @@ class ScriptExecutor(Commands):
                     self._answer(items, [refusal] * len(items))
                     continue
                 gone = [item for item in items if item.run.connection.closed]
-                self._answer(gone, [resp.OK] * len(gone))  # To nobody.
+                # Only releases them: the clients have disconnected.
+                self._answer(gone, [resp.OK] * len(gone))
                 if wanted := [item for item in items if not item.run.connection.closed]:
                     assert isinstance(served, LogReplicaBase)  # Any other group was rejected above.
                     self._try(served, line, wanted)
@@ -351,13 +354,15 @@ class ScriptExecutor(Commands):
         below = served.machine.context
         below.prefetch([mark for item in items for mark in item.marks if isinstance(mark, bytes)])
         trial = Overlay(below)
-        # One command in the log for all; who was in vain there is by itself the next time.
+        # Normally the batch is one log command. After a conflict, split it by keys, so that a retried request
+        # cannot keep aborting unrelated ones.
         apart = any(item.again for item in items)
         together, total = ConflictSet(), 0
         groups: dict[object, ConflictSet] = {None: together}
         for place, item in enumerate(items):
             if trial.abort_reason or total > self.context.bounds.transaction_bytes:
-                # What follows runs on another trial: without what was ended, or in another entry of the log.
+                # Run the rest on a new overlay: this one has an aborted script's writes, or fills a log
+                # entry.
                 line.fresh.extendleft(reversed(items[place:]))
                 break
             _carry_out(item, trial)
@@ -377,16 +382,18 @@ class ScriptExecutor(Commands):
             submit(served, [command], partial(self._applied, served.number, group))
 
     def _reads(self, trial: Overlay, group: ConflictSet) -> list[Read]:
-        """What must not have changed when it is done."""
+        """Return the key versions that must be unchanged for the conflict set's writes to be applied."""
         watches = [watch for item in group.items.values() for watch in item.watches]
         return [*watches, *(trial.reads[key] for key in sorted(trial.reads.keys() & group.marks))]
 
     def _applied(self, number: int, group: ConflictSet, answers: list[bytes]) -> None:
-        """The log has done what was tried; or not, for others were faster."""
+        """Handle the result of a replicated conflict set: reply, requeue, or retry after a version
+        conflict.
+        """
         line = self._lines[number]
         line.end(group)
         items = [group.items[place] for place in sorted(group.items)]
-        if len(items) > 1:  # Who has changed what cannot be told, see `Tracking.noloop`.
+        if len(items) > 1:  # The writes cannot be attributed to single clients; see `Tracking.noloop`.
             for item in items:
                 item.run.mode = READ
         if answers[0] == HELD:
@@ -403,7 +410,7 @@ class ScriptExecutor(Commands):
             self._answer(given_up, [BUSY_KEYS] * len(given_up))
             again = [item for item in items if item.run.arrived_ns > late]
             for item in again:
-                item.again, item.marks = True, frozenset()  # It has keys that it had not named.
+                item.again, item.marks = True, frozenset()  # It may access undeclared keys.
             line.fresh.extendleft(reversed(again))
         self._stir(number)
 
@@ -414,7 +421,9 @@ class ScriptExecutor(Commands):
     # -- SCRIPT
 
     def _remember(self, text: bytes) -> bytes:
-        """Keep a script, and tell the other nodes; its SHA-1. Raises `ScriptError` where it is none."""
+        """Cache a script, broadcast it if new, and return its SHA-1. Raises `ScriptError` if it is
+        invalid.
+        """
         sha = sha_of(text)
         if sha not in self.programs:
             if len(text) > MOST_SCRIPT_BYTES:
@@ -435,11 +444,11 @@ class ScriptExecutor(Commands):
             self._bytes -= len(self.programs.pop(oldest).text)
 
     def on_script(self, peer: int, number: int, script: messages.Script) -> None:
-        """A client of another node has a script, and may send its SHA-1 here."""
+        """Cache a script that a peer has broadcast, so that EVALSHA also works on this node."""
         text = script.text
         sha = sha_of(text)
         if sha not in self.programs:
-            with suppress(ScriptError):  # Then there is none: its client is told so.
+            with suppress(ScriptError):  # An invalid script is not cached, so EVALSHA returns NOSCRIPT.
                 self._keep(sha, text)
 
     def _load(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -461,7 +470,7 @@ class ScriptExecutor(Commands):
 
 
 def _carry_out(item: SpeculativeRequest, trial: Overlay) -> None:
-    """Try an item, unless a key that it watches has changed; its reply, and what the trial knows of it."""
+    """Execute a request on the overlay and store its reply, which is null if a watched key has changed."""
     trial.touched.clear()
     trial.effects, trial.written = [], 0
     if not item.watches or all(trial.below.unchanged(*watch) for watch in item.watches):

@@ -1,7 +1,7 @@
-"""What waits to be tried on a keyspace, and what was tried together.
+"""The queue and the conflict sets for the speculative execution of scripts in one group.
 
-What shares no key with others may be tried while these are in the log; what does waits for them, and then
-all that came meanwhile is tried at once, each on what those before it have done.
+A request that shares no key with the requests in flight runs at once. Any other waits for them. The requests
+that have accumulated then run as one batch, each seeing the writes of the earlier ones.
 """
 
 from __future__ import annotations
@@ -16,46 +16,48 @@ from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import Overlay
 
 Work = Callable[[Overlay], bytes]
-"""Does something on a trial; the reply to its client."""
+"""Executes a request on an overlay and returns the reply to the client."""
 
 MOST_AT_ONCE = 256
 
 
 class SpeculativeRequest(msgspec.Struct, eq=False):
-    """Something a client waits for that is tried, and then logged."""
+    """A script or transaction that is executed on an overlay first, and whose effects are then replicated."""
 
     run: CommandGroup
     work: Work
     marks: frozenset[object]
-    """The keys that it names, and its connection; none where it may have any key."""
+    """The declared keys and the connection number, for conflict detection. Empty if any key may be
+    accessed.
+    """
     back: Callable[[], None] = lambda: None
-    """Has its client send it again, where its keys are elsewhere now."""
+    """Puts the command back in the client's queue, to be routed again after its keys have migrated."""
     watches: tuple[Read, ...] = ()
     reply: bytes = b""
     again: bool = False
-    """Whether it was tried in vain before."""
+    """True if an earlier attempt failed with a version conflict."""
 
 
 class ConflictSet(msgspec.Struct, eq=False):
-    """Items that share keys, or a connection: all of them are done, or none."""
+    """Requests that share keys or a connection, and whose effects are therefore applied all or not at all."""
 
     items: dict[int, SpeculativeRequest] = {}
-    """By their place in the order in which they ran."""
+    """The requests, by their position in the execution order."""
     effects: dict[int, list[list[bytes]]] = {}
     marks: set[object] = set()
     publications: list[list[bytes]] = []
-    """Messages that are sent when it is done."""
+    """The PUBLISH commands to run once the effects have been applied."""
 
     def add(
         self, place: int, item: SpeculativeRequest, effects: list[list[bytes]], marks: set[object]
     ) -> None:
-        """An item was tried. marks: what it shares with others."""
+        """Add an executed request with its effects and its footprint (its keys and connection number)."""
         self.items[place], self.effects[place] = item, effects
         self.marks |= marks
 
 
 def joined(groups: dict[object, ConflictSet], marks: set[object]) -> ConflictSet:
-    """The one group of all that has one of these marks."""
+    """Merge all conflict sets that overlap `footprint` into one, update the index, and return that set."""
     found = {id(groups[mark]): groups[mark] for mark in marks if mark in groups}
     group, *others = found.values() or (ConflictSet(),)
     for other in others:
@@ -68,20 +70,22 @@ def joined(groups: dict[object, ConflictSet], marks: set[object]) -> ConflictSet
 
 
 class SpeculationQueue(msgspec.Struct, eq=False):
-    """The items of one keyspace that are not done yet."""
+    """One group's speculative requests that are waiting or in flight."""
 
     fresh: deque[SpeculativeRequest] = msgspec.field(default_factory=deque)
     held: deque[SpeculativeRequest] = msgspec.field(default_factory=deque)
-    """Came before the fresh ones, and wait for what is under way."""
+    """Requests that wait for a conflicting one in flight. All arrived before those in `incoming`."""
     under_way: dict[int, ConflictSet] = {}
-    """What is in the log and not yet applied, by its id."""
+    """The conflict sets that are proposed but not yet applied, by `id()`."""
     busy: set[object] = set()
-    """Marks of what is under way, or held."""
+    """The union of the footprints of the requests that are in flight or deferred."""
     blocked: bool = False
-    """Whether one is held that may have any key: nobody overtakes it."""
+    """True while a deferred request may access any key, so that no later request may overtake it."""
 
     def take(self) -> list[SpeculativeRequest]:
-        """What can be tried now, in the order in which it came; the next when some of it is done."""
+        """Remove and return the next batch of runnable requests in arrival order, deferring those that
+        conflict.
+        """
         found: list[SpeculativeRequest] = []
         while self.fresh and len(found) < MOST_AT_ONCE and not self.blocked:
             item = self.fresh.popleft()
@@ -94,12 +98,12 @@ class SpeculationQueue(msgspec.Struct, eq=False):
         return found
 
     def begin(self, group: ConflictSet) -> None:
-        """It is in the log."""
+        """Record that a conflict set has been proposed to the log."""
         self.under_way[id(group)] = group
         self.busy |= group.marks
 
     def end(self, group: ConflictSet) -> None:
-        """It is applied, or never will be: who waited for it can be tried."""
+        """Record that a conflict set has been applied or has failed, and reconsider the deferred requests."""
         del self.under_way[id(group)]
         self.busy = set().union(*[other.marks for other in self.under_way.values()])
         self.fresh.extendleft(reversed(self.held))

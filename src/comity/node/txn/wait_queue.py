@@ -1,4 +1,6 @@
-"""Transactions of one node that want the same keys take turns: they would only refuse one another."""
+"""A queue that serializes one node's transactions on the same keys, which would otherwise abort
+each other.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +15,18 @@ from comity.store.txn_table import TxnTable
 
 LOOK_NS = 10 * MILLISECOND_NS
 LOOKED_AT = 1000
-"""So many of them at once: each time that keys are unlocked."""
+"""The maximum number of waiting transactions that one call of `pop_ready` examines."""
 REST_NS = 4 * MILLISECOND_NS
-"""Where other nodes want the same keys they have so long to take them."""
+"""How long this node leaves contended keys alone, so that other coordinators can lock them."""
 TOGETHER = 256
-"""So many of one company at most."""
+"""The maximum number of transactions with the same batch key that are released together."""
 
 
 class QueuedTxn(msgspec.Struct, eq=False):
-    """One that waits.
+    """A transaction that waits for its keys.
 
-    since_ns: when its client asked. not_before_ns: it has just met another node's. company: those that have
-    the same need not wait for one another; None where it is by itself.
+    `since_ns` is the arrival time of the client's request, and `not_before_ns` the end of its backoff after a
+    conflict. Transactions with the same `batch_key` need not wait for each other; None means unbatched.
     """
 
     keys: Collection[bytes]
@@ -36,26 +38,28 @@ class QueuedTxn(msgspec.Struct, eq=False):
 
 
 class TxnWaitQueue:
-    """Who came first goes first, unless its keys are locked. ledgers: where that is written, as far as this
-    node knows."""
+    """A queue that releases transactions in arrival order per key, once their keys are free.
+
+    `lock_tables` returns the lock tables of the local replicas; locks in other groups are not visible here.
+    """
 
     def __init__(self, ledgers: Callable[[], Sequence[TxnTable]]) -> None:
         self.waiting: list[QueuedTxn] = []
         self.due_ns = NEVER
-        """When somebody's turn may have come, if nobody has unlocked anything before."""
+        """When to call `pop_ready` again, even if no key is released before then."""
         self._busy: Counter[bytes] = Counter()
         self._left: dict[bytes, int] = {}
-        """Keys that are left to others for a moment, and until when."""
+        """The keys that are yielded to other coordinators, each with the time when that ends."""
         self._ledgers = ledgers
 
     def wait(self, turn: QueuedTxn) -> None:
-        """Have its turn come."""
+        """Add a transaction, keeping the queue sorted by arrival time."""
         self.waiting.append(turn)
         if len(self.waiting) > 1 and self.waiting[-2].since_ns > turn.since_ns:
             self.waiting.sort(key=lambda each: each.since_ns)
 
     def end(self, keys: Collection[bytes]) -> None:
-        """These are not locked any more by one that had its turn."""
+        """Release keys that were reserved for a transaction."""
         busy = self._busy
         for key in keys:
             busy[key] -= 1
@@ -63,16 +67,16 @@ class TxnWaitQueue:
                 del busy[key]
 
     def leave(self, keys: Collection[bytes], now_ns: int) -> None:
-        """Other nodes have met locks on these: they go next."""
+        """Leave keys alone for a moment, because other coordinators have been blocked on them."""
         self._left.update(dict.fromkeys(keys, now_ns + REST_NS))
 
     def exchange(self, before: Collection[bytes], keys: Collection[bytes]) -> None:
-        """Who has the turn for some keys needs it for others."""
+        """Replace a transaction's reservation of the keys `before` with a reservation of `keys`."""
         self._busy.update(keys)
         self.end(before)
 
     def late(self, limit_ns: int) -> list[QueuedTxn]:
-        """Those whose clients have asked by then: they wait no more."""
+        """Remove and return the transactions that arrived at or before `limit_ns`."""
         late = [turn for turn in self.waiting if turn.since_ns <= limit_ns]
         self.waiting = [turn for turn in self.waiting if turn.since_ns > limit_ns]
         if not self.waiting:
@@ -80,7 +84,7 @@ class TxnWaitQueue:
         return late
 
     def next(self, now_ns: int) -> list[QueuedTxn]:
-        """Those whose turn it is."""
+        """Remove and return the transactions that can start now, and reserve their keys."""
         if not self.waiting:
             self.due_ns = NEVER
             return []
