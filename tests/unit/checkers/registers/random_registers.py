@@ -1,4 +1,4 @@
-"""Random small histories of registers, from nearly right to quite wrong."""
+"""Generators of small random register histories, from nearly consistent to very inconsistent."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from comity.checkers import Event, EventType, History, HistoryBuilder
 
 
 def random_history(seed: int, operations: int = 9, reuse: bool = False, quiesce: bool = False) -> History:
-    """2 to 4 processes, 1 to 3 keys, up to 9 operations with fail and info among them; values are unique."""
+    """Return a history with 2 to 4 processes, 1 to 3 keys, unique values, and some fail and info outcomes."""
     rng = random.Random(seed)
     processes = rng.randint(2, 4)
     keys = [None, "y", "z"][: rng.randint(1, 3)]
@@ -17,24 +17,24 @@ def random_history(seed: int, operations: int = 9, reuse: bool = False, quiesce:
     reads = rng.choice((1, 2))
     builder = HistoryBuilder(reuse=reuse)
     written: dict[object, list[int | None]] = {key: [None] for key in keys}
-    open_ones: dict[int, tuple[str, object, int | None]] = {}
+    in_flight: dict[int, tuple[str, object, int | None]] = {}
     ended: set[int] = set()
     begun = value = 0
     marked = False
-    while begun < total or open_ones:
+    while begun < total or in_flight:
         if quiesce and not marked and begun > total // 2 and rng.random() < 0.3:
             marked = True
             builder.add(Event("nemesis", EventType.INFO, "quiesce"))
         process = rng.randrange(processes)
-        if process in open_ones:
-            f, key, argument = open_ones.pop(process)
+        if process in in_flight:
+            f, key, argument = in_flight.pop(process)
             outcome = rng.choices(("ok", "info", "fail"), (9, 0.5, 0.5))[0]
             if outcome == "info" and not reuse:
                 ended.add(process)
             result = argument
             if f == "read":
-                held = written[key]
-                result = rng.choice(held) if rng.random() < stale else held[-1]
+                values = written[key]
+                result = rng.choice(values) if rng.random() < stale else values[-1]
             elif outcome == "fail" and rng.random() < 0.9:
                 written[key] = [v for v in written[key] if v != argument] or [None]
             elif rng.random() < 0.15 and len(written[key]) > 1:
@@ -46,7 +46,7 @@ def random_history(seed: int, operations: int = 9, reuse: bool = False, quiesce:
             if f == "write":
                 value += 1
                 written[key].append(value)
-            open_ones[process] = (f, key, value if f == "write" else None)
+            in_flight[process] = (f, key, value if f == "write" else None)
             builder.add(Event(process, EventType.INVOKE, f, key, value if f == "write" else None))
         elif begun < total and len(ended) == processes:
             processes += 1
@@ -55,9 +55,12 @@ def random_history(seed: int, operations: int = 9, reuse: bool = False, quiesce:
     return builder.build()
 
 
-def handed_on_history(seed: int, writes: int = 4) -> History:
-    """Two keys and three processes, one operation at a time, mostly "read, then write the same key or the
-    other": what a write follows is known only through reads, and reads may go back to what was replaced."""
+def read_write_chain_history(seed: int, writes: int = 4) -> History:
+    """Return a non-overlapping history of three processes on two keys, for testing writes-follow-reads.
+
+    Most writes directly follow a read, so their dependencies are known only through reads. Reads may return
+    overwritten values.
+    """
     rng = random.Random(seed)
     builder = HistoryBuilder()
     written: dict[str, list[int | None]] = {"x": [None], "y": [None]}
@@ -70,8 +73,8 @@ def handed_on_history(seed: int, writes: int = 4) -> History:
     while value < writes:
         process, key = rng.randrange(3), rng.choice("xy")
         if rng.random() < 0.9:
-            held = written[key]
-            add(process, "read", key, None, held[-1] if rng.random() < 0.7 else rng.choice(held))
+            values = written[key]
+            add(process, "read", key, None, values[-1] if rng.random() < 0.7 else rng.choice(values))
         if rng.random() < 0.6:
             value += 1
             key = key if rng.random() < 0.5 else rng.choice("xy")

@@ -1,7 +1,7 @@
-"""Long histories of registers, each from a store that keeps one model and nothing stronger.
+"""Simulated register stores that generate long histories, each satisfying one model and no stronger one.
 
-Processes take turns; every operation is over before the next begins. Six processes, ten keys, every value
-is written once: the number of its operation.
+Six processes work on ten keys. Operations overlap only in `Regular` and `Safe`. Each written value is the
+number of its operation, so it is unique.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ from comity.checkers import Event, EventType, History
 PROCESSES = 6
 KEYS = 10
 RECENT = 40
-"""A weak store returns one of so many writes to a key that were made last."""
+"""The number of most recent writes to a key that a read may choose from."""
 
 Write = tuple[int, int, str, int]
-"""process, its number among the writes of that process, key, value."""
+"""A write as (process, sequence number within the process, key, value)."""
 
 
 class WeakStore:
-    """The events of a history, and what has been written. An operation a line: see `add`."""
+    """Base class that generates a random history. Subclasses decide what each read returns."""
 
     def __init__(self, seed: int, operations: int) -> None:
         self.random = random.Random(seed)
         self.events: list[Event] = []
         self.writes: dict[str, list[Write]] = {f"x{number}": [] for number in range(KEYS)}
-        self.of: list[list[Write]] = [[] for _ in range(PROCESSES)]
+        self.writes_by_process: list[list[Write]] = [[] for _ in range(PROCESSES)]
         self.prepare()
         for number in range(operations):
             process = self.random.randrange(PROCESSES)
             key = f"x{self.random.randrange(KEYS)}"
             if self.random.random() < 0.4:
-                write = (process, len(self.of[process]), key, number)
+                write = (process, len(self.writes_by_process[process]), key, number)
                 self.add(process, "write", key, number, number)
-                self.written(write)
+                self.on_write(write)
                 self.writes[key].append(write)
-                self.of[process].append(write)
+                self.writes_by_process[process].append(write)
             else:
                 found = self.read(process, key)
                 self.add(process, "read", key, None, None if found is None else found[3])
@@ -51,20 +51,22 @@ class WeakStore:
         return History.of(self.events)
 
     def prepare(self) -> None:
-        """Before the first operation."""
+        """Initialize the subclass's state before the first operation."""
 
-    def written(self, write: Write) -> None:
-        """A write is about to be made."""
+    def on_write(self, write: Write) -> None:
+        """Handle a write just before it is added to `writes`."""
 
     def read(self, process: int, key: str) -> Write | None:
-        """What a read returns; None for the initial value."""
+        """Return the write that a read observes, or None for the initial value."""
         raise NotImplementedError
 
     def end(self) -> None:
-        """After the last operation."""
+        """Append any final operations."""
 
     def one_of(self, key: str, allowed: Callable[[Write | None], bool]) -> Write | None:
-        """Any of the writes made last, or nothing, that may be returned. The last one always may."""
+        """Return a random recent write to `key`, or None, that satisfies `allowed`. The latest write always
+        does.
+        """
         choices: list[Write | None] = [None, *self.writes[key][-RECENT:]]
         for _ in range(8):
             found = self.random.choice(choices)
@@ -74,23 +76,24 @@ class WeakStore:
 
 
 class Replicated(WeakStore):
-    """A replica a process, which reads nothing else. Writes reach the others later.
+    """A store in which each process reads only its own replica, and writes propagate asynchronously.
 
-    after: whether a write waits for what its process had seen, or only for that process's earlier writes.
-    arbitrated: whether the later of two writes, by a Lamport clock, stays, or the one that came last.
+    If `causal_delivery` is set, a write waits for everything that its author had seen; otherwise only for the
+    author's earlier writes. If `arbitrated` is set, the write with the higher Lamport timestamp wins;
+    otherwise the last one to arrive.
     """
 
-    after = True
+    causal_delivery = True
     arbitrated = False
 
     def prepare(self) -> None:
-        self.held: list[dict[str, Write]] = [{} for _ in range(PROCESSES)]
+        self.stored: list[dict[str, Write]] = [{} for _ in range(PROCESSES)]
         self.applied = [[0] * PROCESSES for _ in range(PROCESSES)]
         self.needs: dict[int, list[int]] = {}
         self.stamps: dict[int, tuple[int, int]] = {}
         self.clocks = [0] * PROCESSES
 
-    def written(self, write: Write) -> None:
+    def on_write(self, write: Write) -> None:
         process, _, _, value = write
         self.clocks[process] += 1
         self.stamps[value] = (self.clocks[process], process)
@@ -101,23 +104,23 @@ class Replicated(WeakStore):
         process, _, key, value = write
         self.applied[replica][process] += 1
         self.clocks[replica] = max(self.clocks[replica], self.stamps[value][0])
-        held = self.held[replica].get(key)
-        if held is None or not self.arbitrated or self.stamps[held[3]] < self.stamps[value]:
-            self.held[replica][key] = write
+        stored = self.stored[replica].get(key)
+        if stored is None or not self.arbitrated or self.stamps[stored[3]] < self.stamps[value]:
+            self.stored[replica][key] = write
 
     def read(self, process: int, key: str) -> Write | None:
         for _ in range(self.random.randint(0, 3)):
             self.deliver(process, self.random.randrange(PROCESSES))
-        return self.held[process].get(key)
+        return self.stored[process].get(key)
 
     def deliver(self, replica: int, sender: int) -> None:
-        """The next write of another process, if it can be applied by now."""
+        """Apply the next write from `sender` at `replica` if its dependencies are satisfied."""
         at = self.applied[replica][sender]
-        if sender == replica or at == len(self.of[sender]):
+        if sender == replica or at == len(self.writes_by_process[sender]):
             return
-        write = self.of[sender][at]
+        write = self.writes_by_process[sender][at]
         needs = self.needs[write[3]]
-        if not self.after or all(
+        if not self.causal_delivery or all(
             have >= need for have, need in zip(self.applied[replica], needs, strict=True)
         ):
             self.apply(replica, write)
@@ -131,8 +134,10 @@ class CausalConvergence(Replicated):
     arbitrated = True
 
     def end(self) -> None:
-        """By chance all of it may be causal too. This is not: process 1 reads its own write after another one
-        that it can only have put behind that."""
+        """Append operations that violate causal memory, which the random history might satisfy by chance.
+
+        Process 1 reads its own write to x although its other reads order process 0's write after it.
+        """
         for key in ("z", "x", "y"):
             self.add(0, "write", key, 1, 1)
         self.add(1, "write", "x", 2, 2)
@@ -141,14 +146,14 @@ class CausalConvergence(Replicated):
 
 
 class Pram(Replicated):
-    after = False
+    causal_delivery = False
 
 
 class ReadYourWrites(WeakStore):
-    """A read returns the process's own last write to the key, or any of another process."""
+    """A store whose reads return the process's own last write to the key, or any other process's write."""
 
     def read(self, process: int, key: str) -> Write | None:
-        own = next((w for w in reversed(self.of[process]) if w[2] == key), None)
+        own = next((w for w in reversed(self.writes_by_process[process]) if w[2] == key), None)
 
         def allowed(found: Write | None) -> bool:
             return found == own or (found is not None and found[0] != process)
@@ -157,8 +162,7 @@ class ReadYourWrites(WeakStore):
 
 
 class MonotonicReads(WeakStore):
-    """A read returns what the process read of the key before, or something it never read, newer than what it
-    read of that session's writes to the key."""
+    """A store whose reads repeat the previous result or return a newer write by some author."""
 
     def prepare(self) -> None:
         self.current: dict[tuple[int, str], Write] = {}
@@ -183,7 +187,7 @@ class MonotonicReads(WeakStore):
 
 
 class MonotonicWrites(WeakStore):
-    """A process that has read a write reads nothing older than what its author had written before it."""
+    """A store in which reading a write rules out anything older than its author's earlier writes."""
 
     def prepare(self) -> None:
         self.frontier = [[-1] * PROCESSES for _ in range(PROCESSES)]
@@ -192,7 +196,7 @@ class MonotonicWrites(WeakStore):
         frontier = self.frontier[process]
 
         def newest_known(author: int) -> int:
-            """Of the session's writes to the key up to the frontier."""
+            """Return the sequence number of `author`'s last write to the key within the frontier, or -1."""
             return next(
                 (w[1] for w in reversed(self.writes[key]) if w[0] == author and w[1] <= frontier[author]), -1
             )
@@ -209,9 +213,9 @@ class MonotonicWrites(WeakStore):
 
 
 class WritesFollowReads(WeakStore):
-    """A process that has read a write reads nothing older than what that write's author had read before it.
+    """A store in which reading a write rules out anything older than the values its author had read.
 
-    Sets of writes are kept as bits, by value.
+    Sets of writes are bitmasks indexed by value.
     """
 
     def prepare(self) -> None:
@@ -221,7 +225,7 @@ class WritesFollowReads(WeakStore):
         self.shown = [0] * PROCESSES
         self.key_bits: dict[str, int] = {}
 
-    def written(self, write: Write) -> None:
+    def on_write(self, write: Write) -> None:
         process, _, key, value = write
         self.follows[value] = self.had_read[process]
         self.key_bits[key] = self.key_bits.get(key, 0) | 1 << value
@@ -246,7 +250,7 @@ class WritesFollowReads(WeakStore):
 
 
 class Eventual(WeakStore):
-    """A read returns anything; at the end all processes read the same."""
+    """A store whose reads return any recent value, until all processes agree at the end."""
 
     def read(self, process: int, key: str) -> Write | None:
         return self.one_of(key, lambda _: True)
@@ -260,7 +264,7 @@ class Eventual(WeakStore):
 
 
 class Regular(WeakStore):
-    """Writes of one process overlap reads of the others, which return the value before or the new one."""
+    """A store in which reads that overlap a write return either the old or the new value."""
 
     anything = False
 
@@ -271,13 +275,13 @@ class Regular(WeakStore):
         if f == "read" or self.random.random() < 0.5:
             super().add(process, f, key, value, result)
             return
-        # The write is under way while the others read.
+        # The other processes read while the write is in flight.
         self.events.append(Event(process, EventType.INVOKE, f, key, value))
         for reader in range(PROCESSES):
             if reader != process and self.writes.get(key):
                 old = self.writes[key][-1][3]
-                told = self.random.choice((value, old, value, old, -1 if self.anything else old))
-                super().add(reader, "read", key, None, told)
+                observed = self.random.choice((value, old, value, old, -1 if self.anything else old))
+                super().add(reader, "read", key, None, observed)
         self.events.append(Event(process, EventType.OK, f, key, value))
 
 

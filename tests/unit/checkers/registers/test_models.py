@@ -1,4 +1,4 @@
-"""The models of registers agree with their definitions, and are right both ways at size."""
+"""Register consistency checkers agree with brute force on small histories and work on large ones."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import random
 
 import pytest
 from tests.support.checkers.register_anomalies import PLANTS
-from tests.unit.checkers.registers.random_registers import handed_on_history, random_history
-from tests.unit.checkers.registers.real_time_twins import holds as holds_in_real_time
-from tests.unit.checkers.registers.twins import MODELS, holds
+from tests.unit.checkers.registers.brute_force import MODELS, holds
+from tests.unit.checkers.registers.random_registers import random_history, read_write_chain_history
+from tests.unit.checkers.registers.real_time_brute_force import holds as holds_in_real_time
 
 from comity.checkers import Event, EventType, History, Limits, Semantics, Status, analyse, registers
 from comity.checkers.models import IMPLIES, ON_REQUEST, weaker_than
@@ -21,12 +21,12 @@ def agree(seed: int) -> None:
 
 
 def agree_on(history: History, seed: int) -> None:
-    told = registers.check(history, registers.MODELS, Semantics(), Limits())
+    verdicts = registers.check(history, registers.MODELS, Semantics(), Limits())
     truth = {model: holds(history, model) for model in MODELS}
     truth |= {model: holds_in_real_time(history, model) for model in ON_REQUEST}
     for model in registers.MODELS:
         expected = Status.VALID if truth[model] else Status.VIOLATION
-        assert told[model].status is expected, (seed, model, told[model].explanation)
+        assert verdicts[model].status is expected, (seed, model, verdicts[model].explanation)
     marked = bool(history.faults)
     for model, valid in truth.items():
         for weaker in weaker_than(model):
@@ -36,18 +36,18 @@ def agree_on(history: History, seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", range(6))
-def test_every_model_agrees_with_its_definition_and_the_lattice_is_respected(block: int) -> None:
+def test_every_model_agrees_with_brute_force_and_implies_weaker_models(block: int) -> None:
     for seed in SMALL[block::6]:
         agree(seed)
 
 
-def test_what_a_write_follows_is_known_through_reads_alone() -> None:
+def test_checkers_agree_with_brute_force_on_read_write_chains() -> None:
     for seed in range(200):
-        agree_on(handed_on_history(seed), seed)
+        agree_on(read_write_chain_history(seed), seed)
 
 
-def seen(*steps: tuple[int, str, str, int]) -> Status:
-    """Whether writes follow reads, where one operation came after the other: process, f, key, value."""
+def writes_follow_reads_status(*steps: tuple[int, str, str, int]) -> Status:
+    """Return the writes-follow-reads status of non-overlapping (process, f, key, value) operations."""
     events = [
         event
         for process, f, key, value in steps
@@ -59,26 +59,26 @@ def seen(*steps: tuple[int, str, str, int]) -> Status:
     return analyse(History.of(events), "register").models["writes-follow-reads"]
 
 
-def test_who_has_seen_a_write_does_not_go_back_to_what_its_author_had_read() -> None:
-    handed_on = [(1, "write", "x", 1), (2, "read", "x", 1), (2, "write", "x", 2)]
-    assert seen(*handed_on, (3, "read", "x", 2), (3, "read", "x", 1)) is Status.VIOLATION
-    assert seen(*handed_on, (3, "read", "x", 1), (3, "read", "x", 2)) is Status.VALID
-    # Nor where it has seen of the second write only what follows it.
-    further = [*handed_on, (4, "read", "x", 2), (4, "write", "y", 3), (3, "read", "y", 3)]
-    assert seen(*further, (3, "read", "x", 1)) is Status.VIOLATION
-    assert seen(*further, (3, "read", "x", 2)) is Status.VALID
+def test_reading_a_write_and_then_its_predecessor_violates_writes_follow_reads() -> None:
+    chain = [(1, "write", "x", 1), (2, "read", "x", 1), (2, "write", "x", 2)]
+    assert writes_follow_reads_status(*chain, (3, "read", "x", 2), (3, "read", "x", 1)) is Status.VIOLATION
+    assert writes_follow_reads_status(*chain, (3, "read", "x", 1), (3, "read", "x", 2)) is Status.VALID
+    # The same holds transitively, when the reader saw only a write that follows the second one.
+    further = [*chain, (4, "read", "x", 2), (4, "write", "y", 3), (3, "read", "y", 3)]
+    assert writes_follow_reads_status(*further, (3, "read", "x", 1)) is Status.VIOLATION
+    assert writes_follow_reads_status(*further, (3, "read", "x", 2)) is Status.VALID
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("block", range(50))
-def test_every_model_agrees_with_its_definition_on_many_more_histories(block: int) -> None:
+def test_every_model_agrees_with_brute_force_on_more_histories(block: int) -> None:
     for seed in range(10_000 + block * 1_000, 11_000 + block * 1_000):
         agree(seed)
-        agree_on(handed_on_history(seed), seed)
+        agree_on(read_write_chain_history(seed), seed)
 
 
 class Store:
-    """A sequentially consistent store: processes read a replica that lags, keys x0..x9, unique values."""
+    """A sequentially consistent store with lagging replicas, keys x0 to x9 and unique values."""
 
     def __init__(self, seed: int, operations: int) -> None:
         self.random = random.Random(seed)
@@ -86,7 +86,7 @@ class Store:
         log: list[tuple[str, int]] = []
         replicas: list[tuple[dict[str, int], int]] = [
             ({}, 0) for _ in range(6)
-        ]  # values, how much of the log is in them
+        ]  # Each replica's values and applied log length.
         for number in range(operations):
             process = self.random.randrange(6)
             values, upto = replicas[process]
@@ -110,7 +110,7 @@ class Store:
 
 
 @pytest.mark.slow
-def test_ten_thousand_sound_operations_pass_every_model_but_real_time() -> None:
+def test_large_history_with_lagging_replicas_is_sequential_but_not_linearizable() -> None:
     history = History.of(Store(1, 10_000).events)
     analysis = analyse(history, "register")
     assert analysis.models["linearizable"] is Status.VIOLATION
@@ -119,7 +119,7 @@ def test_ten_thousand_sound_operations_pass_every_model_but_real_time() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", PLANTS)
-def test_one_planted_violation_among_ten_thousand_operations_is_found_and_named(model: str) -> None:
+def test_injected_violation_in_large_history_is_located(model: str) -> None:
     store = Store(2, 10_000)
     before = len(store.events) // 2
     for planted in PLANTS[model]:
@@ -132,12 +132,12 @@ def test_one_planted_violation_among_ten_thousand_operations_is_found_and_named(
     assert before + len(PLANTS[model]) - 1 in named or model == "causal-convergence"
 
 
-def test_every_model_that_is_named_implies_only_models_that_are() -> None:
+def test_implied_models_are_all_defined() -> None:
     for model, weaker in IMPLIES.items():
         assert all(name in IMPLIES for name in weaker), model
 
 
-def test_a_deadline_that_has_passed_leaves_every_model_unknown_or_decided() -> None:
+def test_expired_deadline_leaves_every_model_unknown() -> None:
     history = History.of(Store(3, 2_000).events)
     verdicts = registers.check(history, registers.MODELS, Semantics(), Limits(clock_ns=lambda: 10), 5)
     assert {verdict.status for verdict in verdicts.values()} == {Status.UNKNOWN}

@@ -1,4 +1,4 @@
-"""Regular and safe registers, and how stale a history is, agree with their definitions."""
+"""The regular and safe register checkers and the staleness measure agree with brute force."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
+from tests.unit.checkers.registers.brute_force import holds as satisfies_model
 from tests.unit.checkers.registers.random_registers import random_history
-from tests.unit.checkers.registers.real_time_twins import holds, staleness
-from tests.unit.checkers.registers.twins import holds as holds_otherwise
+from tests.unit.checkers.registers.real_time_brute_force import holds, staleness
 
 from comity.checkers import (
     Event,
@@ -32,12 +32,14 @@ from comity.cli.main import main
 ON_REQUEST = ("regular", "safe")
 
 
-def told(history: History) -> registers.Staleness | None:
+def measured_staleness(history: History) -> registers.Staleness | None:
     return registers.measure_staleness(history, Semantics(), Limits())
 
 
 def stale_history(seed: int, writes: int, reads: int) -> History:
-    """Overlapping writes and reads of one key by 4 processes; a read returns one of the last few writes."""
+    """Return a history of 4 concurrent processes on one key, where reads return one of the last few
+    writes.
+    """
     rng = random.Random(seed)
     depth = rng.choice((1, 2, 3, 5))
     events: list[Event] = []
@@ -71,11 +73,11 @@ def agree(history: History, name: object) -> None:
         expected = Status.VALID if truth[model] else Status.VIOLATION
         assert verdicts[model].status is expected, (name, model, verdicts[model].explanation)
         assert (1 <= len(verdicts[model].witness) <= 3) is not truth[model], (name, model)
-    linearizable = holds_otherwise(history, "linearizable")
+    linearizable = satisfies_model(history, "linearizable")
     assert truth["regular"] or not linearizable, name
     assert truth["safe"] or not truth["regular"], name
     k = staleness(history)
-    found = told(history)
+    found = measured_staleness(history)
     assert (found is None) is (k is None), name
     if k is not None and found is not None:
         assert found.at_least == k == found.at_most, (name, found, k)
@@ -83,12 +85,12 @@ def agree(history: History, name: object) -> None:
         for line in timelines(history, Semantics()):
             clusters = clusters_of(line)
             assert clusters is not None
-            # Without a search the bounds are bounds: over all keys the truth lies between the worst of them.
+            # The bounds computed without search must bracket the true k.
             assert lower_bound(clusters) <= k, name
-        most = max(
+        upper = max(
             (upper_bound(clusters_of(line) or []) for line in timelines(history, Semantics())), default=1
         )
-        assert most >= k, name
+        assert upper >= k, name
 
 
 @pytest.mark.slow
@@ -101,7 +103,7 @@ def test_regular_safe_and_staleness_agree_with_their_definitions(block: int) -> 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("block", range(20))
-def test_they_agree_on_many_more_histories(block: int) -> None:
+def test_regular_safe_and_staleness_agree_on_more_histories(block: int) -> None:
     for seed in range(10_000 + block * 1_000, 11_000 + block * 1_000):
         agree(random_history(seed, reuse=seed % 4 == 3), seed)
         agree(stale_history(seed, 1 + seed % 6, 1 + seed % 5), ("stale", seed))
@@ -132,21 +134,21 @@ ANYTHING = one_key(
 )
 
 
-def test_a_new_value_and_then_the_old_one_during_a_write_is_regular_and_not_linearizable() -> None:
+def test_new_old_inversion_is_regular_but_not_linearizable() -> None:
     found = analyse(NEW_THEN_OLD, "register", models=["linearizable", "regular", "safe"])
     assert [found.models[name].value for name in found.models] == ["violation", "valid", "valid"]
     assert found.strongest == ["regular"]
     assert found.staleness == registers.Staleness(2, 2)
 
 
-def test_during_a_write_a_safe_register_returns_anything() -> None:
+def test_safe_register_may_return_anything_during_a_write() -> None:
     found = analyse(ANYTHING, "register", models=["regular", "safe"])
     assert found.models == {"regular": Status.VIOLATION, "safe": Status.VALID}
     assert found.staleness is None
     assert "never written" in found.explanation
 
 
-def test_a_stale_read_is_told_by_the_write_that_lies_between() -> None:
+def test_stale_read_explanation_names_the_intervening_write() -> None:
     found = analyse(TWO_BACK, "register", models=["safe"])
     assert found.models == {"safe": Status.VIOLATION}
     assert found.staleness == registers.Staleness(3, 3)
@@ -155,7 +157,7 @@ def test_a_stale_read_is_told_by_the_write_that_lies_between() -> None:
     assert "process 0's write of x=3 ran entirely after that write" in verdict.explanation
 
 
-def test_regular_and_safe_are_told_only_where_they_are_asked_for() -> None:
+def test_regular_and_safe_are_checked_only_on_request() -> None:
     found = analyse(TWO_BACK, "register")
     assert set(found.models).isdisjoint(ON_REQUEST)
     assert set(found.strongest).isdisjoint(ON_REQUEST)
@@ -167,7 +169,7 @@ def test_regular_and_safe_are_told_only_where_they_are_asked_for() -> None:
         analyse(twice, "register", models=["regular"])
 
 
-def test_the_command_tells_regular_safe_and_how_stale(tmp_path: Path) -> None:
+def test_cli_reports_regular_safe_and_staleness(tmp_path: Path) -> None:
     file = tmp_path / "h.jsonl"
     write_history(NEW_THEN_OLD, file)
 
@@ -178,13 +180,13 @@ def test_the_command_tells_regular_safe_and_how_stale(tmp_path: Path) -> None:
         return int(ended.value.code or 0), output.getvalue()
 
     code, output = run("--model", "regular", "--model", "safe", "--json")
-    told_ = json.loads(output)
-    assert (code, told_["models"]) == (0, {"regular": "valid", "safe": "valid"})
-    assert (told_["strongest"], told_["staleness"]) == (["regular"], {"at_least": 2, "at_most": 2})
+    report = json.loads(output)
+    assert (code, report["models"]) == (0, {"regular": "valid", "safe": "valid"})
+    assert (report["strongest"], report["staleness"]) == (["regular"], {"at_least": 2, "at_most": 2})
     assert "staleness: k = 2 (at best, " in run()[1]
 
 
-def test_after_a_deadline_nothing_is_claimed() -> None:
+def test_expired_deadline_gives_no_verdict_or_staleness() -> None:
     limits = Limits(clock_ns=lambda: 10)
     assert registers.measure_staleness(TWO_BACK, Semantics(), limits, 5) is None
     verdicts = registers.check(TWO_BACK, ON_REQUEST, Semantics(), limits, 5)
@@ -192,8 +194,8 @@ def test_after_a_deadline_nothing_is_claimed() -> None:
 
 
 @pytest.mark.slow
-def test_bounds_stay_bounds_where_everything_overlaps() -> None:
+def test_staleness_bounds_stay_small_on_large_concurrent_history() -> None:
     history = stale_history(7, 20_000, 20_000)
-    found = told(history)
+    found = measured_staleness(history)
     assert found is not None
     assert 2 <= found.at_least <= found.at_most <= 16

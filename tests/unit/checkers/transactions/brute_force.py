@@ -1,8 +1,9 @@
-"""The slow twins of the transaction models, straight from their definitions.
+"""Brute-force reference checkers for the transaction isolation levels.
 
-Nothing of the product's graphs is used: only its history type. Which transactions of unknown outcome happened is
-tried in every way. Serializability tries every order; snapshot isolation every sequence of starts and commits; the
-other models every version order, and look for the phenomena that Adya (1999) and Bailis et al. (2014) proscribe.
+They share only the history type with the real checkers, and try every subset of the transactions of unknown
+outcome. Serializability tries every order, and snapshot isolation every sequence of starts and commits. The
+other levels try every version order and look for the phenomena that Adya (1999) and Bailis et al. (2014)
+proscribe.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ INITIAL = -1
 
 @dataclass
 class Txn:
-    """A transaction: its micro-operations with what was read, and its place in real time."""
+    """A transaction with its micro-operations, read results and real-time interval."""
 
     index: int
     process: int | str
@@ -55,7 +56,7 @@ def transactions_of(history: History) -> list[Txn]:
 
 
 def holds(model: str, history: History, data_type: str) -> bool:
-    """Does the history satisfy the model?"""
+    """Return True if `history` satisfies `model`."""
     txns = transactions_of(history)
     registers = data_type == "rw-register"
     if not _well_formed(txns, registers):
@@ -63,7 +64,7 @@ def holds(model: str, history: History, data_type: str) -> bool:
     happened = [t for t in txns if t.ok]
     unknown = [t for t in txns if t.outcome is Outcome.INFO]
     if model == "read-uncommitted":
-        unknown = []  # what may have failed may be read, and its writes say nothing of the order of others
+        unknown = []  # Dirty reads are allowed, and writes that may have failed imply no version order.
     for count in range(len(unknown) + 1):
         for chosen in itertools.combinations(unknown, count):
             if _fits(model, [*happened, *chosen], txns, registers):
@@ -89,7 +90,7 @@ def _fits(model: str, committed: list[Txn], txns: list[Txn], registers: bool) ->
 
 
 def precedence(committed: list[Txn], kind: str) -> set[tuple[int, int]]:
-    """Which came before which: an ok transaction returned before the other was invoked."""
+    """Return the pairs (a, b) where a committed before b was invoked, in real time or within a session."""
     return {
         (a.index, b.index)
         for a in committed
@@ -101,11 +102,13 @@ def precedence(committed: list[Txn], kind: str) -> set[tuple[int, int]]:
     }
 
 
-# What no history may have, whatever the model ------------------------------------------------------------------
+# -- checks common to all models
 
 
 def _well_formed(txns: list[Txn], registers: bool) -> bool:
-    """Every value read was written, no element twice, and each transaction sees its own earlier writes."""
+    """Return True if reads return only written values, without duplicates, and see their own
+    earlier writes.
+    """
     written = {(key, value) for t in txns for key, values in t.writes.items() for value in values}
     for t in txns:
         if not t.ok:
@@ -131,11 +134,11 @@ def _well_formed(txns: list[Txn], registers: bool) -> bool:
     return True
 
 
-# Serializability: an order -------------------------------------------------------------------------------------
+# -- serializability
 
 
 def _run(t: Txn, state: dict[Any, Any], registers: bool) -> dict[Any, Any] | None:
-    """What `t` makes of `state`; None where it would have read something else."""
+    """Return the state after running `t`, or None if its reads do not match `state`."""
     after = dict(state)
     for f, key, value in t.ops:
         if f == "w":
@@ -164,12 +167,12 @@ def _serial(committed: list[Txn], before: set[tuple[int, int]], registers: bool)
     return extend(committed, {})
 
 
-# Snapshot isolation: starts and commits, the first committer wins ------------------------------------------------
+# -- snapshot isolation: interleave starts and commits; the first committer wins
 
 
 def _snapshots(committed: list[Txn], before: set[tuple[int, int]], registers: bool) -> bool:
     def extend(waiting: list[Txn], open_: list[tuple[Txn, frozenset[Any]]], state: dict[Any, Any]) -> bool:
-        """open_: those that have started, each with the keys that others committed since."""
+        """Search on. `open_` holds each started transaction with the keys committed since its start."""
         if not waiting and not open_:
             return True
         for t in waiting:
@@ -194,17 +197,17 @@ def _snapshots(committed: list[Txn], before: set[tuple[int, int]], registers: bo
     return extend(committed, [], {})
 
 
-# The others: a version order, and phenomena ----------------------------------------------------------------------
+# -- other levels: choose a version order, then look for proscribed phenomena
 
 
 Version = tuple[int, Any]
-"""A transaction and the value it wrote. Of a list, one for every element; of a register, one for every key."""
+"""A (transaction, value) pair: one per appended element, or per transaction's last write to a register."""
 
 
 def _version_orders(
     model: str, committed: list[Txn], txns: list[Txn], registers: bool
 ) -> Iterator[dict[Any, list[Version]]]:
-    """Every choice of an order of versions for each key that its reads allow."""
+    """Yield every combination of per-key version orders that the reads allow."""
     keys = sorted({key for t in committed for key in t.writes}, key=repr)
     choices = []
     for key in keys:
@@ -220,14 +223,14 @@ def _version_orders(
             if (_follows(key, order, committed) if registers else _traces(key, order, committed, model))
         ]
         if not fitting and not registers and model == "read-uncommitted":
-            fitting = [[]]  # its reads cannot be of one timeline: dirty, and no order is established
+            fitting = [[]]  # Dirty reads that fit no single order establish none.
         choices.append(fitting)
     for chosen in itertools.product(*choices):
         yield dict(zip(keys, chosen, strict=True))
 
 
 def _follows(key: Any, order: tuple[Version, ...], committed: list[Txn]) -> bool:
-    """A register's version is later than one that its writer has read before."""
+    """Return True if `order` places each register version after the versions that its writer read."""
     places = {version: place for place, version in enumerate(order)}
     for t in committed:
         if not t.ok or key not in t.writes:
@@ -241,7 +244,7 @@ def _follows(key: Any, order: tuple[Version, ...], committed: list[Txn]) -> bool
 
 
 def _traces(key: Any, order: tuple[Version, ...], committed: list[Txn], model: str) -> bool:
-    """Every read is a prefix of the order, and each transaction's appends are in their own order."""
+    """Return True if every read is a prefix of `order`, and each transaction's appends keep their order."""
     elements = [value for _, value in order]
     for t in committed:
         mine = [value for index, value in order if index == t.index]
@@ -260,7 +263,7 @@ def _traces(key: Any, order: tuple[Version, ...], committed: list[Txn], model: s
 
 
 def external_reads(t: Txn, key: Any, registers: bool) -> list[tuple[int, Any]]:
-    """The reads of a key that do not return the transaction's own write, with their places in it."""
+    """Return (position, value) for each read of `key` before the transaction's first write to it."""
     found = []
     for place, (f, other, value) in enumerate(t.ops):
         if other != key:
@@ -274,7 +277,7 @@ def external_reads(t: Txn, key: Any, registers: bool) -> list[tuple[int, Any]]:
 def _proscribed(
     model: str, committed: list[Txn], txns: list[Txn], versions: dict[Any, list[Version]], registers: bool
 ) -> bool:
-    """Is some phenomenon here that the model proscribes?"""
+    """Return True if the history shows a phenomenon that `model` proscribes."""
     ww = {(a[0], b[0]) for order in versions.values() for a, b in itertools.pairwise(order) if a[0] != b[0]}
     if _cyclic(ww):
         return True
@@ -283,7 +286,7 @@ def _proscribed(
     names = {t.index for t in committed}
     wr: set[tuple[int, int]] = set()
     rw: set[tuple[int, int]] = set()
-    reads: dict[int, list[tuple[int, Any, int, int]]] = {}  # txn -> (place in it, key, writer, position read)
+    reads: dict[int, list[tuple[int, Any, int, int]]] = {}  # txn -> (step, key, writer, version position)
     for t in committed:
         if not t.ok:
             continue
@@ -306,7 +309,7 @@ def _proscribed(
                     if writer != INITIAL and any(i == writer for i, _ in order[position:]):
                         return True  # G1b
                     if any(i == t.index for i, _ in order[:position]):
-                        return True  # its own future: G1c
+                        return True  # G1c: it read its own later write.
                 if writer == t.index:
                     return True
                 if writer != INITIAL:
@@ -354,7 +357,7 @@ def _failed(txns: list[Txn], committed: set[int]) -> set[tuple[Any, Any]]:
 
 
 def _inconsistent(t: Txn, registers: bool) -> bool:
-    """Does a read differ from what the transaction's earlier reads and writes make of the key?"""
+    """Return True if a read contradicts the transaction's own earlier reads and writes."""
     known: dict[Any, Any] = {}
     for f, key, value in t.ops:
         if f == "w":

@@ -1,4 +1,4 @@
-"""Random histories of transactions from stores of every level of isolation, and from none."""
+"""Generator of small random transaction histories from simulated stores at various isolation levels."""
 
 from __future__ import annotations
 
@@ -9,13 +9,20 @@ from typing import Any
 from comity.checkers import Event, EventType, History, freeze
 
 LEVELS = ("serial", "snapshot", "stale-snapshot", "causal", "committed", "dirty", "chaos")
-"""serial: atomic. snapshot: of the latest commits, the first committer wins. stale-snapshot: of any earlier
-state. causal: some causally closed set of commits, no write conflicts. committed: each read returns what is
-committed by then. dirty: reads and writes at once. chaos: reads return anything."""
+"""The behaviours that `Store` can simulate.
+
+- serial: transactions run atomically.
+- snapshot: reads use the latest snapshot, and the first committer wins.
+- stale-snapshot: the same, but the snapshot may be older.
+- causal: reads see a causally closed set of commits, and write conflicts abort.
+- committed: each read returns the data committed at that time.
+- dirty: writes are visible immediately.
+- chaos: reads return arbitrary written values.
+"""
 
 
 @dataclass
-class _Open:
+class _OpenTxn:
     process: int
     ops: list[list[Any]]
     index: int
@@ -23,27 +30,27 @@ class _Open:
     state: dict[Any, Any] = field(default_factory=dict)
     seen: set[int] = field(default_factory=set)
     since: int = 0
-    fate: str = "ok"
+    outcome: str = "ok"
 
 
 class Store:
-    """One run: processes take turns at random, a micro-operation at a time."""
+    """A simulated store that interleaves processes at random, one micro-operation at a time."""
 
     def __init__(
-        self, random_: random.Random, data_type: str, level: str, keys: int, trouble: float = 0.2
+        self, random_: random.Random, data_type: str, level: str, keys: int, failure_probability: float = 0.2
     ) -> None:
         self.random = random_
         self.registers = data_type == "rw-register"
         self.level = level
         self.keys = keys
-        self.trouble = trouble
+        self.failure_probability = failure_probability
         self.fresh = 0
         self.commits: list[tuple[int, list[list[Any]], set[int]]] = []
         self.dirty: dict[Any, Any] = {}
         self.events: list[Event] = []
 
     def run(self, transactions: int, processes: int, longest: int) -> History:
-        waiting: dict[int, _Open | None] = dict.fromkeys(range(processes))
+        waiting: dict[int, _OpenTxn | None] = dict.fromkeys(range(processes))
         next_process = processes
         begun = 0
         while True:
@@ -62,11 +69,11 @@ class Store:
             else:
                 self._complete(open_)
                 del waiting[process]
-                if open_.fate == "info":
+                if open_.outcome == "info":
                     process, next_process = next_process, next_process + 1
                 waiting[process] = None
 
-    def _begin(self, process: int, index: int, longest: int) -> _Open:
+    def _begin(self, process: int, index: int, longest: int) -> _OpenTxn:
         ops = []
         for _ in range(self.random.randint(1, longest)):
             key = self.random.randrange(self.keys)
@@ -76,11 +83,11 @@ class Store:
                 self.fresh += 1
                 ops.append(["w" if self.registers else "append", key, self.fresh])
         self._event(process, EventType.INVOKE, ops)
-        return _Open(process, ops, index)
+        return _OpenTxn(process, ops, index)
 
     def _event(self, process: int, kind: EventType, ops: list[list[Any]]) -> None:
-        asked = [[f, key, None if f == "r" and kind is not EventType.OK else value] for f, key, value in ops]
-        self.events.append(Event(process, kind, "txn", None, freeze(asked)))
+        steps = [[f, key, None if f == "r" and kind is not EventType.OK else value] for f, key, value in ops]
+        self.events.append(Event(process, kind, "txn", None, freeze(steps)))
 
     def _state(self, upto: int) -> dict[Any, Any]:
         state: dict[Any, Any] = {}
@@ -96,7 +103,7 @@ class Store:
         elif f == "append":
             state[key] = (*state.get(key, ()), value)
 
-    def _do(self, t: _Open) -> None:
+    def _do(self, t: _OpenTxn) -> None:
         if t.step == 0:
             self._start(t)
         f, key, _ = op = t.ops[t.step]
@@ -131,7 +138,7 @@ class Store:
             self.random.shuffle(written)
         return tuple(written[: self.random.randint(0, len(written))])
 
-    def _start(self, t: _Open) -> None:
+    def _start(self, t: _OpenTxn) -> None:
         t.since = len(self.commits)
         if self.level == "stale-snapshot":
             t.since = self.random.randint(max(0, t.since - 2), t.since)
@@ -146,7 +153,7 @@ class Store:
                     self._write(state, op)
             t.state = state
 
-    def _commit(self, t: _Open) -> None:
+    def _commit(self, t: _OpenTxn) -> None:
         t.step += 1
         keys = {op[1] for op in t.ops if op[0] != "r"}
         if self.level == "serial":
@@ -165,20 +172,20 @@ class Store:
                 name not in t.seen and any(op[1] in keys and op[0] != "r" for op in ops)
                 for name, ops, _ in self.commits
             )
-        if self.random.random() < self.trouble:
-            t.fate = self.random.choice(["fail", "info", "info"])
-        if conflict and t.fate == "ok":
-            t.fate = "fail"
-        if conflict or t.fate == "fail" or (t.fate == "info" and self.random.random() < 0.4):
+        if self.random.random() < self.failure_probability:
+            t.outcome = self.random.choice(["fail", "info", "info"])
+        if conflict and t.outcome == "ok":
+            t.outcome = "fail"
+        if conflict or t.outcome == "fail" or (t.outcome == "info" and self.random.random() < 0.4):
             return
         self.commits.append((t.index, t.ops, set(t.seen)))
 
-    def _complete(self, t: _Open) -> None:
-        self._event(t.process, EventType(t.fate), t.ops)
+    def _complete(self, t: _OpenTxn) -> None:
+        self._event(t.process, EventType(t.outcome), t.ops)
 
 
 def corrupted(random_: random.Random, history: History) -> History:
-    """The same with the result of one read changed."""
+    """Return `history` with the result of one read changed at random."""
     events = list(history.events())
     written: dict[Any, list[Any]] = {}
     for event in events:
@@ -221,13 +228,13 @@ def corrupted(random_: random.Random, history: History) -> History:
 def random_history(
     random_: random.Random, data_type: str, transactions: int = 5, longest: int = 3, level: str | None = None
 ) -> History:
-    """A small one: 2 to 4 processes, one or two keys, of any level, perhaps corrupted."""
+    """Return a small history with 2 to 4 processes and 1 to 3 keys, sometimes with a corrupted read."""
     store = Store(
         random_,
         data_type,
         level or random_.choice(LEVELS),
         keys=random_.choice([1, 2, 2, 3]),
-        trouble=random_.choice([0.0, 0.2, 0.4]),
+        failure_probability=random_.choice([0.0, 0.2, 0.4]),
     )
     history = store.run(random_.randint(2, transactions), random_.randint(2, 4), longest)
     return corrupted(random_, history) if random_.random() < 0.25 else history

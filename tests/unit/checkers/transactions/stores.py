@@ -1,7 +1,7 @@
-"""Long histories of transactions, each from a store that keeps one isolation level and nothing stronger.
+"""Simulated stores that generate long transaction histories, each at one isolation level and no stronger.
 
-A transaction uses one to three keys, each of which it reads, writes, or reads and then writes. Keys are
-forgotten after a hundred writes and others take their place, as in Elle's generators.
+A transaction reads, writes, or reads and then writes each of one to three keys. The keys are replaced every
+hundred writes, as in Elle's generators.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from comity.checkers import Event, EventType, History, freeze
 
 PROCESSES = 8
 LAG = 12
-"""How many commits a snapshot may be old."""
+"""The maximum age of a snapshot, in commits."""
 KEYS = 4
-WRITES_A_BLOCK = 100
+WRITES_PER_BLOCK = 100
 
 ATOMIC = {
     "strict-serializable",
@@ -35,9 +35,12 @@ SNAPSHOT = {
 
 
 @dataclass
-class _Open:
-    """A transaction under way. versions: by key, how many versions it read. seen: of the commits, for
-    parallel snapshot isolation."""
+class _OpenTxn:
+    """A transaction in progress.
+
+    `versions` maps each key to the version that was read. `seen` is a bitmask of the visible commits, for
+    parallel snapshot isolation.
+    """
 
     process: int
     steps: list[list[Any]]
@@ -49,9 +52,9 @@ class _Open:
 
 
 class LevelStore:
-    """Processes take turns at random, a step of a transaction at a time.
+    """A store at one isolation level that interleaves processes at random, one step at a time.
 
-    mark: by process, the commits that its next snapshot must have in it.
+    `mark` maps each process to the minimum commit count of its next snapshot.
     """
 
     def __init__(self, level: str, data_type: str, seed: int, transactions: int) -> None:
@@ -71,7 +74,7 @@ class LevelStore:
         self._run(transactions)
 
     def _run(self, transactions: int) -> None:
-        waiting: dict[int, _Open] = {}
+        waiting: dict[int, _OpenTxn] = {}
         begun = 0
         while begun < transactions or waiting:
             process = self.random.randrange(PROCESSES)
@@ -88,8 +91,8 @@ class LevelStore:
                 self._event(process, EventType.OK if ok else EventType.FAIL, open_.steps)
                 del waiting[process]
 
-    def _begin(self, process: int) -> _Open:
-        block = self.fresh // WRITES_A_BLOCK
+    def _begin(self, process: int) -> _OpenTxn:
+        block = self.fresh // WRITES_PER_BLOCK
         steps: list[list[Any]] = []
         keys = self.random.sample(range(KEYS), self.random.randint(1, 3))
         for number in keys:
@@ -101,12 +104,12 @@ class LevelStore:
                 self.fresh += 1
                 steps.append([self.write, key, self.fresh])
         self._event(process, EventType.INVOKE, steps)
-        open_ = _Open(process, steps)
+        open_ = _OpenTxn(process, steps)
         if self.level in SNAPSHOT:
             self._take_snapshot(open_)
         return open_
 
-    def _take_snapshot(self, t: _Open) -> None:
+    def _take_snapshot(self, t: _OpenTxn) -> None:
         old = max(0, self.count - LAG)
         if self.level == "strong-snapshot-isolation":
             t.snapshot = self.count
@@ -123,14 +126,14 @@ class LevelStore:
 
     # -- reads
 
-    def _step(self, t: _Open) -> None:
+    def _step(self, t: _OpenTxn) -> None:
         step = t.steps[t.at]
         if self.level == "read-uncommitted":
             self._dirty_step(t, step)
         elif step[0] == "r" and self.level not in ATOMIC:
             self._read(t, step, self._version(t, step[1]))
 
-    def _version(self, t: _Open, key: str) -> int:
+    def _version(self, t: _OpenTxn, key: str) -> int:
         commits = self.commits.get(key, [])
         if self.level == "parallel-snapshot-isolation":
             count = len(commits)
@@ -144,7 +147,7 @@ class LevelStore:
             return len(commits)
         return self.random.randint(max(0, len(commits) - 4), len(commits))
 
-    def _read(self, t: _Open, step: list[Any], version: int) -> None:
+    def _read(self, t: _OpenTxn, step: list[Any], version: int) -> None:
         key = step[1]
         t.versions[key] = version
         values = self.values.get(key, [])
@@ -155,15 +158,15 @@ class LevelStore:
 
     # -- commits
 
-    def _commit(self, t: _Open) -> bool:
+    def _commit(self, t: _OpenTxn) -> bool:
         if self.level == "read-uncommitted":
             return self._dirty_commit(t)
         written = [step for step in t.steps if step[0] != "r"]
         if self.level in ATOMIC:
             t.snapshot = self.count
             if not written and self.level != "strict-serializable":
-                least = 0 if self.level != "strong-session-serializable" else self.mark[t.process]
-                t.snapshot = self.random.randint(max(least, self.count - LAG), self.count)
+                minimum = 0 if self.level != "strong-session-serializable" else self.mark[t.process]
+                t.snapshot = self.random.randint(max(minimum, self.count - LAG), self.count)
             self.mark[t.process] = t.snapshot
             for step in t.steps:
                 if step[0] == "r":
@@ -185,8 +188,8 @@ class LevelStore:
                 self.seen[t.process] = self.pasts[-1]
         return True
 
-    def _conflicts(self, t: _Open, key: str) -> bool:
-        """Whether somebody wrote the key since the transaction saw it, where the level forbids that."""
+    def _conflicts(self, t: _OpenTxn, key: str) -> bool:
+        """Return True if `key` was written since `t` saw it, and the isolation level forbids that."""
         now = len(self.commits.get(key, []))
         if self.level == "cursor-stability":
             return t.versions.get(key, now) != now
@@ -196,7 +199,7 @@ class LevelStore:
 
     # -- read uncommitted: long write locks, no read locks
 
-    def _dirty_step(self, t: _Open, step: list[Any]) -> None:
+    def _dirty_step(self, t: _OpenTxn, step: list[Any]) -> None:
         f, key, value = step
         if f == "r":
             values = self.values.get(key, [])
@@ -205,28 +208,33 @@ class LevelStore:
             t.dirty.setdefault(key, []).append(value)
             self.values.setdefault(key, []).append(value)
         else:
-            step[2] = -1  # refused: see `_dirty_commit`
+            step[2] = -1  # Lock conflict: `_dirty_commit` will abort.
 
-    def _dirty_commit(self, t: _Open) -> bool:
-        refused = any(value == -1 for _, _, value in t.steps)
+    def _dirty_commit(self, t: _OpenTxn) -> bool:
+        aborted = any(value == -1 for _, _, value in t.steps)
         for key, values in t.dirty.items():
-            if refused:
+            if aborted:
                 self.values[key] = [value for value in self.values[key] if value not in values]
             del self.locks[key]
-        return not refused
+        return not aborted
 
     def _event(self, process: int, kind: EventType, steps: list[list[Any]]) -> None:
-        told = [[f, key, None if f == "r" and kind is not EventType.OK else value] for f, key, value in steps]
-        self.events.append(Event(process, kind, "txn", None, freeze(told)))
+        recorded = [
+            [f, key, None if f == "r" and kind is not EventType.OK else value] for f, key, value in steps
+        ]
+        self.events.append(Event(process, kind, "txn", None, freeze(recorded)))
 
-    # -- what is planted at the end
+    # -- injecting anomalies
 
     def plant(self, *lines: tuple[int, str, tuple[tuple[str, str, Any], ...]]) -> set[int]:
-        """Events (process, type, steps), w standing for the type's write; the indices of their operations."""
+        """Append (process, type, steps) events, and return the indexes of their operations.
+
+        A "w" step stands for the data type's write operation.
+        """
         begun = sum(event.type is EventType.INVOKE for event in self.events)
         for process, kind, steps in lines:
-            told = [[self.write if f == "w" else f, key, value] for f, key, value in steps]
-            self._event(process, EventType(kind), told)
+            recorded = [[self.write if f == "w" else f, key, value] for f, key, value in steps]
+            self._event(process, EventType(kind), recorded)
         return set(range(begun, begun + sum(kind == "invoke" for _, kind, _ in lines)))
 
     def history(self) -> History:

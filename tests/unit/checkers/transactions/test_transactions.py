@@ -1,4 +1,4 @@
-"""Isolation levels agree with their definitions; anomalies are found, named and shown."""
+"""The isolation checkers agree with brute force, and name each anomaly with a witness."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ def agree(seed: int, data_type: str) -> None:
     found = transactions.check(history, data_type, Limits())
     for model in TRANSACTIONAL:
         expected = Status.VALID if holds(model, history, data_type) else Status.VIOLATION
-        told = [verdict.explanation for verdict in found.anomalies]
-        assert found.models[model] is expected, (seed, model, told)
+        explanations = [verdict.explanation for verdict in found.anomalies]
+        assert found.models[model] is expected, (seed, model, explanations)
         if expected is Status.VALID:
             assert all(found.models[weaker] is Status.VALID for weaker in weaker_than(model)), seed
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("data_type", ["list-append", "rw-register"])
-def test_every_level_agrees_with_its_definition_and_the_lattice_is_respected(data_type: str) -> None:
+def test_every_level_agrees_with_brute_force_and_implies_weaker_levels(data_type: str) -> None:
     for seed in range(1_500):
         agree(seed, data_type)
 
@@ -34,25 +34,25 @@ def test_every_level_agrees_with_its_definition_and_the_lattice_is_respected(dat
 @pytest.mark.soak
 @pytest.mark.parametrize("data_type", ["list-append", "rw-register"])
 @pytest.mark.parametrize("block", range(20))
-def test_every_level_agrees_with_its_definition_on_many_more_histories(data_type: str, block: int) -> None:
+def test_every_level_agrees_with_brute_force_on_more_histories(data_type: str, block: int) -> None:
     for seed in range(10_000 + 1_000 * block, 11_000 + 1_000 * block):
         agree(seed, data_type)
 
 
-def one_by_one(*transactions_: tuple[Any, ...]) -> History:
-    """Transactions that overlap: all invoked, then all completed, each by a process of its own."""
+def concurrent(*transactions_: tuple[Any, ...]) -> History:
+    """Return a history in which all the transactions overlap, each in its own process."""
     events = []
     for process, steps in enumerate(transactions_):
-        asked = tuple((f, key, None if f == "r" else value) for f, key, value in steps)
-        events.append(Event(process, EventType.INVOKE, "txn", None, asked))
+        request = tuple((f, key, None if f == "r" else value) for f, key, value in steps)
+        events.append(Event(process, EventType.INVOKE, "txn", None, request))
     events += [Event(p, EventType.OK, "txn", None, steps) for p, steps in enumerate(transactions_)]
     return History.of(events)
 
 
-SHOWN: dict[str, tuple[History, str, str]] = {
-    # anomaly: a history, its type, the strongest model that must not hold any more
+ANOMALIES: dict[str, tuple[History, str, str]] = {
+    # anomaly -> (history, data type, a model that it violates)
     "G0": (
-        one_by_one(
+        concurrent(
             (("append", "x", 1), ("append", "y", 1)),
             (("append", "x", 2), ("append", "y", 2)),
             (("r", "x", (1, 2)), ("r", "y", (2, 1))),
@@ -61,12 +61,12 @@ SHOWN: dict[str, tuple[History, str, str]] = {
         "read-uncommitted",
     ),
     "G1b": (
-        one_by_one((("append", "x", 1), ("append", "x", 2)), (("r", "x", (1,)),)),
+        concurrent((("append", "x", 1), ("append", "x", 2)), (("r", "x", (1,)),)),
         "list-append",
         "read-committed",
     ),
     "G1c": (
-        one_by_one(
+        concurrent(
             (("append", "x", 1), ("r", "y", (1,))),
             (("append", "y", 1), ("r", "x", (1,))),
         ),
@@ -74,7 +74,7 @@ SHOWN: dict[str, tuple[History, str, str]] = {
         "read-committed",
     ),
     "lost-update": (
-        one_by_one(
+        concurrent(
             (("r", "x", None), ("w", "x", 1)),
             (("r", "x", None), ("w", "x", 2)),
         ),
@@ -82,12 +82,12 @@ SHOWN: dict[str, tuple[History, str, str]] = {
         "cursor-stability",
     ),
     "fractured-read": (
-        one_by_one((("w", "x", 1), ("w", "y", 1)), (("r", "y", None), ("r", "x", 1))),
+        concurrent((("w", "x", 1), ("w", "y", 1)), (("r", "y", None), ("r", "x", 1))),
         "rw-register",
         "read-atomic",
     ),
     "G-single": (
-        one_by_one(
+        concurrent(
             (("append", "x", 1),),
             (("r", "x", (1,)), ("append", "y", 1)),
             (("r", "y", (1,)), ("r", "x", ())),
@@ -96,7 +96,7 @@ SHOWN: dict[str, tuple[History, str, str]] = {
         "parallel-snapshot-isolation",
     ),
     "write-skew": (
-        one_by_one(
+        concurrent(
             (("r", "x", None), ("w", "y", 1)),
             (("r", "y", None), ("w", "x", 1)),
         ),
@@ -104,35 +104,35 @@ SHOWN: dict[str, tuple[History, str, str]] = {
         "serializable",
     ),
     "internal": (
-        one_by_one(
+        concurrent(
             (("append", "x", 1), ("r", "x", ())),
         ),
         "list-append",
         "read-uncommitted",
     ),
     "incompatible-order": (
-        one_by_one((("append", "x", 1),), (("append", "x", 2),), (("r", "x", (1,)),), (("r", "x", (2, 1)),)),
+        concurrent((("append", "x", 1),), (("append", "x", 2),), (("r", "x", (1,)),), (("r", "x", (2, 1)),)),
         "list-append",
         "read-committed",
     ),
     "duplicate-elements": (
-        one_by_one((("append", "x", 1),), (("r", "x", (1, 1)),)),
+        concurrent((("append", "x", 1),), (("r", "x", (1, 1)),)),
         "list-append",
         "read-uncommitted",
     ),
-    "garbage-read": (one_by_one((("r", "x", 7),)), "rw-register", "read-uncommitted"),
+    "garbage-read": (concurrent((("r", "x", 7),)), "rw-register", "read-uncommitted"),
     "cyclic-versions": (
-        one_by_one((("r", "x", 2), ("w", "x", 1)), (("r", "x", 1), ("w", "x", 2))),
+        concurrent((("r", "x", 2), ("w", "x", 1)), (("r", "x", 1), ("w", "x", 2))),
         "rw-register",
         "read-uncommitted",
     ),
-    "future-read": (one_by_one((("r", "x", 1), ("w", "x", 1))), "rw-register", "read-committed"),
+    "future-read": (concurrent((("r", "x", 1), ("w", "x", 1))), "rw-register", "read-committed"),
 }
 
 
-@pytest.mark.parametrize("anomaly", SHOWN)
-def test_an_anomaly_is_named_and_breaks_its_model(anomaly: str) -> None:
-    history, data_type, model = SHOWN[anomaly]
+@pytest.mark.parametrize("anomaly", ANOMALIES)
+def test_anomaly_is_named_and_violates_its_model(anomaly: str) -> None:
+    history, data_type, model = ANOMALIES[anomaly]
     found = transactions.check(history, data_type, Limits())
     named = {verdict.anomaly: verdict for verdict in found.anomalies}
     assert anomaly in named, named
@@ -140,15 +140,15 @@ def test_an_anomaly_is_named_and_breaks_its_model(anomaly: str) -> None:
     assert found.models[model] is Status.VIOLATION
 
 
-def test_the_steps_of_a_cycle_lead_round() -> None:
-    found = transactions.check(SHOWN["G-single"][0], "list-append", Limits())
+def test_cycle_edges_form_a_closed_loop() -> None:
+    found = transactions.check(ANOMALIES["G-single"][0], "list-append", Limits())
     cycle = next(v.cycle for v in found.anomalies if v.anomaly == "G-single")
     assert [edge.target for edge in cycle] == [edge.source for edge in (*cycle[1:], cycle[0])]
     assert sum(edge.kind == "rw" for edge in cycle) == 1
 
 
 class Serial:
-    """A strictly serializable store: transactions take effect one after the other, at their completion."""
+    """A strictly serializable store that runs one transaction at a time."""
 
     def __init__(self, seed: int, count: int) -> None:
         rng = random.Random(seed)
@@ -169,19 +169,19 @@ class Serial:
             self.add(process, *steps)
 
     def add(self, process: int, *steps: tuple[str, str, Any]) -> None:
-        asked = tuple((f, key, None if f == "r" else value) for f, key, value in steps)
-        self.events.append(Event(process, EventType.INVOKE, "txn", None, asked))
+        request = tuple((f, key, None if f == "r" else value) for f, key, value in steps)
+        self.events.append(Event(process, EventType.INVOKE, "txn", None, request))
         self.events.append(Event(process, EventType.OK, "txn", None, tuple(steps)))
 
 
 @pytest.mark.slow
-def test_ten_thousand_sound_transactions_are_strictly_serializable() -> None:
+def test_large_serial_history_is_strictly_serializable() -> None:
     found = transactions.check(History.of(Serial(1, 10_000).events), "list-append", Limits())
     assert set(found.models.values()) == {Status.VALID}
 
 
 @pytest.mark.slow
-def test_one_stale_read_among_ten_thousand_transactions_breaks_real_time_alone_and_is_named() -> None:
+def test_stale_read_in_large_history_violates_only_real_time_and_is_located() -> None:
     store = Serial(2, 10_000)
     before = len(store.events) // 2
     store.add(1, ("append", "a", -1))
@@ -194,13 +194,13 @@ def test_one_stale_read_among_ten_thousand_transactions_breaks_real_time_alone_a
 
 
 @pytest.mark.slow
-def test_planted_write_skew_among_ten_thousand_transactions_leaves_snapshot_isolation() -> None:
+def test_write_skew_in_large_history_violates_serializability_but_not_snapshot_isolation() -> None:
     store = Serial(3, 10_000)
     first = (("r", "a", ()), ("append", "b", -1))
     second = (("r", "b", ()), ("append", "a", -2))
     for process, steps in ((1, first), (2, second)):
-        asked = tuple((f, key, None if f == "r" else value) for f, key, value in steps)
-        store.events.append(Event(process, EventType.INVOKE, "txn", None, asked))
+        request = tuple((f, key, None if f == "r" else value) for f, key, value in steps)
+        store.events.append(Event(process, EventType.INVOKE, "txn", None, request))
     store.events.append(Event(1, EventType.OK, "txn", None, first))
     store.events.append(Event(2, EventType.OK, "txn", None, second))
     found = transactions.check(History.of(store.events), "list-append", Limits())

@@ -1,4 +1,4 @@
-"""Trees are what a list of sorted pairs is, whatever was flushed meanwhile; and nothing is left behind."""
+"""B-trees match dict and list models across flushes, and leak no rows."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ def _small_nodes() -> None:
 
 
 class Trees(RuleBasedStateMachine):
-    """A map, a set and a sequence above one engine."""
+    """A map, a set and a sequence that share one storage engine."""
 
     def __init__(self) -> None:
         super().__init__()
         self.engine = MemoryEngine()
         self.rows = Rows(self.engine, b"", 4000)
         self.rows.set_inline_limit(8)
-        self.rows.values = 1 << 60  # As far along in a log.
+        self.rows.values = 1 << 60  # Use large IDs, as late in a long log.
         held = ValueRows(self.rows)
         self.map = Tree(held, Node([], [], None, 0))
         self.set = Tree(held, Node([], [], None, 0), valued=False)
@@ -50,9 +50,9 @@ class Trees(RuleBasedStateMachine):
 
     @rule(key=keys)
     def remove(self, key: bytes) -> None:
-        there = self.pairs.pop(key, None) is not None
-        assert self.map.remove(key) == there
-        assert self.set.remove(key) == there
+        present = self.pairs.pop(key, None) is not None
+        assert self.map.remove(key) == present
+        assert self.set.remove(key) == present
 
     @rule(count=places, start=places)
     def cut(self, start: int, count: int) -> None:
@@ -83,8 +83,7 @@ class Trees(RuleBasedStateMachine):
 
     @rule()
     def flush(self) -> None:
-        """What is handed over is written only when the next one begins: nobody may have changed it by
-        then."""
+        """Alternately begin and complete a flush, so that other rules run while one is pending."""
         if self.flushing:
             self.engine.write(puts(self.rows.family, self.rows.flushing, []))
             self.rows.end_flush()
@@ -96,12 +95,12 @@ class Trees(RuleBasedStateMachine):
         self.flushing = not self.flushing
 
     @rule()
-    def what_is_being_flushed_stays_as_it_is(self) -> None:
+    def flushing_rows_are_unchanged(self) -> None:
         if self.flushing:
             assert dict(puts(self.rows.family, self.rows.flushing, [])) == self.written
 
     @invariant()
-    def same(self) -> None:
+    def matches_model(self) -> None:
         ordered = sorted(self.pairs)
         assert self.map.span_keys() == self.set.span_keys() == ordered
         assert self.map.span_values() == [self.pairs[key] for key in ordered]
@@ -127,7 +126,7 @@ class Trees(RuleBasedStateMachine):
 
 
 def reached(tree: Tree, node: Node) -> list[int]:
-    """The rows below a node, whose books are right."""
+    """Return the IDs of the rows below `node`, checking its sizes and counts."""
     assert node.size >= size_of(node.keys) + size_of(node.values)
     if node.counts is None:
         assert node is tree.root or node.entries
@@ -143,13 +142,13 @@ TestTrees.settings = settings(max_examples=150, stateful_step_count=40)
 
 
 @pytest.mark.parametrize(
-    ("left", "right", "least"), [(b"a", b"b", b"b"), (b"a", b"abc", b"ab"), (b"ab", b"ac", b"ac")]
+    ("left", "right", "shortest"), [(b"a", b"b", b"b"), (b"a", b"abc", b"ab"), (b"ab", b"ac", b"ac")]
 )
-def test_the_shortest_key_between_two(left: bytes, right: bytes, least: bytes) -> None:
-    assert separator_key(left, right) == least
+def test_separator_is_shortest_key_between_neighbours(left: bytes, right: bytes, shortest: bytes) -> None:
+    assert separator_key(left, right) == shortest
 
 
-def test_a_queue_keeps_its_nodes_full() -> None:
+def test_appending_keeps_leaves_full() -> None:
     rows = Rows(MemoryEngine(), b"", 1 << 20)
     rows.set_inline_limit(8)
     tree = Tree(ValueRows(rows), Node([], [], None, 0))

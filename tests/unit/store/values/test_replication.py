@@ -1,5 +1,4 @@
-"""Values with elements are the same on every replica, whatever was flushed, lost, copied and restarted; and
-of what was deleted nothing is left on disk."""
+"""Collections stay identical across flushes, crashes and snapshots, and deleted rows leave the disk."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ ALL = [template for kind in GRAMMAR for template in templates(kind)]
 
 
 class Replicas(RuleBasedStateMachine):
-    """One does nothing but apply; to the other everything happens."""
+    """Two replicas: `quiet` only applies entries, and `busy` also flushes, crashes and installs snapshots."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,17 +69,17 @@ class Replicas(RuleBasedStateMachine):
             self.busy = newcomer
 
     @invariant()
-    def same(self) -> None:
+    def replicas_agree(self) -> None:
         assert self.busy.machine.digest() == self.quiet.machine.digest()
         assert self.busy.machine.stats()["keys"] == self.quiet.machine.stats()["keys"]
 
     @rule()
-    def nothing_is_left_on_disk(self) -> None:
+    def no_rows_are_leaked(self) -> None:
         self.end_flush()
         self.busy.flush()
         self.busy.machine.applied += 0
         context = self.busy.machine._context
-        held = {
+        reachable = {
             number
             for _, cell in context.walk()
             if cell[0].__class__ is not bytes
@@ -88,11 +87,11 @@ class Replicas(RuleBasedStateMachine):
             for number in rows_of(each, each.root)
         }
         family = context.rows.family
-        below = {
+        on_disk = {
             int.from_bytes(key[-12:], "big")
             for key, _ in self.busy.engine.scan(family, layout.prefix_end(family))
         }
-        assert below == held
+        assert on_disk == reachable
 
 
 def rows_of(of: Tree, node: Node) -> list[int]:

@@ -1,6 +1,6 @@
-"""The models of registers straight from their definitions: slow, and obviously what is written there.
+"""Brute-force reference checkers for the register consistency models.
 
-Nothing of the product's algorithms is used, only its history type.
+They follow the definitions literally and share only the history type with the real checkers.
 """
 
 from __future__ import annotations
@@ -14,8 +14,11 @@ from comity.checkers import History, Operation, Outcome
 Pairs = set[tuple[int, int]]
 
 
-class World:
-    """One choice of which writes of unknown outcome happened: operations, so, rf, causality."""
+class Execution:
+    """One choice of which writes of unknown outcome took effect.
+
+    `so` is session order, `rf` is the reads-from relation, and `causality` is their transitive closure.
+    """
 
     def __init__(self, operations: Sequence[Operation], history: History) -> None:
         self.history = history
@@ -37,17 +40,18 @@ class World:
                 self.rf[read.index] = sources[0]
             elif read.result is not None:
                 self.from_thin_air = True
-        self.causality = closed(self.so | {(write, read) for read, write in self.rf.items()})
+        self.causality = transitive_closure(self.so | {(write, read) for read, write in self.rf.items()})
 
-    def base(self) -> bool:
+    def is_well_formed(self) -> bool:
         return not self.from_thin_air and all(a != b for a, b in self.causality)
 
     def processes(self) -> list[Any]:
         return list(dict.fromkeys(o.process for o in self.operations))
 
-    def view(self, members: Iterable[Operation], before: Pairs) -> bool:
-        """Is there a permutation of `members` that keeps `before`, in which every read returns the latest
-        earlier write of its key?"""
+    def has_valid_order(self, members: Iterable[Operation], before: Pairs) -> bool:
+        """Return True if some order of `members` respects `before` and has every read return the latest
+        write.
+        """
         members = list(members)
         inside = {o.index for o in members}
         first = {b: {a for a, c in before if c == b and a in inside} for b in inside}
@@ -77,8 +81,8 @@ class World:
         return [o for o in self.operations if o.process == process]
 
 
-def closed(pairs: Pairs) -> Pairs:
-    """The transitive closure."""
+def transitive_closure(pairs: Pairs) -> Pairs:
+    """Return the transitive closure of `pairs`."""
     result = set(pairs)
     while True:
         more = {(a, d) for a, b in result for c, d in result if b == c} - result
@@ -87,58 +91,63 @@ def closed(pairs: Pairs) -> Pairs:
         result |= more
 
 
-def linearizable(world: World) -> bool:
+def linearizable(execution: Execution) -> bool:
     real_time = {
         (a.index, b.index)
-        for a in world.operations
-        for b in world.operations
+        for a in execution.operations
+        for b in execution.operations
         if a.outcome is Outcome.OK and a.completed is not None and a.completed < b.invoked
     }
-    return world.view(world.operations, real_time)
+    return execution.has_valid_order(execution.operations, real_time)
 
 
-def sequential(world: World) -> bool:
-    return world.view(world.operations, world.so)
+def sequential(execution: Execution) -> bool:
+    return execution.has_valid_order(execution.operations, execution.so)
 
 
-def causal(world: World) -> bool:
-    return world.base() and all(
-        world.view({o.index: o for o in [*world.of(p), *world.writes]}.values(), world.causality)
-        for p in world.processes()
+def causal(execution: Execution) -> bool:
+    return execution.is_well_formed() and all(
+        execution.has_valid_order(
+            {o.index: o for o in [*execution.of(p), *execution.writes]}.values(), execution.causality
+        )
+        for p in execution.processes()
     )
 
 
-def pram(world: World) -> bool:
-    return world.base() and all(
-        world.view({o.index: o for o in [*world.of(p), *world.writes]}.values(), closed(world.so))
-        for p in world.processes()
+def pram(execution: Execution) -> bool:
+    return execution.is_well_formed() and all(
+        execution.has_valid_order(
+            {o.index: o for o in [*execution.of(p), *execution.writes]}.values(),
+            transitive_closure(execution.so),
+        )
+        for p in execution.processes()
     )
 
 
-def causal_convergence(world: World) -> bool:
-    if not world.base():
+def causal_convergence(execution: Execution) -> bool:
+    if not execution.is_well_formed():
         return False
     past = {
         read.index: [
-            w for w in world.writes if w.key == read.key and (w.index, read.index) in world.causality
+            w for w in execution.writes if w.key == read.key and (w.index, read.index) in execution.causality
         ]
-        for read in world.reads
+        for read in execution.reads
     }
 
     def explains(order: Sequence[int]) -> bool:
         place = {index: number for number, index in enumerate(order)}
-        for read in world.reads:
+        for read in execution.reads:
             seen = past[read.index]
             latest = max(seen, key=lambda w: place[w.index]).value if seen else None
             if latest != read.result:
                 return False
         return True
 
-    return any(explains(order) for order in orders([w.index for w in world.writes], world.causality))
+    return any(explains(order) for order in orders([w.index for w in execution.writes], execution.causality))
 
 
 def orders(indices: Sequence[int], before: Pairs) -> Iterator[list[int]]:
-    """Every permutation that keeps `before`."""
+    """Yield every permutation of `indices` that respects `before`."""
     if not indices:
         yield []
     for index in indices:
@@ -147,48 +156,54 @@ def orders(indices: Sequence[int], before: Pairs) -> Iterator[list[int]]:
                 yield [index, *rest]
 
 
-def read_your_writes(world: World) -> bool:
+def read_your_writes(execution: Execution) -> bool:
     def has_view(process: Any) -> bool:
-        own = world.of(process)
+        own = execution.of(process)
         kept = {
-            (a.index, b.index) for a in own for b in own if (a.index, b.index) in world.so and a.f == "write"
+            (a.index, b.index)
+            for a in own
+            for b in own
+            if (a.index, b.index) in execution.so and a.f == "write"
         }
-        return world.view({o.index: o for o in [*own, *world.writes]}.values(), kept)
+        return execution.has_valid_order({o.index: o for o in [*own, *execution.writes]}.values(), kept)
 
-    return world.base() and all(has_view(p) for p in world.processes())
+    return execution.is_well_formed() and all(has_view(p) for p in execution.processes())
 
 
-def monotonic_reads(world: World) -> bool:
+def monotonic_reads(execution: Execution) -> bool:
     def has_view(process: Any) -> bool:
-        reads = [o for o in world.of(process) if o.f == "read"]
+        reads = [o for o in execution.of(process) if o.f == "read"]
         kept = {
             (a, b)
-            for a, b in world.so
-            if {world.by_index[a].f, world.by_index[b].f} == {"read"}
+            for a, b in execution.so
+            if {execution.by_index[a].f, execution.by_index[b].f} == {"read"}
             or (
-                world.by_index[a].f == world.by_index[b].f == "write"
-                and world.by_index[a].key == world.by_index[b].key
+                execution.by_index[a].f == execution.by_index[b].f == "write"
+                and execution.by_index[a].key == execution.by_index[b].key
             )
         }
-        return world.view([*reads, *world.writes], kept)
+        return execution.has_valid_order([*reads, *execution.writes], kept)
 
-    return world.base() and all(has_view(p) for p in world.processes())
+    return execution.is_well_formed() and all(has_view(p) for p in execution.processes())
 
 
-def observable(world: World, follows: Pairs, older: Pairs) -> bool:
-    """If a process reads w2, its later read of the key of any w1 that w2 follows returns neither null nor a
-    write to that key older than w1; its later read of w2's key returns none older than w2."""
-    if not world.base():
+def observable(execution: Execution, follows: Pairs, older: Pairs) -> bool:
+    """Return True if no process reads a value older than a write that it must already have seen.
+
+    Suppose a process reads w2, which follows w1. Its later reads of w1's key may return neither nil nor a
+    write older than w1, and its later reads of w2's key no write older than w2.
+    """
+    if not execution.is_well_formed():
         return False
-    for first in world.reads:
-        if first.index not in world.rf:
+    for first in execution.reads:
+        if first.index not in execution.rf:
             continue
-        w2 = world.by_index[world.rf[first.index]]
-        for later in world.reads:
-            if (first.index, later.index) not in world.so:
+        w2 = execution.by_index[execution.rf[first.index]]
+        for later in execution.reads:
+            if (first.index, later.index) not in execution.so:
                 continue
-            source = world.rf.get(later.index)
-            for w1 in world.writes:
+            source = execution.rf.get(later.index)
+            for w1 in execution.writes:
                 replaced = source is None or (source, w1.index) in older
                 if (w1.index, w2.index) in follows and w1.key == later.key and replaced:
                     return False
@@ -197,35 +212,37 @@ def observable(world: World, follows: Pairs, older: Pairs) -> bool:
     return True
 
 
-def monotonic_writes(world: World) -> bool:
-    follows = {(a, b) for a, b in world.so if world.by_index[a].f == world.by_index[b].f == "write"}
-    return observable(world, follows, world.so)
-
-
-def writes_follow_reads(world: World) -> bool:
-    direct = {
-        (world.rf[read], write)
-        for read, write in world.so
-        if read in world.rf and world.by_index[write].f == "write"
+def monotonic_writes(execution: Execution) -> bool:
+    follows = {
+        (a, b) for a, b in execution.so if execution.by_index[a].f == execution.by_index[b].f == "write"
     }
-    follows = closed(direct)
-    return observable(world, follows, follows | world.so)
+    return observable(execution, follows, execution.so)
 
 
-def eventual(world: World) -> bool:
-    if not world.base():
+def writes_follow_reads(execution: Execution) -> bool:
+    direct = {
+        (execution.rf[read], write)
+        for read, write in execution.so
+        if read in execution.rf and execution.by_index[write].f == "write"
+    }
+    follows = transitive_closure(direct)
+    return observable(execution, follows, follows | execution.so)
+
+
+def eventual(execution: Execution) -> bool:
+    if not execution.is_well_formed():
         return False
-    marks = [place for place, event in world.history.faults if event.f == "quiesce"]
+    marks = [place for place, event in execution.history.faults if event.f == "quiesce"]
     if not marks:
         return True
     final: dict[Any, dict[Any, Any]] = {}
-    for read in world.reads:
+    for read in execution.reads:
         if read.invoked > marks[-1]:
             final.setdefault(read.key, {})[read.process] = read.result
     return all(len(set(results.values())) == 1 for results in final.values())
 
 
-MODELS: dict[str, Callable[[World], bool]] = {
+MODELS: dict[str, Callable[[Execution], bool]] = {
     "linearizable": linearizable,
     "sequential": sequential,
     "causal": causal,
@@ -239,14 +256,14 @@ MODELS: dict[str, Callable[[World], bool]] = {
 }
 
 
-def worlds(history: History) -> Iterator[World]:
-    """Every choice of which writes of unknown outcome happened; reads of unknown outcome say nothing."""
+def executions(history: History) -> Iterator[Execution]:
+    """Yield an execution for each subset of the writes of unknown outcome. Unanswered reads are ignored."""
     sure = [o for o in history.operations if o.outcome is Outcome.OK]
     maybe = [o for o in history.operations if o.outcome is Outcome.INFO and o.f == "write"]
     for happened in chain.from_iterable(combinations(maybe, size) for size in range(len(maybe) + 1)):
-        yield World(sorted([*sure, *happened], key=lambda o: o.index), history)
+        yield Execution(sorted([*sure, *happened], key=lambda o: o.index), history)
 
 
 def holds(history: History, model: str) -> bool:
-    """Does some choice fit?"""
-    return any(MODELS[model](world) for world in worlds(history))
+    """Return True if some execution of `history` satisfies `model`."""
+    return any(MODELS[model](execution) for execution in executions(history))

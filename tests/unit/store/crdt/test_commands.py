@@ -1,4 +1,4 @@
-"""Redis's commands on lattices: replies, errors, and what concurrent ones mean."""
+"""Redis commands on CRDTs: replies, errors and conflict resolution."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from comity.store.command_table import TABLE
 from comity.store.crdt import CrdtSemantics, payload_of, rejection
 
-LATTICES = CrdtSemantics()
+CRDT = CrdtSemantics()
 
 
 class Replica:
@@ -23,7 +23,7 @@ class Replica:
     def do(self, *words: str, protocol: int = 2) -> bytes:
         self.counter += 1
         self.stamp += 10
-        delta, reply = LATTICES.mutate(
+        delta, reply = CRDT.mutate(
             payload_of(protocol, [[word.encode() for word in words]]),
             self.state,
             self.node,
@@ -32,21 +32,21 @@ class Replica:
             self.now_ms,
         )
         if delta is not None:
-            self.state = LATTICES.join(self.state, delta)
+            self.state = CRDT.join(self.state, delta)
         return reply
 
-    def sees(self, other: Replica) -> None:
+    def merge_from(self, other: Replica) -> None:
         if other.state is not None:
-            self.state = LATTICES.join(self.state, other.state)
+            self.state = CRDT.join(self.state, other.state)
 
 
 def pair() -> tuple[Replica, Replica]:
     return Replica(1), Replica(2)
 
 
-def swap(one: Replica, other: Replica) -> None:
-    one.sees(other)
-    other.sees(one)
+def exchange(one: Replica, other: Replica) -> None:
+    one.merge_from(other)
+    other.merge_from(one)
 
 
 @pytest.mark.parametrize(
@@ -111,19 +111,19 @@ def swap(one: Replica, other: Replica) -> None:
         ("GEOADD k 13 38 a 15 37 b", "GEODIST k a b km", b"$8\r\n208.6010\r\n"),
     ],
 )
-def test_replies_are_those_of_redis(before: str, command: str, reply: bytes) -> None:
+def test_replies_match_redis(before: str, command: str, reply: bytes) -> None:
     replica = Replica(1)
     if before:
         replica.do(*before.split())
     assert replica.do(*command.split()) == reply
 
 
-def test_nothing_is_told_in_the_protocol_of_the_client() -> None:
+def test_nil_reply_uses_the_clients_resp_version() -> None:
     assert Replica(1).do("GET", "k", protocol=3) == b"_\r\n"
     assert Replica(1).do("GET", "k", protocol=2) == b"$-1\r\n"
 
 
-def test_the_commands_of_one_payload_see_each_other_and_are_one_change() -> None:
+def test_commands_in_one_payload_see_each_other_and_form_one_delta() -> None:
     commands = [
         [b"SET", b"k", b"5"],
         [b"INCR", b"k"],
@@ -131,164 +131,164 @@ def test_the_commands_of_one_payload_see_each_other_and_are_one_change() -> None
         [b"DEL", b"k"],
         [b"INCRBY", b"k", b"3"],
     ]
-    delta, reply = LATTICES.mutate(payload_of(2, commands), None, 1, 1, 1, 0)
+    delta, reply = CRDT.mutate(payload_of(2, commands), None, 1, 1, 1, 0)
     assert reply == b"+OK\r\n:6\r\n$1\r\n6\r\n:1\r\n:3\r\n"
     assert delta is not None
-    assert LATTICES.value(delta) == b"3"
+    assert CRDT.value(delta) == b"3"
 
 
-def test_reads_change_nothing_and_writes_are_no_reads() -> None:
+def test_read_path_rejects_writes() -> None:
     payload = payload_of(2, [[b"GET", b"k"], [b"SET", b"k", b"v"]])
-    assert LATTICES.read(payload, None, 0) == b"$-1\r\n-ERR 'SET' is not a read\r\n"
+    assert CRDT.read(payload, None, 0) == b"$-1\r\n-ERR 'SET' is not a read\r\n"
 
 
-def test_of_concurrent_sets_the_later_stamp_shows_everywhere() -> None:
+def test_later_timestamp_wins_among_concurrent_sets() -> None:
     one, other = pair()
     one.do("SET", "k", "first")
     other.do("SET", "k", "second")
-    swap(one, other)
+    exchange(one, other)
     assert one.state == other.state
     assert one.do("GET", "k") == b"$6\r\nsecond\r\n"
 
 
-def test_a_set_that_has_seen_another_wins_whatever_its_clock_says() -> None:
+def test_causally_later_set_wins_despite_lower_timestamp() -> None:
     one, other = pair()
     one.stamp = 1_000_000
     one.do("SET", "k", "old")
-    other.sees(one)
+    other.merge_from(one)
     other.do("SET", "k", "new")
-    swap(one, other)
+    exchange(one, other)
     assert one.do("GET", "k") == b"$3\r\nnew\r\n"
 
 
 def test_a_concurrent_set_and_incr_both_count() -> None:
     one, other = pair()
     one.do("SET", "k", "10")
-    other.sees(one)
+    other.merge_from(one)
     one.do("SET", "k", "100")
     other.do("INCR", "k")
-    swap(one, other)
+    exchange(one, other)
     assert one.do("GET", "k") == other.do("GET", "k") == b"$3\r\n101\r\n"
 
 
-def test_a_set_resets_the_increments_it_has_seen_and_two_such_resets_are_one() -> None:
+def test_concurrent_sets_reset_observed_increments_only_once() -> None:
     one, other = pair()
     one.do("INCRBY", "k", "50")
-    other.sees(one)
+    other.merge_from(one)
     one.do("SET", "k", "1")
     other.do("SET", "k", "1")
-    swap(one, other)
+    exchange(one, other)
     assert one.do("GET", "k") == other.do("GET", "k") == b"$1\r\n1\r\n"
 
 
-def test_increments_wait_while_a_concurrent_set_shows_text() -> None:
+def test_increment_is_hidden_by_concurrent_set_of_non_integer() -> None:
     one, other = pair()
     one.do("SET", "k", "text")
     other.do("INCR", "k")
-    swap(one, other)
+    exchange(one, other)
     assert one.do("GET", "k") == b"$4\r\ntext\r\n"
     assert one.do("INCR", "k").startswith(b"-ERR value is not an integer")
     one.do("SET", "k", "7")
     assert one.do("GET", "k") == b"$1\r\n7\r\n", "the SET has seen the increment, so it is reset"
 
 
-def test_del_removes_what_it_has_seen_and_nothing_else() -> None:
+def test_del_removes_only_observed_increments() -> None:
     one, other = pair()
     one.do("INCRBY", "k", "5")
-    other.sees(one)
+    other.merge_from(one)
     one.do("DEL", "k")
     other.do("INCR", "k")
-    swap(one, other)
-    assert one.do("GET", "k") == b"$1\r\n1\r\n", "five were removed, the one that it had not seen stays"
+    exchange(one, other)
+    assert one.do("GET", "k") == b"$1\r\n1\r\n", "the concurrent increment survives"
     one.do("DEL", "k")
-    other.sees(one)
+    other.merge_from(one)
     assert other.do("EXISTS", "k") == b":0\r\n"
 
 
-def test_a_deadline_is_replicated_and_each_reader_decides_by_its_own_clock() -> None:
+def test_expiry_time_is_replicated_and_checked_against_local_clock() -> None:
     one, other = pair()
     one.do("SET", "k", "v", "PX", "100")
-    other.sees(one)
+    other.merge_from(one)
     other.now_ms += 100
     assert one.do("GET", "k") == b"$1\r\nv\r\n"
     assert other.do("GET", "k") == b"$-1\r\n"
 
 
-def test_an_increment_of_an_expired_counter_begins_anew() -> None:
+def test_increment_of_expired_counter_starts_from_zero() -> None:
     one, other = pair()
     one.do("SET", "k", "41", "PX", "100")
     one.do("INCR", "k")
-    other.sees(one)
+    other.merge_from(one)
     other.now_ms += 1000
     assert other.do("INCR", "k") == b":1\r\n"
     assert other.do("TTL", "k") == b":-1\r\n"
-    swap(one, other)
+    exchange(one, other)
     assert one.do("GET", "k") == b"$1\r\n1\r\n"
 
 
-def test_a_member_added_again_stays_though_it_is_removed_at_the_same_time() -> None:
+def test_sadd_wins_over_concurrent_srem() -> None:
     one, other = pair()
     one.do("SADD", "k", "a", "b")
-    other.sees(one)
+    other.merge_from(one)
     one.do("SREM", "k", "a", "b")
     other.do("SADD", "k", "a")
-    swap(one, other)
+    exchange(one, other)
     assert one.state == other.state
     assert one.do("SMEMBERS", "k") == b"*1\r\n$1\r\na\r\n"
 
 
-def test_fields_of_one_hash_written_at_the_same_time_are_both_there_and_increments_add_up() -> None:
+def test_concurrent_hash_writes_merge_by_field_and_increments_add_up() -> None:
     one, other = pair()
     one.do("HSET", "k", "count", "10")
-    other.sees(one)
+    other.merge_from(one)
     one.do("HSET", "k", "left", "1")
     one.do("HINCRBY", "k", "count", "2")
     other.do("HSET", "k", "right", "2")
     other.do("HINCRBY", "k", "count", "3")
-    swap(one, other)
+    exchange(one, other)
     assert one.do("HMGET", "k", "left", "right", "count") == b"*3\r\n$1\r\n1\r\n$1\r\n2\r\n$2\r\n15\r\n"
 
 
-def test_a_deleted_value_keeps_what_the_deletion_had_not_seen() -> None:
+def test_del_keeps_concurrently_added_elements() -> None:
     one, other = pair()
     one.do("ZADD", "k", "1", "old")
-    other.sees(one)
+    other.merge_from(one)
     one.do("DEL", "k")
     other.do("ZADD", "k", "2", "new")
-    swap(one, other)
+    exchange(one, other)
     assert one.do("ZRANGE", "k", "0", "-1") == b"*1\r\n$3\r\nnew\r\n"
 
 
-def test_of_two_types_made_at_the_same_time_one_shows_and_the_other_when_that_is_gone() -> None:
+def test_concurrent_type_conflict_hides_loser_until_winner_is_deleted() -> None:
     one, other = pair()
     one.do("SET", "k", "text")
     other.do("SADD", "k", "a")
     seen = Replica(3)
-    seen.sees(one)
+    seen.merge_from(one)
     seen.do("DEL", "k")
-    swap(one, other)
+    exchange(one, other)
     assert one.do("GET", "k") == other.do("GET", "k") == b"$4\r\ntext\r\n"
-    one.sees(seen)
+    one.merge_from(seen)
     assert one.do("TYPE", "k") == b"+set\r\n"
     one.do("DEL", "k")
     assert one.state is not None
-    assert LATTICES.collect(one.state) is None
+    assert CRDT.collect(one.state) is None
 
 
-def test_a_value_with_elements_that_has_expired_is_begun_anew() -> None:
+def test_write_to_expired_collection_starts_empty() -> None:
     one, other = pair()
     one.do("SADD", "k", "old")
     one.do("PEXPIRE", "k", "100")
-    other.sees(one)
+    other.merge_from(one)
     other.now_ms += 1000
     assert other.do("SCARD", "k") == b":0\r\n"
     assert other.do("SADD", "k", "new") == b":1\r\n"
     assert other.do("TTL", "k") == b":-1\r\n"
-    swap(one, other)
+    exchange(one, other)
     assert one.do("SMEMBERS", "k") == b"*1\r\n$3\r\nnew\r\n"
 
 
-def test_elements_are_bounded_together() -> None:
+def test_total_collection_size_is_bounded() -> None:
     replica = Replica(1)
     for start in range(60):
         reply = replica.do("SADD", "k", *[f"{start}-{number}-{'x' * 5000}" for number in range(50)])
@@ -297,30 +297,30 @@ def test_elements_are_bounded_together() -> None:
         assert reply == b":50\r\n"
     assert replica.state is not None
     assert len(replica.state) < 5 << 20
-    assert replica.do("SREM", "k", f"0-0-{'x' * 5000}") == b":1\r\n", "what takes away is always possible"
+    assert replica.do("SREM", "k", f"0-0-{'x' * 5000}") == b":1\r\n", "removals are allowed at the size limit"
 
 
-def test_a_time_to_live_does_not_touch_value_and_increments() -> None:
+def test_expire_preserves_concurrent_increment() -> None:
     one, other = pair()
     one.do("INCRBY", "k", "5")
-    other.sees(one)
+    other.merge_from(one)
     one.do("EXPIRE", "k", "100")
     other.do("INCR", "k")
-    swap(one, other)
+    exchange(one, other)
     assert one.do("GET", "k") == b"$1\r\n6\r\n"
     assert other.do("TTL", "k") == b":100\r\n"
 
 
-def test_a_removed_key_leaves_nothing_once_collected() -> None:
+def test_deleted_key_leaves_no_state_after_garbage_collection() -> None:
     replica = Replica(1)
     replica.do("SET", "k", "v")
     replica.do("DEL", "k")
     assert replica.state is not None
-    assert LATTICES.value(replica.state) is None
-    assert LATTICES.collect(replica.state) is None
+    assert CRDT.value(replica.state) is None
+    assert CRDT.collect(replica.state) is None
 
 
-def test_every_command_on_keys_is_supported_or_refused_with_a_reason_and_an_alternative() -> None:
+def test_unsupported_key_commands_are_rejected_with_reason_and_alternative() -> None:
     for name, entry in TABLE.items():
         if entry.first_key:
             reason = rejection(name)
@@ -346,7 +346,7 @@ def test_every_command_on_keys_is_supported_or_refused_with_a_reason_and_an_alte
         "SUNION k j",
     ],
 )
-def test_conditions_and_whole_value_changes_are_refused_by_name(command: str) -> None:
+def test_conditional_and_non_commutative_commands_are_rejected(command: str) -> None:
     replica = Replica(1)
     reply = replica.do(*command.split())
     assert reply.startswith(b"-ERR ")
@@ -354,5 +354,5 @@ def test_conditions_and_whole_value_changes_are_refused_by_name(command: str) ->
     assert replica.state is None
 
 
-def test_commands_on_other_keys_are_not_taken_for_this_one() -> None:
+def test_multi_key_command_is_rejected() -> None:
     assert Replica(1).do("MSET", "a", "1", "b", "2").startswith(b"-ERR a gossip keyspace executes")

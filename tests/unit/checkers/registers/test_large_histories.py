@@ -1,5 +1,6 @@
-"""Models of registers are right both ways at size: what a store that keeps one model and nothing stronger did
-passes it, and what is planted is named."""
+"""Register models on large histories: each store passes its own model, and injected violations are
+located.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +13,18 @@ from comity.checkers.models import IMPLIES, weaker_than
 
 OPERATIONS = 10_000
 PLANTED = PLANTS | {
-    # A read by itself: of a write that another one lies wholly after, and of nothing.
+    # A read that overlaps no write and returns an overwritten value.
     model: [(1, "write", "a", -1, -1), (1, "write", "a", -2, -2), (2, "read", "a", None, -1)]
     for model in ("regular", "safe")
 }
 STRONGER = {model: [s for s, implied in IMPLIES.items() if model in implied] for model in STORES}
-"""The next stronger models, of those that are judged where linearizability is not asked for."""
+"""The immediately stronger models of each model, which its store must violate. Excludes linearizability."""
 STRONGER["regular"] = []
 STRONGER["causal"] = ["sequential", "causal-convergence"]
 STRONGER["causal-convergence"] = ["sequential", "causal"]
 
 
-def both_ways(model: str, seed: int, operations: int) -> None:
+def check_valid_then_violated(model: str, seed: int, operations: int) -> None:
     store = STORES[model](seed, operations)
     expected = dict.fromkeys(weaker_than(model), Status.VALID)
     expected |= dict.fromkeys(STRONGER[model], Status.VIOLATION)
@@ -42,12 +43,12 @@ def both_ways(model: str, seed: int, operations: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", STORES)
-def test_a_store_of_the_model_passes_it_alone_and_one_planted_violation_is_named(model: str) -> None:
-    both_ways(model, 1, OPERATIONS)
+def test_store_satisfies_exactly_its_model_and_injected_violation_is_located(model: str) -> None:
+    check_valid_then_violated(model, 1, OPERATIONS)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(2, 12))
 @pytest.mark.parametrize("model", STORES)
-def test_so_it_is_with_other_seeds(model: str, seed: int) -> None:
-    both_ways(model, seed, OPERATIONS)
+def test_store_verdicts_hold_for_more_seeds(model: str, seed: int) -> None:
+    check_valid_then_violated(model, seed, OPERATIONS)

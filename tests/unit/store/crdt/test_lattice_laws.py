@@ -1,4 +1,4 @@
-"""The laws of a join semilattice, over states that several nodes really reach."""
+"""CRDT states form a join semilattice, tested on states that replicas can actually reach."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from comity.store.crdt import CrdtSemantics, payload_of
 from comity.store.crdt.cells import decode, join, visible
 
-LATTICES = CrdtSemantics()
+CRDT = CrdtSemantics()
 NOW_MS = 1_000
 KEY = b"key"
 
@@ -53,7 +53,9 @@ Steps = list[tuple[str, int, object]]
 
 
 class Replicas:
-    """Three replicas of one key that write, join each other's states, and get deltas late and twice."""
+    """Three replicas of one key that write, merge each other's states and receive late or duplicate
+    deltas.
+    """
 
     def __init__(self) -> None:
         self.states: dict[int, bytes | None] = {1: None, 2: None, 3: None}
@@ -65,30 +67,30 @@ class Replicas:
         self.stamp += 1
         self.counters[node] += 1
         before = self.states[node]
-        delta, reply = LATTICES.mutate(
+        delta, reply = CRDT.mutate(
             payload_of(2, commands), before, node, self.counters[node], self.stamp, now_ms
         )
         if delta is not None:
-            self.states[node] = LATTICES.join(before, delta)
+            self.states[node] = CRDT.join(before, delta)
             self.deltas.append(delta)
         return reply
 
     def run(self, steps: Steps) -> Replicas:
-        for kind, node, what in steps:
+        for kind, node, argument in steps:
             if kind == "write":
-                assert isinstance(what, list)
-                self.write(node, what)
-            elif kind == "sync" and isinstance(what, int):
-                other = self.states[what]
+                assert isinstance(argument, list)
+                self.write(node, argument)
+            elif kind == "sync" and isinstance(argument, int):
+                other = self.states[argument]
                 if other is not None:
-                    self.states[node] = LATTICES.join(self.states[node], other)
-            elif isinstance(what, int) and what < len(self.deltas):
-                self.states[node] = LATTICES.join(self.states[node], self.deltas[what])
+                    self.states[node] = CRDT.join(self.states[node], other)
+            elif isinstance(argument, int) and argument < len(self.deltas):
+                self.states[node] = CRDT.join(self.states[node], self.deltas[argument])
         return self
 
 
-def seen(state: bytes | None) -> object:
-    """What a client sees, whatever the time."""
+def visible_value(state: bytes | None) -> object:
+    """Return the client-visible value, ignoring expiry."""
     found = visible(decode(state), 0)
     return found and (found[0] if isinstance(found[0], bytes) else [*found[0].content()])
 
@@ -97,7 +99,7 @@ def joined(*states: bytes | None) -> bytes | None:
     result = None
     for state in states:
         if state is not None:
-            result = LATTICES.join(result, state)
+            result = CRDT.join(result, state)
     return result
 
 
@@ -113,19 +115,17 @@ def test_join_is_commutative_associative_and_idempotent(steps: Steps) -> None:
 
 @given(STEPS)
 @settings(max_examples=200, deadline=None)
-def test_join_is_the_least_upper_bound_of_the_order_it_makes(steps: Steps) -> None:
+def test_join_is_an_upper_bound(steps: Steps) -> None:
     replicas = Replicas().run(steps)
     a, b, _ = replicas.states.values()
     bound = joined(a, b)
-    assert joined(bound, a) == bound, "it is at or above a"
-    assert joined(bound, b) == bound, "it is at or above b"
+    assert joined(bound, a) == bound, "the join must include a"
+    assert joined(bound, b) == bound, "the join must include b"
 
 
 @given(STEPS, st.randoms(use_true_random=False))
 @settings(max_examples=200, deadline=None)
-def test_deltas_joined_in_any_order_any_number_of_times_give_the_same_state(
-    steps: Steps, draw: object
-) -> None:
+def test_delta_order_and_duplication_do_not_affect_state(steps: Steps, draw: object) -> None:
     deltas = Replicas().run(steps).deltas
     shuffled = [*deltas, *deltas[:3]]
     getattr(draw, "shuffle")(shuffled)  # noqa: B009
@@ -134,64 +134,63 @@ def test_deltas_joined_in_any_order_any_number_of_times_give_the_same_state(
 
 @given(STEPS)
 @settings(max_examples=200, deadline=None)
-def test_a_mutation_never_goes_down_and_its_delta_is_all_it_did(steps: Steps) -> None:
+def test_mutation_is_inflationary_and_equals_joining_its_delta(steps: Steps) -> None:
     replicas = Replicas()
-    for kind, node, what in steps:
+    for kind, node, argument in steps:
         before = replicas.states[node]
         count = len(replicas.deltas)
-        replicas.run([(kind, node, what)])
+        replicas.run([(kind, node, argument)])
         after = replicas.states[node]
-        assert joined(before, after) == after, "the state grew"
+        assert joined(before, after) == after, "the state may only grow"
         if kind == "write" and len(replicas.deltas) > count:
             assert joined(before, replicas.deltas[-1]) == after
 
 
 @given(st.lists(st.tuples(st.integers(1, 3), COMMANDS), max_size=12))
 @settings(max_examples=200, deadline=None)
-def test_without_concurrency_it_is_the_commands_of_redis(steps: list[tuple[int, list[bytes]]]) -> None:
-    """Every node writes after having seen all: any number of writers give what one would have."""
+def test_sequential_writers_behave_like_a_single_writer(steps: list[tuple[int, list[bytes]]]) -> None:
     many, one = Replicas(), Replicas()
     for node, command in steps:
         reply = many.write(node, [command])
         assert reply == one.write(1, [command])
         state = joined(*many.states.values())
         many.states = dict.fromkeys(many.states, state)
-        assert seen(state) == seen(one.states[1])
+        assert visible_value(state) == visible_value(one.states[1])
 
 
 @given(st.permutations([1, 2, 3]), st.integers(-5, 5), st.integers(-5, 5), st.integers(-5, 5))
-def test_increments_add_up_whoever_makes_them(order: list[int], x: int, y: int, z: int) -> None:
+def test_increments_from_different_nodes_add_up(order: list[int], x: int, y: int, z: int) -> None:
     replicas = Replicas()
     for node, amount in zip(order, (x, y, z), strict=True):
         replicas.write(node, [[b"INCRBY", KEY, b"%d" % amount]])
-    assert seen(joined(*replicas.states.values())) == b"%d" % (x + y + z)
+    assert visible_value(joined(*replicas.states.values())) == b"%d" % (x + y + z)
 
 
 @given(STEPS, STEPS)
 @settings(max_examples=200, deadline=None)
-def test_what_everybody_has_seen_may_be_collected_anywhere(steps: Steps, later: Steps) -> None:
-    """After everybody has everything, one replica collects and another does not: nobody can tell."""
+def test_garbage_collection_of_fully_replicated_state_is_invisible(steps: Steps, later: Steps) -> None:
+    """Once all replicas have converged, some collect garbage and one does not. Later reads are unaffected."""
     kept, collected = Replicas().run(steps), Replicas().run(steps)
     state = joined(*kept.states.values())
-    for replicas, own in ((kept, state), (collected, None if state is None else LATTICES.collect(state))):
+    for replicas, own in ((kept, state), (collected, None if state is None else CRDT.collect(state))):
         replicas.states = {1: own, 2: state, 3: own}
         replicas.deltas.clear()
         for step in later:
             replicas.run([step])
     for node in (1, 2, 3):
         left, right = kept.states[node], collected.states[node]
-        assert seen(left) == seen(right)
-    everything = [seen(joined(*r.states.values())) for r in (kept, collected)]
+        assert visible_value(left) == visible_value(right)
+    everything = [visible_value(joined(*r.states.values())) for r in (kept, collected)]
     assert everything[0] == everything[1]
 
 
 @given(st.binary(max_size=40))
-def test_bytes_that_are_no_state_are_refused(data: bytes) -> None:
+def test_undecodable_state_is_rejected(data: bytes) -> None:
     try:
         entries = decode(data)
     except ValueError:
         with pytest.raises(ValueError, match="not a lattice value"):
-            LATTICES.join(None, data)
+            CRDT.join(None, data)
     else:
         assert join(entries, entries) == entries
 
@@ -204,5 +203,5 @@ def test_all_orders_of_a_small_conflict_agree() -> None:
     replicas.write(1, [[b"INCRBY", KEY, b"5"]])
     replicas.write(2, [[b"SET", KEY, b"100"]])
     replicas.write(3, [[b"DEL", KEY]])
-    values = {seen(joined(base, *order)) for order in itertools.permutations(replicas.deltas[1:])}
+    values = {visible_value(joined(base, *order)) for order in itertools.permutations(replicas.deltas[1:])}
     assert values == {b"105"}, "SET and INCR had not seen each other: both count; DEL had seen neither"
