@@ -39,7 +39,7 @@ from comity.replica import (
 )
 
 PLAIN = RaftOptions(pre_vote=False, check_quorum=False)
-"""The paper's own election, without the thesis's refinements."""
+"""Elections as in the paper, without the pre-vote and check-quorum extensions of the thesis."""
 
 
 def plain(voters: int = 3) -> Cluster:
@@ -55,7 +55,7 @@ def led(voters: int = 3, options: RaftOptions | None = None) -> Cluster:
 # -- 5.1, figure 2: rules for all servers
 
 
-def test_5_1_a_server_adopts_a_larger_term() -> None:
+def test_5_1_server_adopts_higher_term() -> None:
     cluster = plain()
     cluster.receive(1, 2, Heartbeat(7, 0, 1))
     assert cluster[1].elections.term == 7
@@ -76,7 +76,7 @@ def test_5_1_a_candidate_or_leader_with_a_stale_term_becomes_follower() -> None:
         cluster.check()
 
 
-def test_5_1_a_request_with_a_stale_term_is_rejected_and_answered_with_the_current_one() -> None:
+def test_5_1_request_with_stale_term_is_rejected_with_current_term() -> None:
     cluster = with_logs({1: [1], 2: [1], 3: [1]}, 5)
     for request in (RequestVote(3, 9, 3), Append(3, 0, 0, 0, [Entry(3, 0, b"x")]), Heartbeat(3, 0, 1)):
         cluster.network.clear()
@@ -98,7 +98,7 @@ def test_5_1_terms_survive_a_crash() -> None:
     cluster.check()
 
 
-def test_figure_2_nothing_about_a_term_is_said_before_it_is_durable() -> None:
+def test_figure_2_reply_in_new_term_waits_until_term_is_durable() -> None:
     cluster = plain()
     cluster.receive(1, 2, Heartbeat(7, 0, 1))
     assert not sent(cluster, HeartbeatReply)
@@ -116,7 +116,7 @@ def test_5_2_servers_start_as_followers() -> None:
     cluster.check()
 
 
-def test_5_2_a_follower_that_hears_nothing_becomes_candidate() -> None:
+def test_5_2_follower_becomes_candidate_on_election_timeout() -> None:
     cluster = plain()
     cluster.now_ns = cluster[2].deadline_ns
     cluster.wake(2)
@@ -126,7 +126,7 @@ def test_5_2_a_follower_that_hears_nothing_becomes_candidate() -> None:
     cluster.check()
 
 
-def test_5_2_a_follower_that_hears_heartbeats_stays_one() -> None:
+def test_5_2_heartbeats_keep_follower_from_campaigning() -> None:
     cluster = plain()
     for step in range(1, 100):
         cluster.now_ns = step * 100 * MS
@@ -136,7 +136,7 @@ def test_5_2_a_follower_that_hears_heartbeats_stays_one() -> None:
     cluster.check()
 
 
-def test_5_2_a_candidate_asks_all_others_once_its_own_vote_is_durable() -> None:
+def test_5_2_candidate_requests_votes_once_own_vote_is_durable() -> None:
     cluster = plain(5)
     cluster.campaign(3)
     assert not sent(cluster, RequestVote)
@@ -194,7 +194,7 @@ def test_5_2_the_same_vote_counts_once() -> None:
     cluster.check()
 
 
-def test_5_2_one_vote_a_term_first_come_first_served() -> None:
+def test_5_2_server_grants_one_vote_per_term_to_first_candidate() -> None:
     cluster = plain()
     for candidate, asked_again in ((1, 3), (3, 1)):
         term = cluster[2].elections.term + 1
@@ -208,7 +208,7 @@ def test_5_2_one_vote_a_term_first_come_first_served() -> None:
     cluster.check()
 
 
-def test_5_2_a_vote_leaves_only_when_it_is_durable_and_survives_a_crash() -> None:
+def test_5_2_vote_is_sent_only_once_durable_and_survives_crash() -> None:
     cluster = plain()
     cluster.receive(2, 1, RequestVote(1, 0, 0))
     assert not cluster.network
@@ -235,7 +235,7 @@ def test_5_2_a_candidate_follows_a_leader_of_its_term() -> None:
         cluster.check()
 
 
-def test_5_2_a_candidate_refuses_a_leader_of_an_earlier_term() -> None:
+def test_5_2_candidate_rejects_leader_of_earlier_term() -> None:
     cluster = with_logs({1: [1], 2: [1], 3: [1]}, 3, options=PLAIN)
     cluster.campaign(1)
     cluster.receive(1, 2, Heartbeat(3, 0, 1))
@@ -266,7 +266,7 @@ def test_5_2_split_votes_are_rare_and_resolved_quickly() -> None:
     split = 0
     for seed in range(100):
         cluster = Cluster(4, options=PLAIN, seed=seed)
-        for number in (2, 3):  # two candidates at the same time, four voters: a split
+        for number in (2, 3):  # Two simultaneous candidates among four voters split the vote.
             cluster.campaign(number)
         started_ns = cluster.now_ns
         assert cluster.run_until_led(3000 * MS)
@@ -288,7 +288,7 @@ def test_5_2_a_leader_sends_heartbeats_while_idle() -> None:
     cluster.check()
 
 
-def test_figure_3_election_safety_a_second_leader_in_one_term_is_not_believed() -> None:
+def test_figure_3_second_leader_in_one_term_is_ignored() -> None:
     cluster = led()
     core = cluster[2]
     cluster.receive(2, 3, Append(core.elections.term, 0, 0, 0, [Entry(core.elections.term, 0, b"forged")]))
@@ -298,7 +298,7 @@ def test_figure_3_election_safety_a_second_leader_in_one_term_is_not_believed() 
     cluster.check()
 
 
-def test_figure_4_roles_change_only_along_the_arrows() -> None:
+def test_figure_4_illegal_role_transitions_raise() -> None:
     core = led()[1]
     for change in (
         core.elections.become_candidate,
@@ -329,7 +329,7 @@ def test_5_3_a_leader_appends_then_replicates_then_commits_then_applies() -> Non
     cluster.check()
 
 
-def test_5_3_a_proposal_at_a_follower_is_refused_with_the_leader() -> None:
+def test_5_3_follower_rejects_proposal_with_leader_hint() -> None:
     cluster = led()
     request = cluster.propose(2, b"a")
     outcome = cluster.outcome(2, request)
@@ -385,7 +385,7 @@ def test_5_3_followers_learn_the_commit_index_from_the_leader() -> None:
     cluster.check()
 
 
-def test_5_3_a_follower_commits_no_more_than_it_knows_to_match() -> None:
+def test_5_3_follower_commits_only_up_to_matched_index() -> None:
     cluster = with_logs({1: [1, 1, 1], 2: [1, 2, 2], 3: [1]}, 2)
     cluster.receive(2, 1, Append(3, 1, 1, 3, []))
     assert cluster[2].log.commit == 1, "entries 2 and 3 may be others than the leader's"
@@ -394,7 +394,7 @@ def test_5_3_a_follower_commits_no_more_than_it_knows_to_match() -> None:
     cluster.check()
 
 
-def test_5_3_an_append_is_refused_where_the_previous_entry_is_missing_or_another() -> None:
+def test_5_3_append_is_rejected_when_previous_entry_is_missing_or_differs() -> None:
     cluster = with_logs({1: [], 2: [1, 2], 3: []}, 2)
     for previous_index, previous_term in ((3, 2), (2, 1), (5, 3)):
         cluster.network.clear()
@@ -417,7 +417,7 @@ def test_5_3_a_conflicting_entry_and_all_after_it_are_dropped() -> None:
     cluster.check()
 
 
-def test_5_3_an_old_append_does_not_shorten_the_log() -> None:
+def test_5_3_stale_append_does_not_truncate_log() -> None:
     cluster = led()
     for payload in (b"a", b"b", b"c"):
         cluster.propose(1, payload)
@@ -428,7 +428,7 @@ def test_5_3_an_old_append_does_not_shorten_the_log() -> None:
     cluster.check()
 
 
-def test_5_3_an_acknowledgement_leaves_only_when_the_entries_are_durable() -> None:
+def test_5_3_append_is_acknowledged_only_once_durable() -> None:
     cluster = led()
     cluster.propose(1, b"a")
     packets, cluster.network = cluster.network, []
@@ -451,7 +451,7 @@ FIGURE_7 = {
 
 
 @pytest.mark.parametrize("follower", sorted(FIGURE_7))
-def test_figure_7_any_follower_is_brought_to_the_leaders_log(follower: str) -> None:
+def test_figure_7_follower_log_converges_to_leader_log(follower: str) -> None:
     leader = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
     cluster = with_logs({1: leader, 2: FIGURE_7[follower], 3: leader}, 7, options=PLAIN)
     cluster.elect(1)
@@ -462,7 +462,7 @@ def test_figure_7_any_follower_is_brought_to_the_leaders_log(follower: str) -> N
 
 
 @pytest.mark.parametrize("follower", sorted(FIGURE_7))
-def test_5_3_back_tracking_takes_one_rejection_a_conflicting_term_at_most(follower: str) -> None:
+def test_5_3_backtracking_takes_at_most_one_rejection_per_conflicting_term(follower: str) -> None:
     leader = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
     logs = FIGURE_7[follower]
     cluster = with_logs({1: leader, 2: logs, 3: leader}, 7, options=PLAIN)
@@ -483,7 +483,7 @@ def test_5_3_back_tracking_takes_one_rejection_a_conflicting_term_at_most(follow
     cluster.check()
 
 
-def test_5_3_a_follower_that_does_not_answer_is_retried_without_end() -> None:
+def test_5_3_unreachable_follower_is_retried_indefinitely() -> None:
     cluster = led()
     cluster.partition([1, 2], [3])
     cluster.propose(1, b"a")
@@ -494,7 +494,7 @@ def test_5_3_a_follower_that_does_not_answer_is_retried_without_end() -> None:
     cluster.check()
 
 
-def test_5_3_one_slow_follower_does_not_hold_up_the_others() -> None:
+def test_5_3_slow_follower_does_not_block_commit() -> None:
     cluster = led()
     cluster.cut = {(1, 3)}
     cluster.propose(1, b"a")
@@ -551,7 +551,7 @@ def test_5_4_2_figure_8_an_entry_of_an_earlier_term_is_not_committed_by_counting
     cluster.check()
 
 
-def test_5_4_2_figure_8_the_schedule_d_overwrites_what_was_only_counted() -> None:
+def test_5_4_2_figure_8_case_d_overwrites_uncommitted_entry_held_by_majority() -> None:
     cluster = with_logs({1: [1, 2], 2: [1, 2], 3: [1, 2], 4: [1], 5: [1, 3]}, 4, options=PLAIN)
     cluster.crash(1)
     cluster.elect(5)
@@ -587,7 +587,7 @@ def test_5_5_requests_are_idempotent() -> None:
     cluster.check()
 
 
-def test_5_6_a_leader_is_found_again_within_a_few_timeouts() -> None:
+def test_5_6_new_leader_is_elected_within_a_few_timeouts() -> None:
     for seed in range(20):
         cluster = Cluster(3, seed=seed)
         cluster.run(100 * MS)
@@ -611,7 +611,7 @@ def test_6_a_joint_configuration_needs_both_majorities() -> None:
 
 
 def replaced() -> tuple[Cluster, int]:
-    """Nodes 4 and 5 have caught up as learners of a group 1, 2, 3; then 3, 4, 5 replace them."""
+    """Start replacing voters 1, 2, 3 with 3, 4, 5, after nodes 4 and 5 have caught up as learners."""
     cluster = led()
     core = cluster[1]
     target = members_of([1, 2, 3], [4, 5])
@@ -674,7 +674,7 @@ def test_6_new_servers_catch_up_before_they_vote() -> None:
 
 def test_6_removed_servers_do_not_disrupt_the_group() -> None:
     cluster = led()
-    cluster.cut = {(1, 3), (2, 3)}  # it never learns that it was removed
+    cluster.cut = {(1, 3), (2, 3)}  # Node 3 never learns that it was removed.
     cluster.administer(1, RemoveMember(3))
     cluster.settle()
     term = cluster[1].elections.term
@@ -687,7 +687,7 @@ def test_6_removed_servers_do_not_disrupt_the_group() -> None:
 # -- 7: log compaction
 
 
-def test_7_a_follower_whose_entries_are_gone_gets_a_snapshot() -> None:
+def test_7_follower_behind_compacted_log_receives_snapshot() -> None:
     options = RaftOptions(keep_log_bytes=1, max_log_bytes=1)
     cluster = led(3, options)
     cluster.partition([1, 2], [3])
@@ -703,7 +703,7 @@ def test_7_a_follower_whose_entries_are_gone_gets_a_snapshot() -> None:
     cluster.check()
 
 
-def test_7_a_snapshot_discards_a_log_that_conflicts_and_keeps_what_follows_it_otherwise() -> None:
+def test_7_snapshot_discards_conflicting_log_and_keeps_matching_suffix() -> None:
     for terms, kept in (([1, 1, 1, 1], [1]), ([1, 1, 2, 2], [])):
         cluster = with_logs({1: [], 2: terms, 3: []}, 2)
         state = b"\x91\xc4\x01x"
@@ -717,7 +717,7 @@ def test_7_a_snapshot_discards_a_log_that_conflicts_and_keeps_what_follows_it_ot
         cluster.check()
 
 
-def test_7_a_snapshot_of_what_is_already_committed_changes_nothing() -> None:
+def test_7_snapshot_of_committed_entries_is_ignored() -> None:
     cluster = led()
     cluster.propose(1, b"a")
     cluster.settle()
@@ -727,7 +727,7 @@ def test_7_a_snapshot_of_what_is_already_committed_changes_nothing() -> None:
     cluster.check()
 
 
-def test_7_every_server_compacts_by_itself() -> None:
+def test_7_servers_compact_independently() -> None:
     options = RaftOptions(keep_log_bytes=1, max_log_bytes=1)
     cluster = led(3, options)
     for position in range(10):
@@ -775,7 +775,7 @@ def test_8_a_deposed_leader_serves_no_read() -> None:
     cluster.check()
 
 
-def test_8_a_restarted_replica_applies_again_only_what_is_committed_again() -> None:
+def test_8_restarted_replica_commits_nothing_until_new_leader_does() -> None:
     cluster = Cluster(3, started=False)
     for number in (1, 2, 3):
         cluster.add(number, records=records_of(2, [1, 1, 2]))

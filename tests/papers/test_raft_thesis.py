@@ -62,7 +62,7 @@ def fourth() -> Member:
 
 
 def with_learner() -> Cluster:
-    """A group of three, led by 1, with 4 caught up as a learner."""
+    """Return a three-node cluster with leader 1 and node 4 as a caught-up learner."""
     cluster = led()
     cluster.add(4, members=Members(voters=()))
     request = cluster.administer(1, AddMember(fourth()))
@@ -86,7 +86,7 @@ def test_3_10_leadership_goes_to_the_named_voter_without_a_timeout() -> None:
     cluster.check()
 
 
-def test_3_10_the_leader_takes_no_proposals_meanwhile() -> None:
+def test_3_10_leader_rejects_proposals_during_transfer() -> None:
     cluster = led()
     cluster.cut = {(1, 3)}
     cluster.administer(1, TransferLeadership(3))
@@ -94,7 +94,7 @@ def test_3_10_the_leader_takes_no_proposals_meanwhile() -> None:
     cluster.check()
 
 
-def test_3_10_the_successor_is_brought_up_to_date_first() -> None:
+def test_3_10_transfer_target_catches_up_before_timeout_now() -> None:
     cluster = led()
     cluster.propose(1, b"a")
     cluster.network.clear()
@@ -105,7 +105,7 @@ def test_3_10_the_successor_is_brought_up_to_date_first() -> None:
     cluster.check()
 
 
-def test_3_10_a_transfer_that_takes_an_election_timeout_is_given_up() -> None:
+def test_3_10_transfer_is_aborted_after_election_timeout() -> None:
     cluster = led()
     cluster.cut = {(1, 3)}
     cluster.propose(1, b"a")
@@ -120,7 +120,7 @@ def test_3_10_a_transfer_that_takes_an_election_timeout_is_given_up() -> None:
     cluster.check()
 
 
-def test_3_10_a_transfer_whose_end_is_not_known_is_reported_so() -> None:
+def test_3_10_transfer_with_unconfirmed_result_reports_unknown() -> None:
     cluster = led()
     request = cluster.administer(1, TransferLeadership(3))
     assert sent(cluster, TimeoutNow)
@@ -130,7 +130,7 @@ def test_3_10_a_transfer_whose_end_is_not_known_is_reported_so() -> None:
     cluster.check()
 
 
-def test_3_10_the_most_caught_up_voter_is_chosen_where_none_is_named() -> None:
+def test_3_10_transfer_without_target_picks_most_caught_up_voter() -> None:
     cluster = led()
     cluster.cut = {(1, 2)}
     cluster.propose(1, b"a")
@@ -142,13 +142,13 @@ def test_3_10_the_most_caught_up_voter_is_chosen_where_none_is_named() -> None:
 
 
 @pytest.mark.parametrize("node", [4, 9])
-def test_3_10_only_a_voter_can_take_over(node: int) -> None:
+def test_3_10_transfer_to_non_voter_is_rejected(node: int) -> None:
     cluster = with_learner()
     assert refusal(cluster, 1, cluster.administer(1, TransferLeadership(node))) == REASON_INVALID
     cluster.check()
 
 
-def test_3_10_only_the_leader_may_ask_for_an_election() -> None:
+def test_3_10_timeout_now_is_accepted_only_from_current_leader() -> None:
     cluster = led()
     cluster.receive(2, 3, TimeoutNow(1))
     cluster.receive(2, 1, TimeoutNow(0))
@@ -174,7 +174,7 @@ def test_4_1_a_vote_is_given_to_a_candidate_outside_the_configuration() -> None:
     cluster.check()
 
 
-def test_4_1_one_change_at_a_time() -> None:
+def test_4_1_concurrent_membership_change_is_rejected() -> None:
     cluster = led()
     cluster.administer(1, RemoveMember(3))
     assert refusal(cluster, 1, cluster.administer(1, RemoveMember(2))) == REASON_BUSY
@@ -199,7 +199,7 @@ def test_4_1_no_change_before_an_entry_of_the_term_is_committed() -> None:
     cluster.check()
 
 
-def test_4_1_a_truncated_configuration_is_no_longer_in_force() -> None:
+def test_4_1_truncating_configuration_entry_reverts_membership() -> None:
     cluster = led()
     cluster.partition([1], [2, 3])
     cluster.administer(1, RemoveMember(3))
@@ -272,7 +272,7 @@ def test_4_2_2_a_removed_leader_leads_until_the_change_is_committed_then_steps_d
     cluster.check()
 
 
-def test_4_2_2_a_server_not_in_its_own_uncommitted_configuration_may_still_be_needed() -> None:
+def test_4_2_2_server_removed_by_uncommitted_configuration_still_takes_part_in_elections() -> None:
     cluster = led(2)
     cluster.administer(1, RemoveMember(1))
     cluster.settle(disks=[])
@@ -297,7 +297,7 @@ def test_4_2_2_a_server_not_in_its_own_uncommitted_configuration_may_still_be_ne
     cluster.check()
 
 
-def test_4_2_3_a_server_that_hears_a_leader_ignores_candidates() -> None:
+def test_4_2_3_server_with_live_leader_ignores_vote_requests() -> None:
     cluster = led()
     cluster.run(100 * MS)
     term = cluster[2].elections.term
@@ -311,7 +311,7 @@ def test_4_2_3_a_server_that_hears_a_leader_ignores_candidates() -> None:
     cluster.check()
 
 
-def test_4_3_the_steps_of_a_joint_change() -> None:
+def test_4_3_joint_change_enters_and_leaves_joint_configuration() -> None:
     start = members_of([1, 2, 3], [4, 5])
     target = apply_change(start, ReplaceMembers((3, 4)))
     assert (target.voters, target.learners) == ((3, 4), (5,))
@@ -334,7 +334,7 @@ def test_4_3_the_steps_of_a_joint_change() -> None:
         (ReplaceMembers(()), "last voter"),
     ],
 )
-def test_4_3_a_senseless_change_is_refused_with_a_sentence(change: object, words: str) -> None:
+def test_4_3_invalid_membership_change_is_rejected_with_reason(change: object, words: str) -> None:
     cluster = led()
     request = cluster.administer(1, change)
     outcome = cluster.outcome(1, request)
@@ -344,7 +344,7 @@ def test_4_3_a_senseless_change_is_refused_with_a_sentence(change: object, words
     cluster.check()
 
 
-def test_4_3_a_change_is_refused_where_there_is_no_leader() -> None:
+def test_4_3_membership_change_is_rejected_unless_sent_to_leader() -> None:
     cluster = led()
     assert refusal(cluster, 2, cluster.administer(2, RemoveMember(3))) == REASON_NOT_LEADER
     alone = Cluster(3)
@@ -353,7 +353,7 @@ def test_4_3_a_change_is_refused_where_there_is_no_leader() -> None:
     cluster.check()
 
 
-def test_4_3_a_change_under_way_is_finished_by_the_next_leader() -> None:
+def test_4_3_next_leader_completes_pending_membership_change() -> None:
     cluster = led(4)
     cluster.administer(1, RemoveMember(4))
     for packet in [packet for packet in cluster.network if packet.receiver == 2]:
@@ -374,7 +374,7 @@ def test_4_3_a_change_under_way_is_finished_by_the_next_leader() -> None:
 # -- 6.2, 6.4: clients
 
 
-def test_6_2_a_leader_that_hears_no_quorum_steps_down() -> None:
+def test_6_2_leader_without_quorum_contact_steps_down() -> None:
     cluster = led()
     cluster.partition([1], [2, 3])
     cluster.run(2200 * MS)
@@ -393,7 +393,7 @@ def test_6_4_a_read_waits_for_a_quorum_to_confirm_the_leader() -> None:
     cluster.check()
 
 
-def test_6_4_an_answer_to_an_earlier_round_confirms_nothing() -> None:
+def test_6_4_reply_to_earlier_heartbeat_round_does_not_confirm_read() -> None:
     cluster = led()
     cluster.now_ns = cluster[1].deadline_ns
     cluster.wake(1)
@@ -427,7 +427,7 @@ def test_6_4_one_round_serves_a_batch_and_later_reads_wait_for_the_next() -> Non
     cluster.check()
 
 
-def test_6_4_a_follower_reads_through_its_leader_in_one_request_a_batch() -> None:
+def test_6_4_follower_sends_one_read_index_request_per_batch() -> None:
     cluster = led()
     core = cluster[2]
     for request in range(100, 164):
@@ -442,7 +442,7 @@ def test_6_4_a_follower_reads_through_its_leader_in_one_request_a_batch() -> Non
     cluster.check()
 
 
-def test_6_4_a_followers_request_that_is_lost_is_repeated_then_refused() -> None:
+def test_6_4_lost_read_index_request_is_retried_then_rejected() -> None:
     cluster = led()
     cluster.cut = {(2, 1)}
     request = cluster.read(2)
@@ -458,7 +458,7 @@ def test_6_4_a_followers_request_that_is_lost_is_repeated_then_refused() -> None
     cluster.check()
 
 
-def test_6_4_a_late_answer_to_another_batch_is_not_believed() -> None:
+def test_6_4_read_index_reply_for_other_batch_is_ignored() -> None:
     cluster = led()
     request = cluster.read(2)
     (asked,) = sent(cluster, ReadIndex, 2, 1)
@@ -469,7 +469,7 @@ def test_6_4_a_late_answer_to_another_batch_is_not_believed() -> None:
     cluster.check()
 
 
-def test_6_4_the_numbers_of_two_lives_differ() -> None:
+def test_6_4_read_index_request_ids_differ_across_restarts() -> None:
     cluster = led()
     before = cluster[2].read_index.number
     cluster.crash(2)
@@ -478,7 +478,7 @@ def test_6_4_the_numbers_of_two_lives_differ() -> None:
     cluster.check()
 
 
-def test_6_4_reads_are_refused_where_no_leader_is_known_and_when_it_changes() -> None:
+def test_6_4_reads_are_rejected_without_leader_and_on_leader_change() -> None:
     cluster = Cluster(3)
     assert refusal(cluster, 2, cluster.read(2)) == REASON_NO_LEADER
     cluster.elect(1)
@@ -491,7 +491,7 @@ def test_6_4_reads_are_refused_where_no_leader_is_known_and_when_it_changes() ->
     cluster.check()
 
 
-def test_6_4_a_deposed_leader_says_no_to_followers_that_ask() -> None:
+def test_6_4_deposed_leader_rejects_pending_follower_reads() -> None:
     cluster = led()
     pending = cluster.read(2)
     packets = list(cluster.network)
@@ -508,7 +508,7 @@ def test_6_4_a_deposed_leader_says_no_to_followers_that_ask() -> None:
 # -- 6.4.1: leases
 
 
-def test_6_4_1_with_a_lease_a_read_needs_no_message() -> None:
+def test_6_4_1_lease_read_sends_no_messages() -> None:
     cluster = led(3, LEASED)
     cluster.run(150 * MS)
     cluster.network.clear()
@@ -518,14 +518,14 @@ def test_6_4_1_with_a_lease_a_read_needs_no_message() -> None:
     cluster.check()
 
 
-def test_6_4_1_a_lease_counts_from_the_sending_of_the_round_shortened_by_the_drift() -> None:
+def test_6_4_1_lease_starts_at_heartbeat_send_time_and_allows_for_drift() -> None:
     cluster = led(3, LEASED)
     core = cluster[1]
     cluster.now_ns = core.deadline_ns
     cluster.wake(1)
     sent_ns = cluster.now_ns
     beat = core.rounds.round
-    cluster.now_ns += 300 * MS  # the answer takes its time
+    cluster.now_ns += 300 * MS  # The reply is delayed.
     cluster.receive(1, 2, HeartbeatReply(1, beat, 1))
     lease_ns = int(500 * MS * 0.95 / 1.05)
     assert core.has_lease(sent_ns + lease_ns - 1)
@@ -533,7 +533,7 @@ def test_6_4_1_a_lease_counts_from_the_sending_of_the_round_shortened_by_the_dri
     cluster.check()
 
 
-def test_6_4_1_without_an_entry_of_the_term_there_is_no_read_even_with_a_lease() -> None:
+def test_6_4_1_lease_read_waits_for_commit_in_current_term() -> None:
     cluster = led(3, LEASED)
     cluster.run(150 * MS)
     core = cluster[1]
@@ -547,7 +547,7 @@ def test_6_4_1_without_an_entry_of_the_term_there_is_no_read_even_with_a_lease()
     cluster.check()
 
 
-def test_6_4_1_votes_are_refused_within_the_election_timeout_of_hearing_a_leader() -> None:
+def test_6_4_1_votes_are_denied_for_election_timeout_after_leader_contact() -> None:
     cluster = led(3, LEASED)
     cluster.run(100 * MS)
     cluster.network.clear()
@@ -591,7 +591,7 @@ def test_6_4_1_a_transfer_ends_the_lease_for_the_rest_of_the_term() -> None:
     cluster.check()
 
 
-def test_6_4_1_a_hint_that_the_leader_is_gone_does_not_break_a_lease() -> None:
+def test_6_4_1_peer_lost_hint_does_not_cut_lease_short() -> None:
     cluster = led(3, LEASED)
     cluster.run(150 * MS)
     deadline_ns = cluster[2].deadline_ns
@@ -601,11 +601,11 @@ def test_6_4_1_a_hint_that_the_leader_is_gone_does_not_break_a_lease() -> None:
     cluster.check()
 
 
-def test_6_4_1_no_lease_outlives_the_next_election_whatever_the_clocks_within_the_bound() -> None:
+def test_6_4_1_lease_expires_before_next_election_under_maximum_drift() -> None:
     drift = 0.2
     options = RaftOptions(lease_reads=True, clock_drift=drift)
-    least_refusal_ns = options.election_ns / (1 + drift)  # of a follower with the fastest clock
-    longest_lease_ns = options.lease_duration_ns / (1 - drift)  # of a leader with the slowest
+    least_refusal_ns = options.election_ns / (1 + drift)  # On the follower with the fastest clock.
+    longest_lease_ns = options.lease_duration_ns / (1 - drift)  # On a leader with the slowest clock.
     assert longest_lease_ns <= least_refusal_ns + 2
 
 
@@ -624,7 +624,7 @@ def test_9_6_a_pre_candidate_changes_nothing_durable() -> None:
     cluster.check()
 
 
-def test_9_6_a_server_that_returns_from_a_partition_does_not_disturb() -> None:
+def test_9_6_server_rejoining_after_partition_does_not_depose_leader() -> None:
     cluster = led()
     cluster.partition([1, 2], [3])
     cluster.run(10_000 * MS)
@@ -640,7 +640,9 @@ def test_9_6_a_server_that_returns_from_a_partition_does_not_disturb() -> None:
     ("term", "last", "granted"),
     [(2, (1, 1), True), (2, (0, 0), False), (1, (1, 1), False), (9, (5, 5), True), (2, (9, 1), True)],
 )
-def test_9_6_a_pre_vote_is_given_as_a_vote_would_be(term: int, last: tuple[int, int], granted: bool) -> None:
+def test_9_6_pre_vote_follows_vote_rules_without_changing_term(
+    term: int, last: tuple[int, int], granted: bool
+) -> None:
     cluster = with_logs({1: [1], 2: [1], 3: [1]}, 1)
     cluster.receive(2, 1, RequestPreVote(term, *last))
     assert sent(cluster, PreVoteReply, 2, 1) == [PreVoteReply(1, term, granted)]
@@ -648,7 +650,7 @@ def test_9_6_a_pre_vote_is_given_as_a_vote_would_be(term: int, last: tuple[int, 
     cluster.check()
 
 
-def test_9_6_a_refusal_brings_a_pre_candidate_up_to_the_term() -> None:
+def test_9_6_pre_vote_rejection_updates_pre_candidate_term() -> None:
     cluster = with_logs({1: [1], 2: [1], 3: [1]}, 1)
     cluster.campaign(1)
     cluster.receive(1, 2, PreVoteReply(6, 2, False))
@@ -656,7 +658,7 @@ def test_9_6_a_refusal_brings_a_pre_candidate_up_to_the_term() -> None:
     cluster.check()
 
 
-def test_9_6_two_that_ask_at_once_do_not_split_the_vote() -> None:
+def test_9_6_simultaneous_pre_candidates_elect_leader_quickly() -> None:
     for seed in range(50):
         cluster = Cluster(3, seed=seed)
         cluster.elect(1)
@@ -688,7 +690,7 @@ def test_9_6_a_lost_leader_is_replaced_in_a_fraction_of_the_timeout() -> None:
         cluster.check()
 
 
-def test_9_6_a_wrong_hint_does_no_harm() -> None:
+def test_9_6_false_peer_lost_hint_does_not_depose_leader() -> None:
     cluster = led()
     cluster.run(150 * MS)
     cluster[2].peer_lost(cluster.now_ns, 1)
@@ -719,7 +721,7 @@ def test_10_2_1_an_entry_may_be_committed_before_the_leaders_disk_has_it() -> No
     cluster.check()
 
 
-def test_10_2_1_proposals_of_one_turn_go_out_as_one_append_the_same_for_all() -> None:
+def test_10_2_1_proposals_of_one_turn_share_one_append_message() -> None:
     cluster = led()
     core = cluster[1]
     for request in range(5):
@@ -743,7 +745,7 @@ def test_10_2_1_appends_are_pipelined_within_the_window() -> None:
     cluster.check()
 
 
-def test_10_2_1_bytes_in_flight_are_bounded_too() -> None:
+def test_10_2_1_inflight_bytes_are_bounded() -> None:
     options = RaftOptions(max_inflight_bytes=3_000, max_append_bytes=1_000)
     cluster = led(3, options)
     for _ in range(10):

@@ -1,4 +1,4 @@
-"""One case is one run, whatever the process and however Python orders its hashes."""
+"""A simulation case runs identically in any process and with any PYTHONHASHSEED."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def run_with(hash_seed: str) -> dict[str, list[object]]:
 
 
 @pytest.mark.slow
-def test_the_same_seed_is_the_same_run_in_two_processes_with_different_hash_seeds() -> None:
+def test_trace_is_independent_of_process_and_hash_seed() -> None:
     first, second = run_with("1"), run_with("4242")
     assert len(first) == len(CASES)
     assert first == second
 
 
-def test_different_seeds_are_different_runs() -> None:
+def test_different_seeds_give_different_traces() -> None:
     from comity.simulator.generate import case_of, run_case
 
     hashes = {run_case(case_of(seed, nodes=3, duration_ms=1000)).trace_hash for seed in (1, 2, 3)}

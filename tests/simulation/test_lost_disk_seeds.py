@@ -1,4 +1,4 @@
-"""Every kind of keyspace keeps its guarantees when a disk is emptied and all nodes restart."""
+"""Every replication mode keeps its guarantees when a disk is wiped and all nodes restart."""
 
 import pytest
 

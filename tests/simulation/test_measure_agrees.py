@@ -1,4 +1,4 @@
-"""What every kind of keyspace promises is what is measured of it, from one end of the dial to the other."""
+"""The measured behaviour of each replication mode matches its documented guarantees."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.measure.results import Measurement, discrepancies, summarise
 from comity.simulator.runtime.topologies import named
 
 SEEDS = (0, 1)
-"""In the first the node that leads is cut off, in the second another."""
+"""The first seed partitions the leader away, the second another node."""
 DEADLINE_MS = 1_500
 
 
@@ -37,7 +37,7 @@ def measured(kind: str) -> Measurement:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_is_promised_is_what_is_measured(kind: str) -> None:
+def test_measurements_match_guarantees(kind: str) -> None:
     plan = plan_of(kind)
     promise = plan.kind.guarantees(plan.replicas)
     assert promise is not None
@@ -45,7 +45,7 @@ def test_what_is_promised_is_what_is_measured(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["raft", "paxos", "primary-backup", "chain", "quorum"])
-def test_c_keyspaces_refuse_on_the_minority_side_within_their_deadline(kind: str) -> None:
+def test_cp_modes_reject_minority_requests_within_deadline(kind: str) -> None:
     side = measured(kind).minority
     for figures in (side.settled.reads, side.settled.writes):
         assert figures.count > 0
@@ -54,7 +54,7 @@ def test_c_keyspaces_refuse_on_the_minority_side_within_their_deadline(kind: str
 
 
 @pytest.mark.parametrize("kind", ["quorum-eventual", "gossip"])
-def test_a_keyspaces_answer_on_both_sides_show_their_age_and_converge(kind: str) -> None:
+def test_ap_modes_serve_stale_reads_on_both_sides_and_converge(kind: str) -> None:
     figures = measured(kind)
     for side in (figures.minority, figures.majority):
         assert side.whole.reads.available == side.whole.writes.available == 1.0
@@ -64,13 +64,12 @@ def test_a_keyspaces_answer_on_both_sides_show_their_age_and_converge(kind: str)
     assert figures.converged_ms >= 0
 
 
-def test_an_asynchronous_primary_that_is_cut_off_loses_what_it_acknowledged() -> None:
+def test_partitioned_async_primary_loses_acknowledged_writes() -> None:
     assert measured("primary-backup-async").lost > 0
     assert measured("primary-backup").lost == 0
 
 
-def test_disagreement_is_told() -> None:
-    """A keyspace measured against the promise of another."""
+def test_discrepancies_are_reported_against_guarantees_of_another_mode() -> None:
     gossip, raft = KINDS["gossip"].guarantees(3), KINDS["raft"].guarantees(3)
     assert gossip is not None
     assert raft is not None
@@ -82,14 +81,14 @@ def test_disagreement_is_told() -> None:
     assert any("a write should take 0 round trips at best; it took 1" in line for line in told)
 
 
-def test_the_same_seed_is_the_same_run() -> None:
+def test_measurement_run_is_deterministic() -> None:
     plan = msgspec.structs.replace(plan_of("gossip"), steady_ms=1_000, partition_ms=2_000, after_ms=500)
     assert run(plan, 3) == run(plan, 3)
 
 
 @pytest.mark.parametrize("victim", [1, 2, 3])
-def test_paxos_has_no_gap_when_any_one_node_is_killed(victim: int) -> None:
-    """Not even a tenth of a request's deadline."""
+def test_paxos_stays_available_when_any_one_node_is_killed(victim: int) -> None:
+    """The longest interruption is at most a tenth of the request deadline."""
     for way in FAILURE_MODES:
         seen = run_failover_trial(
             KINDS["paxos"], named("lan"), victim, way, 0, deadline_ms=DEADLINE_MS, watch_ms=2_000
@@ -98,7 +97,7 @@ def test_paxos_has_no_gap_when_any_one_node_is_killed(victim: int) -> None:
         assert seen.gap_ms <= DEADLINE_MS / 10
 
 
-def test_raft_has_its_failover_gap_when_its_leader_goes_silent() -> None:
+def test_raft_failover_is_slower_for_machine_failure_than_process_crash() -> None:
     hits = [
         run_failover_trial(KINDS["raft"], named("lan"), 1, way, 0, deadline_ms=DEADLINE_MS, watch_ms=2_000)
         for way in FAILURE_MODES

@@ -1,4 +1,4 @@
-"""Every deliberate bug is caught, and the faults that catch it break nothing without it."""
+"""The simulator catches every mutant, and the same faults cause no violation in unmodified code."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ QUICK = frozenset(
         "quorum-trusts-agreeing-readers",
     }
 )
-"""Those that take about a second; the others are in `make soak`."""
+"""Mutants that are caught in about a second. The others run in `make soak`."""
 
 SLOW = sorted({mutant.name for mutant in MUTANTS} - QUICK)
 
@@ -76,23 +76,23 @@ def check(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(QUICK))
-def test_a_mutant_is_caught(name: str) -> None:
+def test_quick_mutant_is_caught(name: str) -> None:
     check(name)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", SLOW)
-def test_a_rarer_mutant_is_caught(name: str) -> None:
+def test_slow_mutant_is_caught(name: str) -> None:
     check(name)
 
 
-def test_there_are_many_and_each_says_what_it_breaks() -> None:
+def test_mutants_have_unique_names_and_name_the_rule_they_break() -> None:
     names = [mutant.name for mutant in MUTANTS]
     assert len(names) == len(set(names)) >= 100
     assert all(mutant.wrong and mutant.rule for mutant in MUTANTS)
     assert set(names) >= QUICK
 
 
-def test_an_unknown_mutant_is_refused_by_name() -> None:
+def test_unknown_mutant_name_raises() -> None:
     with pytest.raises(KeyError, match="unknown mutant 'nobody'"):
         mutant_named("nobody")

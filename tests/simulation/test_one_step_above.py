@@ -1,7 +1,7 @@
-"""The dial is honest: what a keyspace promises holds, and what is one step stronger does not.
+"""Documented consistency levels are tight: each holds, and a stronger one does not.
 
-A promise that is weaker than what is given would be a promise nobody can rely on choosing; so for each
-kind that promises less than linearizability a history is found that has what is promised and not more.
+For each mode below linearizability, the tests find a history that satisfies the documented level but violates
+a stronger one.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ CASES = [
 
 
 def _case(kind: str, level: str, seed: int) -> Case:
-    """A case of that kind whose clients all ask for that level."""
+    """Return a case for this replication mode in which all clients request `level`."""
     case = case_of(seed, protocol=kind, duration_ms=DURATION_MS)
     clients = tuple(msgspec.structs.replace(client, level=level) for client in case.clients)
     operations = operations_of(
@@ -45,9 +45,7 @@ def _case(kind: str, level: str, seed: int) -> Case:
 
 
 @pytest.mark.parametrize(("kind", "level", "above"), CASES)
-def test_a_keyspace_gives_what_it_promises_and_not_what_is_one_step_above(
-    kind: str, level: str, above: str
-) -> None:
+def test_mode_satisfies_its_level_and_violates_a_stronger_one(kind: str, level: str, above: str) -> None:
     for seed in range(SEEDS):
         simulation = Simulation(_case(kind, level, seed))
         result = simulation.run()
@@ -68,8 +66,7 @@ COUNTERS = 6
 
 
 def _lost(seed: int) -> tuple[int, int]:
-    """(acknowledged INCRs that are gone in the end, changes of view) of an asynchronous primary that is cut
-    off from the others again and again."""
+    """Partition an asynchronous primary repeatedly; return (acknowledged INCRs lost, view changes)."""
     case = case_of(seed, protocol="primary-backup-async", nodes=3, duration_ms=6000)
     clients = tuple(
         msgspec.structs.replace(client, level="linearizable") for client in case.clients[:COUNTERS]
@@ -90,7 +87,7 @@ def _lost(seed: int) -> tuple[int, int]:
             case, clients=clients, operations=operations, faults=faults, settings=settings
         )
     )
-    simulation.run()  # It judges linearizability, which a keyspace that may lose writes does not promise.
+    simulation.run()  # Ignore the result: it checks linearizability, which this mode does not guarantee.
     lost = 0
     for counter in range(COUNTERS):
         key = f"t:counter{counter}"
@@ -106,11 +103,11 @@ def _lost(seed: int) -> tuple[int, int]:
     return lost, max(views) - 1
 
 
-def test_an_asynchronous_primary_loses_acknowledged_writes_and_never_more_than_it_states() -> None:
+def test_async_primary_loses_acknowledged_writes_within_its_bound() -> None:
     total = 0
     for seed in range(SEEDS):
         lost, views = _lost(seed)
         total += lost
-        # An entry holds at most one INCR of each client, for each waits for its answer.
+        # An entry holds at most one INCR per client, because each client waits for its reply.
         assert lost <= LOSS_ENTRIES * COUNTERS * max(1, views), (seed, lost, views)
     assert total > 0, "nothing was ever lost: the bound says nothing"

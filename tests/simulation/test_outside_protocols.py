@@ -1,4 +1,4 @@
-"""Protocols from outside the tree: loaded from wherever they are, simulated, and blamed by their line."""
+"""Protocol plugins: loading them, simulating them, and reporting their errors by line number."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def comity(words: str) -> object:
 
 
 @pytest.mark.parametrize("name", ["abd", "viewstamped"])
-def test_an_example_fails_by_its_planted_bug_and_not_without(name: str) -> None:
+def test_example_fails_only_with_its_mutant(name: str) -> None:
     source = str(EXAMPLES / f"{name}.py")
     mutant = include(source).mutants[0]
     hunted = hunt(mutant, source=source, healthy=0)
@@ -48,19 +48,19 @@ def test_an_example_fails_by_its_planted_bug_and_not_without(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["abd", "viewstamped"])
-def test_its_promise_is_spelled_out(name: str, capsys: Captured) -> None:
+def test_explain_describes_example_guarantees(name: str, capsys: Captured) -> None:
     assert comity(f"explain --protocol {EXAMPLES / name}.py --replication {name}") == 0
     assert "waits for a majority" in " ".join(capsys.readouterr().out.split())
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["abd", "viewstamped"])
-def test_an_example_keeps_its_promise(name: str) -> None:
+def test_example_passes_300_seeds(name: str) -> None:
     assert comity(f"simulate --protocol {EXAMPLES / name}.py --seeds 300") == 0
 
 
 @pytest.mark.parametrize("contract", ["--log", "--registers"])
-def test_a_new_protocol_passes_its_own_tests(contract: str) -> None:
+def test_generated_protocol_passes_its_generated_tests(contract: str) -> None:
     assert comity(f"new protocol my-own {contract}") == 0
     assert include("my-own.py").mutants
     tests = runpy.run_path("test_my-own.py")
@@ -68,7 +68,7 @@ def test_a_new_protocol_passes_its_own_tests(contract: str) -> None:
     tests["test_every_planted_bug_is_found"]()
 
 
-def test_the_code_of_the_guide_runs_as_printed() -> None:
+def test_protocol_guide_code_runs() -> None:
     assert comity("new protocol relay") == 0
     guide = (ROOT / "docs" / "verifying" / "writing-a-protocol.md").read_text()
     (block,) = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
@@ -76,13 +76,13 @@ def test_the_code_of_the_guide_runs_as_printed() -> None:
 
 
 @pytest.mark.parametrize("name", ["mine", "raft", "../up", "json"])
-def test_a_new_protocol_takes_no_name_or_file_of_another(name: str) -> None:
+def test_new_protocol_rejects_invalid_or_taken_name(name: str) -> None:
     Path("test_mine.py").write_text("precious")
     assert comity(f"new protocol {name}") == 2
     assert [path.read_text() for path in Path().iterdir()] == ["precious"]
 
 
-def test_a_folder_and_an_entry_point_bring_their_mutants(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_package_and_entry_point_plugins_load_their_mutants(monkeypatch: pytest.MonkeyPatch) -> None:
     core, word, mutants = ABD.partition("MUTANTS")
     for name, text in {
         "packaged/core.py": core,
@@ -117,7 +117,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("said", MISTAKES)
-def test_a_mistake_is_told_in_one_line(said: str, capsys: Captured) -> None:
+def test_plugin_error_is_reported_in_one_line(said: str, capsys: Captured) -> None:
     Path("own.py").write_text(MISTAKES[said])
     assert comity("simulate --protocol own.py --mutants") == 2
     (line,) = capsys.readouterr().err.splitlines()
@@ -125,13 +125,13 @@ def test_a_mistake_is_told_in_one_line(said: str, capsys: Captured) -> None:
     assert said in line
 
 
-def test_protocol_still_takes_the_name_of_one_that_is_built_in(capsys: Captured) -> None:
+def test_protocol_option_accepts_built_in_name(capsys: Captured) -> None:
     assert comity("simulate --protocol chain --seed 1 --seconds 0.5 --nodes 1") == 0
     assert capsys.readouterr().out.startswith("chain, seed 1")
 
 
 @pytest.mark.soak
-def test_workers_and_saved_cases_find_the_file(capsys: Captured) -> None:
+def test_workers_and_saved_cases_resolve_plugin_path(capsys: Captured) -> None:
     Path("own.py").write_text(ABD.replace("copy.tag > self", "copy.tag < self"))
     words = "simulate --protocol own.py --seeds 2 --jobs 2 --nodes 1 --seconds 0.5 --no-shrink --json"
     command = [sys.executable, "-m", "comity", *words.split()]

@@ -1,4 +1,4 @@
-"""Keyspaces of raft are moved from nodes to nodes, again and again, while other things go wrong."""
+"""Raft keyspaces migrate between nodes repeatedly while faults are injected."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from comity.simulator.settings import Case, Fault
 
 SEEDS = [
     *range(4),
-    # A write under way when its node left the keyspace was answered there, and then not read elsewhere.
+    # Regression: a write in flight when its node left the keyspace was acknowledged but not readable
+    # elsewhere.
     242,
 ]
 
 
 def moving(seed: int, nodes: int = 5, duration_ms: int = 8000) -> Case:
-    """The world of a seed without rotten logs, of which a small keyspace survives too few, and with moves."""
+    """Return the seed's case with migrations added and log corruption removed, which a small group rarely
+    survives.
+    """
     case = case_of(seed, nodes=nodes, duration_ms=duration_ms, per_second=50, protocol="raft-keyspace")
     stream = SeededRng(seed, "moves")
     faults = [fault for fault in case.faults if fault.kind != "rot"]
@@ -35,7 +38,7 @@ def moving(seed: int, nodes: int = 5, duration_ms: int = 8000) -> Case:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_every_promise_is_kept_and_the_keyspace_recovers(seed: int) -> None:
+def test_repeated_migrations_under_faults_cause_no_violation(seed: int) -> None:
     result = run_case(moving(seed))
     assert result.violation is None, result.violation
     assert result.faults["alter"] > 3

@@ -1,4 +1,4 @@
-"""A small part of the swarm, in every test run: faults of all kinds, no promise broken, all recovered."""
+"""A sample of the randomized simulation campaign: all fault kinds, no violation, full recovery."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from comity.simulator.campaign import Plan, Summary, run_seed
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 40, 5))
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_no_seed_breaks_a_promise(nodes: int, first: int) -> None:
-    # Three nodes and five have seeds of their own: what one group saw, the other need not see again.
+def test_sampled_seeds_find_no_violation(nodes: int, first: int) -> None:
+    # Each cluster size uses its own seeds, to cover more schedules.
     seeds = range(first + 1000 * nodes, first + 1000 * nodes + 5 - nodes // 2)
     summary = Summary()
     for seed in seeds:

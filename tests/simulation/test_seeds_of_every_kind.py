@@ -1,4 +1,4 @@
-"""A few seeds of every kind of keyspace on every commit, and those that once failed."""
+"""A few seeds for every replication mode, plus regression seeds."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from comity.simulator.sim_profiles import TRIALS
 SEEDS = 3
 
 ONCE_FAILED = [
-    # The slow disk of a node that was left out for it counted for ever, for such a node writes nothing new.
+    # A node evicted for a slow disk wrote nothing new, so its disk was considered slow forever.
     ("chain", 308),
     ("primary-backup", 417),
-    # A governor that did not hold the keyspace took its quorums for an order, and left nodes out of them.
+    # A controller without a replica of the keyspace treated its quorums as a chain and evicted nodes.
     ("quorum", 5),
     ("quorum", 19),
-    # The log of the only node left in the chain was damaged for good: nothing survives that.
+    # The WAL of the last node in the chain was permanently damaged, which no protocol survives.
     ("chain", 943),
 ]
 
@@ -29,12 +29,12 @@ def test_first_seeds_of_each_mode_find_no_violation(kind: str, seed: int) -> Non
 
 
 @pytest.mark.parametrize(("kind", "seed"), ONCE_FAILED)
-def test_seeds_that_once_failed_keep_every_promise_and_recover(kind: str, seed: int) -> None:
+def test_regression_seeds_find_no_violation(kind: str, seed: int) -> None:
     result = run_case(case_of(seed, protocol=kind))
     assert result.violation is None, result.violation
 
 
 @pytest.mark.parametrize("kind", list(TRIALS))
-def test_the_same_seed_is_the_same_run_for_every_kind(kind: str) -> None:
+def test_simulation_is_deterministic_for_every_mode(kind: str) -> None:
     first, second = (run_case(case_of(7, protocol=kind, duration_ms=1500)) for _ in range(2))
     assert first.trace_hash == second.trace_hash

@@ -1,4 +1,4 @@
-"""From a failing seed to a small file that fails in the same way, in any process."""
+"""A failing seed shrinks to a small case file that reproduces the failure in any process."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_case_that_passes_cannot_be_shrunk() -> None:
         shrink(Plan(nodes=3, duration_ms=500).case(1), runs=3)
 
 
-def test_a_smaller_cluster_still_has_room_for_the_replicas() -> None:
+def test_shrinking_keeps_enough_nodes_for_the_replicas() -> None:
     case = Plan(protocol="chain", duration_ms=500).case(1)
     case = msgspec.structs.replace(case, settings=msgspec.structs.replace(case.settings, replicas=3))
     failed = run_case(msgspec.structs.replace(case, operations=(), faults=()))
@@ -56,7 +56,7 @@ def test_a_smaller_cluster_still_has_room_for_the_replicas() -> None:
 
 
 @pytest.mark.slow
-def test_the_command_saves_draws_and_replays_a_failure(
+def test_simulate_command_saves_draws_and_replays_failure(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as ended:
@@ -80,7 +80,7 @@ def test_the_command_saves_draws_and_replays_a_failure(
 @pytest.mark.parametrize(
     ("needed", "tried_at_most"), [(set(), 1), ({3}, 20), ({0, 19}, 80), (set(range(20)), 80)]
 )
-def test_delta_debugging_keeps_exactly_what_is_needed(needed: set[int], tried_at_most: int) -> None:
+def test_delta_debugging_keeps_only_required_items(needed: set[int], tried_at_most: int) -> None:
     tried = 0
 
     def fails(items: object) -> bool:

@@ -1,4 +1,4 @@
-"""Counterexamples that fit a slide: at most three faults and six operations, on one screen."""
+"""Minimal counterexamples: at most three faults and six operations, drawn on one screen."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def fits_a_slide(case: Case) -> str:
 
 
 @pytest.mark.parametrize("bug", BUGS)
-def test_a_kept_case_fails_by_its_bug_alone_as_the_docs_draw_it(bug: str) -> None:
+def test_saved_case_fails_only_with_its_bug_and_matches_docs_diagram(bug: str) -> None:
     assert fits_a_slide(kept(bug)) == (ROOT / "docs" / "images" / f"{bug}.svg").read_text("utf-8"), (
         "make docs"
     )
@@ -42,7 +42,7 @@ def test_a_kept_case_fails_by_its_bug_alone_as_the_docs_draw_it(bug: str) -> Non
 
 @pytest.mark.soak
 @pytest.mark.parametrize("bug", BUGS)
-def test_a_planted_bug_is_found_and_shrunk_anew(bug: str) -> None:
+def test_planted_bug_is_found_and_shrunk_from_scratch(bug: str) -> None:
     source = kept(bug).source
     seed = hunt(bug, seeds=300, healthy=0, source=source).seed
     assert seed is not None
@@ -51,7 +51,7 @@ def test_a_planted_bug_is_found_and_shrunk_anew(bug: str) -> None:
     fits_a_slide(small.case)
 
 
-def test_luck_in_writing_gives_the_same_history_to_the_nanosecond() -> None:
+def test_recorded_timing_reproduces_history_exactly() -> None:
     case = case_of(2, protocol="quorum", nodes=3, duration_ms=600, per_second=100)
     rough = replace(case.settings, loss=0.1, duplicate=0.1, reorder=0.1)
     crash = Fault(at_ms=200, kind="crash", nodes=(2,), duration_ms=100)
@@ -64,7 +64,7 @@ def test_luck_in_writing_gives_the_same_history_to_the_nanosecond() -> None:
     assert run_recording_timing(replace(written, delays=())).cluster.history().operations != seen
 
 
-def test_only_the_own_keyspace_is_drawn_and_its_leader_is_who_its_status_says() -> None:
+def test_diagram_shows_only_tested_keyspace_and_its_reported_leaders() -> None:
     leaderless, led = record(kept(ABD)), record(kept(VIEWSTAMPED))
     assert not leaderless.leader_spans, "the control group has a leader, which is none of ABD's"
     names = {name for frame in leaderless.frames for name, _ in frame.messages}
@@ -75,7 +75,7 @@ def test_only_the_own_keyspace_is_drawn_and_its_leader_is_who_its_status_says() 
     ]
 
 
-def test_of_a_large_failure_the_guilty_operations_are_drawn() -> None:
+def test_diagram_of_large_failure_shows_violating_operations() -> None:
     small = kept(ABD)
     seed = hunt(ABD, seeds=20, healthy=0, source=small.source).seed
     recording = record(Plan(mutant=ABD, source=small.source).case(seed))
@@ -85,8 +85,8 @@ def test_of_a_large_failure_the_guilty_operations_are_drawn() -> None:
 
 
 @pytest.mark.soak
-def test_a_bug_of_timing_shrinks_also_from_a_world_that_was_not_made_for_it() -> None:
-    """The first of the ordinary seeds that finds it: five nodes, which crash at delicate moments."""
+def test_timing_bug_shrinks_from_ordinary_seed() -> None:
+    """Seed 110 is the first ordinary seed that finds the bug: five nodes with precisely timed crashes."""
     small = shrink(replace(Plan(protocol="abd", source=kept(ABD).source).case(110), mutant=ABD)).case
     assert small.settings.steady
     assert len(small.faults) + len(small.delays) <= 3

@@ -1,4 +1,4 @@
-"""Where a host wants no turn, a turn would do nothing: nothing is due that no stimulus brings about."""
+"""A node skips an event-loop turn only when the turn would have no effect."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ WORLDS: list[tuple[dict[str, int], dict[str, Any]]] = [
 
 
 def audit(host: Host) -> None:
-    """Have the turn that was left out, with every group in it; it must come to nothing.
+    """Run the skipped turn for every group and assert that it produces no output.
 
-    A key may have come due since the deadline was computed: stamps are whole milliseconds. What gathers
-    may leave at any time, and what the core refused may be proposed again.
+    Some states are exempt. A key may have expired since the deadline was computed, because timestamps are
+    whole milliseconds. A lingering batch may be sent at any time, and a rejected batch may be proposed again.
     """
     logs = [group for group in host.directory.replicas.values() if isinstance(group, LogReplica)]
     gathering = [each.linger for group in logs for each in (group.writes, group.reads)]
@@ -49,7 +49,7 @@ def audit(host: Host) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_where_no_turn_is_wanted_none_would_do_anything(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skipped_turns_would_produce_no_output(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     audits = 0
 
     def audited(method: Callable[..., None]) -> Callable[..., None]:

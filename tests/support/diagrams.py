@@ -1,4 +1,4 @@
-"""The shrunk cases of the planted bugs in examples/protocols."""
+"""The saved minimal reproducers for the planted bugs in examples/protocols."""
 
 from __future__ import annotations
 

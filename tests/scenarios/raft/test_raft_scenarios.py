@@ -56,7 +56,7 @@ SCRIPTS = sorted(path.stem for path in FOLDER.glob("*.txt"))
 
 
 class Stage(Cluster):
-    """A cluster that writes down what every turn brings about."""
+    """A cluster that records the effects of every turn as lines of text."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.lines: list[str] = []
@@ -132,7 +132,7 @@ def record_text(record: Record) -> str:
 
 
 class Player:
-    """Carries out the steps of one script."""
+    """An interpreter for the steps of one scenario script."""
 
     def __init__(self) -> None:
         self.stage = Stage(1, started=False)
@@ -305,7 +305,7 @@ class Player:
 
 
 def play(script: str) -> str:
-    """The script with what its steps bring about now."""
+    """Run the script and return it with the actual output below each step."""
     player = Player()
     played = []
     for line in script.splitlines():
@@ -319,7 +319,7 @@ def play(script: str) -> str:
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_the_cores_play_the_scenario_as_written(name: str, rewrite: bool) -> None:
+def test_scenario_output_matches_golden_file(name: str, rewrite: bool) -> None:
     path = FOLDER / f"{name}.txt"
     script = path.read_text(encoding="utf-8")
     played = play(script)
@@ -328,5 +328,5 @@ def test_the_cores_play_the_scenario_as_written(name: str, rewrite: bool) -> Non
     assert played == path.read_text(encoding="utf-8"), f"see {path.name}; --rewrite takes it as it is now"
 
 
-def test_the_members_helper_is_what_scripts_speak_of() -> None:
+def test_members_text_lists_voters_and_learners() -> None:
     assert members_text(members_of([2, 1], [3])) == "voters [1, 2] learners [3]"

@@ -1,7 +1,7 @@
-"""Cores in one process, in virtual time, over a network and disks that a seed makes unreliable.
+"""A cluster of protocol cores in virtual time, with a seeded unreliable network and disks.
 
-Messages are encoded and decoded on their way; they are lost, doubled, delayed and overtake each other; nodes
-crash, keeping only what was durable, and come back; clocks differ. Every core is audited after every turn.
+Messages are encoded and decoded, and may be lost, duplicated, delayed or reordered. A crashed node keeps only
+durable state. Clocks differ between nodes. Each core's invariants are checked after every turn.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ C = TypeVar("C")
 
 @dataclass
 class Faults:
-    """Chances of a message; delays in nanoseconds; how long a turn takes to be durable."""
+    """Per-message fault probabilities, and ranges of network delay and fsync latency in nanoseconds."""
 
     loss: float = 0.0
     double: float = 0.0
@@ -41,30 +41,30 @@ class Node:
     number: int
     disk: Any
     view: View
-    """The latest that it was given."""
+    """The latest view delivered to this node."""
     core: Any = None
     life: int = 0
     alive: bool = False
     turning: bool = False
-    """Whether its turn ends soon."""
+    """Whether the end of this node's turn is already scheduled."""
     ahead_ns: int = 0
     rate_ppm: int = 0
-    """Of its clock."""
+    """The offset and drift rate of the node's monotonic clock."""
     clock_ms: int = 0
-    """How far its wall clock is ahead."""
+    """The offset of the node's wall clock."""
     gated: list[tuple[int, int, Any]] = field(default_factory=list)
-    """(how much must be durable first, peer, message)."""
+    """Messages waiting for an fsync, as (required write count, peer, message)."""
     waiting: dict[int, Callable[[Outcome], None]] = field(default_factory=dict)
 
 
 class Cluster(Generic[C]):
-    """One keyspace. `latest` is the view that the control group gave out last."""
+    """One replication group. `latest` is the newest view issued by the metadata group."""
 
     codec: ClassVar[Codec]
     make: ClassVar[Callable[..., Any]]
-    """Makes a core."""
+    """The core's constructor."""
     usual: ClassVar[Any]
-    """Options."""
+    """The options used when a test passes none."""
     faults = Faults()
 
     def __init__(
@@ -85,9 +85,9 @@ class Cluster(Generic[C]):
         self.count = 0
         self.cut: set[tuple[int, int]] = set()
         self.trace: list[tuple[int, int, int, bytes]] = []
-        """(when, sender, receiver, bytes) of every message."""
+        """(time, sender, receiver, bytes) of every message sent."""
         self.messages: Counter[str] = Counter()
-        """By type."""
+        """The number of messages sent, by type name."""
         self.requests = 0
         self.latest = view or View(1, numbers)
         self.nodes: dict[int, Node] = {}
@@ -100,17 +100,17 @@ class Cluster(Generic[C]):
         raise NotImplementedError
 
     def build(self, node: Node, context: CoreContext) -> C:
-        """A core from what is on the disk."""
+        """Build a core from the node's disk."""
         raise NotImplementedError
 
     def add(self, number: int) -> None:
-        """A node with an empty disk."""
+        """Add and start a node with an empty disk."""
         node = self.nodes[number] = Node(number, self.empty_disk(), self.latest)
         self.wind(node)
         self.restart(number)
 
     def wind(self, node: Node) -> None:
-        """Set its clocks."""
+        """Set the node's clock offset and drift; subclasses override this."""
 
     def restart(self, number: int) -> None:
         node = self.nodes[number]
@@ -132,11 +132,11 @@ class Cluster(Generic[C]):
         self.end_turn(node)
 
     def view_at_start(self, number: int) -> View:
-        """What a node knows of the control group when it starts."""
+        """Return the view that a node knows when it starts."""
         return self.latest
 
     def crash(self, number: int, keep: int = 0) -> None:
-        """keep: how much of what is on its way to the disk gets there."""
+        """Crash a node. The first `keep` unsynced writes still reach its disk."""
         node = self.nodes[number]
         if node.alive:
             node.alive = node.turning = False
@@ -158,14 +158,14 @@ class Cluster(Generic[C]):
     # -- views
 
     def give(self, view: View, but: tuple[int, ...] = ()) -> None:
-        """As the control group would, to every node that is up."""
+        """Deliver a new view at once to every running node except those in `but`."""
         self.latest = view
         for number in self.nodes:
             if number not in but:
                 self.give_view(number, view)
 
     def spread(self, view: View, slowest_ns: int = 0, but: tuple[int, ...] = ()) -> None:
-        """A new view, which reaches each node in its own time."""
+        """Deliver a new view to each node after a random delay of up to `slowest_ns`."""
         self.latest = view
         for number in self.nodes:
             delay_ns = self.random.below(slowest_ns + 1)
@@ -175,7 +175,6 @@ class Cluster(Generic[C]):
                 self.after(delay_ns, partial(self.give_view, number, view))
 
     def give_view(self, number: int, view: View) -> None:
-        """To one node."""
         node = self.nodes[number]
         node.view = max(node.view, view, key=lambda view: view.epoch)
         self.tell(node, node.life, lambda core, now_ns: core.view(now_ns, view))
@@ -185,7 +184,7 @@ class Cluster(Generic[C]):
     def request(
         self, number: int, question: Callable[[Any, int, int], None], answer: Callable[[Outcome], None]
     ) -> int:
-        """Give a core a request: (core, now, request); `answer` is called with the outcome."""
+        """Call `question(core, now_ns, request)` and return the request ID. `answer` receives the outcome."""
         self.requests += 1
         request, node = self.requests, self.nodes[number]
         node.waiting[request] = answer
@@ -193,13 +192,13 @@ class Cluster(Generic[C]):
         return request
 
     def tell(self, node: Node, life: int, act: Callable[[Any, int], None]) -> None:
-        """A stimulus for a core, if it still lives that life."""
+        """Call `act` on the node's core, unless the node has crashed since the given incarnation."""
         if node.alive and node.life == life:
             act(node.core, self.clock(node))
             self.touched(node)
 
     def touched(self, node: Node) -> None:
-        """A stimulus was given: its turn ends."""
+        """End the node's turn after an input event."""
         self.end_turn(node)
 
     def end_turn(self, node: Node) -> None:
@@ -224,7 +223,7 @@ class Cluster(Generic[C]):
         core.check()
 
     def carry_out(self, node: Node, effects: Effects) -> None:
-        """What only some cores ask for."""
+        """Execute protocol-specific effects; subclasses override this."""
 
     def sync(self, node: Node, life: int, written: int) -> None:
         disk = node.disk
@@ -261,12 +260,12 @@ class Cluster(Generic[C]):
         self.tell(node, node.life, lambda core, now_ns: core.receive(now_ns, sender, message))
 
     def partition(self, *sides: Iterable[int]) -> None:
-        """Only nodes of one side hear each other; no sides: heal."""
+        """Allow messages only within each side. With no arguments, heal the partition."""
         side_of = {number: side for side, numbers in enumerate(sides) for number in numbers}
         self.cut = {(a, b) for a in side_of for b in side_of if side_of[a] != side_of[b]}
 
     def isolate(self, *numbers: int) -> None:
-        """These reach nobody outside, and nobody reaches them."""
+        """Partition these nodes from all others."""
         self.partition(numbers, [number for number in self.nodes if number not in numbers])
 
     # -- time
@@ -276,7 +275,7 @@ class Cluster(Generic[C]):
         heapq.heappush(self.events, (self.now_ns + delay_ns, self.count, do))
 
     def due(self, node: Node) -> int:
-        """When its core wants to be woken."""
+        """Return the core's next deadline in cluster time."""
         deadline_ns: int = node.core.deadline_ns
         if deadline_ns == NEVER:
             return NEVER
@@ -284,7 +283,7 @@ class Cluster(Generic[C]):
         return self.now_ns - (-wait_ns * MILLION // (MILLION + node.rate_ppm))
 
     def step(self) -> None:
-        """The next event: a message, a disk, a client, or a core's deadline."""
+        """Run the next event: a message, an fsync, a client action or a core's timer."""
         alive = [(self.due(node), node.number) for node in self.nodes.values() if node.alive]
         due, number = min(alive, default=(NEVER, 0))
         if self.events and self.events[0][0] <= due:
@@ -297,7 +296,7 @@ class Cluster(Generic[C]):
             self.end_turn(node)
 
     def run(self, duration_ns: int, until: Callable[[], bool] = lambda: False) -> bool:
-        """Let time pass; whether `until` came true."""
+        """Advance time by up to `duration_ns`; return whether `until` became true."""
         end_ns = self.now_ns + duration_ns
         self.after(duration_ns, lambda: None)
         while self.now_ns < end_ns and not until():

@@ -1,4 +1,6 @@
-"""Clusters of protocols that replicate a log: records, a state machine, snapshots, and clients' histories."""
+"""A test cluster for log-replicated protocols, with a WAL, a state machine, snapshots and a client
+history.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,7 @@ C = TypeVar("C", bound=Core)
 
 
 class State(msgspec.Struct):
-    """A state machine: the commands it was given, such as b"key=5", and the registers they make."""
+    """A state machine that applies commands such as b"key=5" to integer registers."""
 
     index: int = 0
     term: int = 0
@@ -59,41 +61,41 @@ class State(msgspec.Struct):
 
 
 class Store:
-    """What one life of a node has: its log and its state machine, each with the part that is durable."""
+    """The log and state machine of one node incarnation, each with its durable part."""
 
     def __init__(self, records: Iterable[Record] = (), saved: State | None = None) -> None:
         self.records = list(records)
         self.unsynced: list[Record] = []
         self.written = self.synced = 0
-        """Records of this life."""
+        """The number of records written and synced in this incarnation."""
         self.saved = saved or State()
-        """Survives a crash."""
+        """The durable copy of the state machine, which survives a crash."""
         self.state = self.saved.copy()
         self.staged: list[SnapshotChunk] = []
         self.writes: dict[bytes, int] = {}
-        """Command -> the process that waits for it to be applied here."""
+        """Command -> the client process waiting for it to be applied on this node."""
         self.reads: list[tuple[int, int, bytes]] = []
-        """(index, process, key) of those that wait for that index."""
+        """Reads waiting for an index to be applied, as (index, process, key)."""
 
     def write(self, effects: Effects) -> bool:
-        """Whether there was anything to write."""
+        """Buffer the records in `effects`; return whether there were any."""
         self.unsynced += effects.write
         self.written += len(effects.write)
         return bool(effects.write)
 
     def sync(self, written: int) -> None:
-        """The first so many records are durable."""
+        """Make the first `written` records durable."""
         count = written - self.synced
         self.records += self.unsynced[:count]
         del self.unsynced[:count]
         self.synced = written
 
     def left(self, keep: int) -> Store:
-        """What a crash leaves, where so many records that are on their way get there."""
+        """Return the store after a crash in which the first `keep` unsynced records reached the disk."""
         return Store([*self.records, *self.unsynced[:keep]], self.saved)
 
     def recovered(self) -> Recovered:
-        """What a core begins with."""
+        """Return the durable state from which a core starts."""
         saved = self.saved
         return Recovered(
             records=tuple(self.records),
@@ -103,7 +105,7 @@ class Store:
         )
 
     def chunk(self, request: SnapshotRead) -> SnapshotChunk | None:
-        """A part of the durable state."""
+        """Return the requested chunk of the durable state, or None if that snapshot is unavailable."""
         state = self.saved
         if state.index == 0 or request.snapshot not in {0, state.index}:
             return None
@@ -114,7 +116,7 @@ class Store:
         return SnapshotChunk(state.index, state.term, state.members, request.cursor, following, data)
 
     def stage(self, chunk: SnapshotChunk) -> bool:
-        """Take a part of another's state; whether that was the last one."""
+        """Stage a received snapshot chunk; return whether it was the last."""
         if not chunk.cursor:
             self.staged = []
         assert not self.staged or self.staged[-1].next_cursor == chunk.cursor, "a chunk is missing"
@@ -122,7 +124,7 @@ class Store:
         return not chunk.next_cursor
 
     def install(self) -> int:
-        """What was staged is now the state here, up to this index."""
+        """Replace the state machine with the staged snapshot and return its index."""
         last = self.staged[-1]
         self.state = State(last.index, last.term, last.members)
         for part in self.staged:
@@ -133,10 +135,11 @@ class Store:
 
 
 class Cluster(cluster.Cluster[C]):
-    """One keyspace that is a log, given its views. drift: clocks run as differently as the options allow.
+    """A log-replicated group whose views the test supplies.
 
-    No two nodes may apply another entry at one index, and no read may be answered below what was applied when
-    it was asked.
+    With `drift`, clock rates differ as much as the options allow. The cluster asserts that no two nodes apply
+    different entries at one index, and that no read index is below the highest index applied when the read
+    began.
     """
 
     empty_disk = Store
@@ -148,12 +151,12 @@ class Cluster(cluster.Cluster[C]):
         self.committed: dict[int, tuple[int, int, bytes]] = {}
         self.acknowledged: list[bytes] = []
         self.snapshots = self.lowered = 0
-        """How many were installed, and how many of them took something back."""
+        """The number of snapshots installed, and how many of them rolled back applied entries."""
         super().__init__(*arguments, **named)
 
     @property
     def certain(self) -> bool:
-        """Whether what is committed stays so."""
+        """Whether committed entries are guaranteed never to be rolled back."""
         return True
 
     # -- nodes
@@ -168,7 +171,7 @@ class Cluster(cluster.Cluster[C]):
         return made
 
     def view_at_start(self, number: int) -> View:
-        """A host that comes back has not heard of the control group yet: the core knows its view itself."""
+        """Return an empty view after a restart: the core must recover its view from disk."""
         return View(0, ()) if self.nodes[number].life else self.latest
 
     def restart(self, number: int) -> None:
@@ -178,7 +181,7 @@ class Cluster(cluster.Cluster[C]):
             self.after(self.random.below(200 * MS), partial(self.give_view, number, node.view))
 
     def flush(self, number: int) -> None:
-        """The state machine becomes durable; the log may be compacted."""
+        """Make the state machine durable and let the core compact its log."""
         node = self.nodes[number]
         if node.alive and not node.core.incoming.installing:
             store: Store = node.disk
@@ -206,7 +209,7 @@ class Cluster(cluster.Cluster[C]):
         self.answer_reads(node)
 
     def serve(self, node: Node, request: SnapshotRead | SnapshotWrite, core: Core, now_ns: int) -> None:
-        """A chunk of a snapshot is read, or written."""
+        """Read or stage one snapshot chunk for the core."""
         store: Store = node.disk
         before = store.state.index
         if isinstance(request, SnapshotRead):
@@ -223,7 +226,7 @@ class Cluster(cluster.Cluster[C]):
     # -- clients
 
     def propose(self, number: int, command: bytes = b"x=0") -> list[Outcome]:
-        """What the node says to a proposal, as a list that fills."""
+        """Propose a command; return a list to which the outcome will be appended."""
         outcomes: list[Outcome] = []
         self.request(
             number, lambda core, now_ns, request: core.propose(now_ns, request, command), outcomes.append
@@ -231,14 +234,16 @@ class Cluster(cluster.Cluster[C]):
         return outcomes
 
     def ask(self, number: int) -> list[Outcome]:
-        """What the node says to a read, as a list that fills."""
+        """Request a read index; return a list to which the outcome will be appended."""
         outcomes: list[Outcome] = []
         self.request(number, lambda core, now_ns, request: core.read(now_ns, request), outcomes.append)
         return outcomes
 
     def write(self, number: int, key: bytes) -> bytes:
-        """A client of this node writes what nobody else does; the node has the leader propose it, and answers
-        when it applies it itself. The command."""
+        """Write a unique value through this node and return the command.
+
+        The node forwards the proposal to the leader and acknowledges it once it has applied the entry itself.
+        """
         node = self.nodes[number]
         self.requests += 1
         command = b"%s=%d" % (key, self.requests)
@@ -263,7 +268,7 @@ class Cluster(cluster.Cluster[C]):
         return command
 
     def read(self, number: int, key: bytes) -> int:
-        """A client of this node reads there; the request."""
+        """Start a client read on this node and return the request ID."""
         node = self.nodes[number]
         process = self.recorder.process_of(("read", self.requests))
         self.recorder.invoke(process, "read", key.decode())
@@ -288,6 +293,6 @@ class Cluster(cluster.Cluster[C]):
             self.recorder.ok(waiting[1], store.state.values.get(waiting[2]))
 
     def judge(self) -> None:
-        """What clients saw is linearizable."""
+        """Assert that the client history is linearizable."""
         report = check_history(self.recorder.history(), "register")
         assert report.valid, report.verdicts[0].explanation

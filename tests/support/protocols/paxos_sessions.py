@@ -15,7 +15,7 @@ GUARANTEES = ("read-your-writes", "monotonic-reads", "monotonic-writes", "writes
 
 
 class Sessions(Storm):
-    """Storms whose clients read at session level and move from node to node, with their tokens."""
+    """A fault run whose clients read at session level and carry their tokens from node to node."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
@@ -45,7 +45,8 @@ class Sessions(Storm):
                 self.record(process, EventType.INFO, name, key, value)
                 following = self.new_process()
             count = self.operations[process] = self.operations.get(process, 0) + 1
-            if count == 6:  # sessions are short, so that many read before they have seen several keys
+            # Keep sessions short, so that many reads happen before a session has seen several keys.
+            if count == 6:
                 following = self.new_process()
             self.cluster.after(self.stream.below(self.pace_ns), lambda: self.client(following))
 
@@ -65,7 +66,7 @@ class Sessions(Storm):
 
 
 def run_sessions(seed: int) -> int:
-    """How many reads asked nobody."""
+    """Run and verify a session workload; return the number of reads served locally."""
     storm = Sessions(seed)
     storm.rage()
     storm.judge()

@@ -1,8 +1,8 @@
-"""A few Raft cores in one process, with a network and disks that tests control.
+"""Raft cores in one process, with a network and disks under the test's control.
 
-Nothing happens by itself: messages lie in `network` until delivered, records are durable after
-`sync`. `settle` and `run` do the obvious for tests that do not care. After every step each core is
-audited, and so are the properties of figure 3 of the paper across the cores.
+Messages stay in `network` until delivered, and records become durable only on `sync`. `settle` and `run` do
+both automatically. After every step the cluster checks the core's invariants and the safety properties in
+figure 3 of the Raft paper.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Node:
     gated: list[tuple[int, Packet]] = field(default_factory=list)
     reads: list[SnapshotRead] = field(default_factory=list)
     installs: int = 0
-    """Snapshots that were staged whole."""
+    """The number of fully staged snapshots waiting to be installed."""
     outcomes: dict[int, list[Outcome]] = field(default_factory=dict)
     up: bool = True
     lives: int = 0
@@ -65,7 +65,7 @@ def members_of(voters: Iterable[int], learners: Iterable[int] = ()) -> Members:
 
 
 class Cluster:
-    """Cores 1..n, or exactly the given voters."""
+    """A Raft group with voters 1..n, or with the given voter IDs."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class Cluster:
         silent: set[int] | None = None,
     ) -> None:
         self.silent = silent
-        """The nodes that give no sign of life; None where nobody watches, and no group goes quiet."""
+        """Nodes that node liveness reports as down. None disables liveness tracking and thus quiescence."""
         numbers = range(1, voters + 1) if isinstance(voters, int) else voters
         self.options = options or RaftOptions()
         self.seed = seed
@@ -133,7 +133,7 @@ class Cluster:
         self.turn(number)
 
     def crash(self, number: int, keep: int = 0) -> None:
-        """Everything not durable is gone, but for the first `keep` records on their way to disk."""
+        """Crash a node, dropping all unsynced records except the first `keep`."""
         node = self.nodes[number]
         node.up = False
         node.disk = node.disk.left(keep)
@@ -152,7 +152,7 @@ class Cluster:
     # -- one step
 
     def turn(self, number: int) -> None:
-        """End the node's turn: carry out its effects as far as they need neither disk nor network."""
+        """End the node's turn and execute the effects that need neither disk nor network."""
         node = self.nodes[number]
         effects = node.core.take(self.now_ns)
         self.observe(number, effects)
@@ -198,7 +198,7 @@ class Cluster:
         return decoded
 
     def sync(self, number: int, records: int | None = None) -> None:
-        """The first `records` records on their way to disk (all) are durable now."""
+        """Make the first `records` unsynced records durable; by default, all of them."""
         node = self.nodes[number]
         disk = node.disk
         disk.sync(disk.written if records is None else disk.synced + records)
@@ -208,7 +208,7 @@ class Cluster:
         self.turn(number)
 
     def deliver(self, packet: Packet) -> None:
-        """One packet arrives, if link and receiver are up."""
+        """Deliver one packet, if the link and the receiver are up."""
         node = self.nodes.get(packet.receiver)
         if node is None or not node.up or (packet.sender, packet.receiver) in self.cut:
             return
@@ -223,7 +223,7 @@ class Cluster:
         self.turn(number)
 
     def serve_snapshots(self, number: int) -> None:
-        """The host's part of snapshots: read chunks of the durable state, install staged ones."""
+        """Do the node's snapshot I/O: read requested chunks and install a staged snapshot."""
         node = self.nodes[number]
         reads, node.reads = node.reads, []
         for request in reads:
@@ -235,7 +235,7 @@ class Cluster:
             self.turn(number)
 
     def flush(self, number: int, compact: bool = True) -> None:
-        """The state machine becomes durable; the log may be compacted."""
+        """Make the state machine durable and optionally let the core compact its log."""
         node = self.nodes[number]
         node.disk.saved = node.disk.state.copy()
         if compact and not node.installs:
@@ -245,7 +245,7 @@ class Cluster:
     # -- many steps
 
     def settle(self, disks: Iterable[int] | None = None, rounds: int = 10_000) -> None:
-        """Deliver and sync until nothing is on its way; time stands still. disks: only these sync."""
+        """Deliver and sync until nothing is pending, without advancing time. If given, only `disks` sync."""
         for _ in range(rounds):
             progress = False
             while self.network:
@@ -266,7 +266,7 @@ class Cluster:
         raise AssertionError("the cores never came to rest")
 
     def run(self, duration_ns: int, until: Callable[[], bool] = lambda: False) -> bool:
-        """Let time pass with a perfect network and disk; whether `until` came true."""
+        """Advance time with a reliable network and disks; return whether `until` became true."""
         end_ns = self.now_ns + duration_ns
         self.settle()
         while not until():
@@ -282,11 +282,11 @@ class Cluster:
         return True
 
     def run_until_led(self, duration_ns: int) -> bool:
-        """Let time pass until there is a leader; whether there is."""
+        """Advance time until a leader is elected; return whether one was."""
         return self.run(duration_ns, lambda: self.leader() != 0)
 
     def watch(self, number: int) -> None:
-        """This node falls silent, or gives signs of life again, and all that run are told."""
+        """Toggle the node's liveness and notify all other running nodes."""
         assert self.silent is not None
         self.silent ^= {number}
         for other, node in self.nodes.items():
@@ -295,7 +295,7 @@ class Cluster:
                 self.turn(other)
 
     def partition(self, *sides: Iterable[int]) -> None:
-        """Only nodes of one side reach each other."""
+        """Allow messages only within each side."""
         side_of = {number: side for side, numbers in enumerate(sides) for number in numbers}
         self.cut = {
             (one, other)
@@ -340,7 +340,7 @@ class Cluster:
     # -- looking
 
     def leader(self) -> int:
-        """The leader of the latest term, 0 where there is none."""
+        """Return the leader with the highest term, or 0 if there is none."""
         best = 0
         for number, node in sorted(self.nodes.items()):
             if (
@@ -352,18 +352,18 @@ class Cluster:
         return best
 
     def campaign(self, number: int) -> None:
-        """Have this node try to become leader now."""
+        """Start an election on this node now."""
         self[number].elections.campaign(self.now_ns)
         self[number].sync_role(self.now_ns)
         self.turn(number)
 
     def elect(self, number: int) -> RaftCore:
-        """Make this node leader, all others following, with everything at rest."""
+        """Make this node the leader and let the cluster settle."""
         self.settle()
         core = self[number]
         for other, node in self.nodes.items():
             if other != number and node.up:
-                node.core.elections.leader_contact_ns = -(1 << 62)  # as if no leader had been heard of
+                node.core.elections.leader_contact_ns = -(1 << 62)  # Bypass leader stickiness.
         if core.elections.role is not LEADER:
             core.elections.leader_contact_ns = -(1 << 62)
             self.campaign(number)
@@ -372,11 +372,11 @@ class Cluster:
         return core
 
     def log(self, number: int) -> list[tuple[int, bytes]]:
-        """(term, payload) of every entry held."""
+        """Return (term, payload) of every entry in the node's log."""
         return [(entry.term, entry.payload) for entry in self[number].log.entries]
 
     def audit(self, number: int) -> None:
-        """The core's own invariants; election safety and leader completeness (figure 3)."""
+        """Check the core's invariants, election safety and leader completeness (figure 3)."""
         core = self[number]
         core.check()
         if core.elections.role is LEADER and self.leaders.get(core.elections.term) != number:
@@ -392,7 +392,7 @@ class Cluster:
                     )
 
     def check(self) -> None:
-        """Everything, thoroughly: log matching too (figure 3)."""
+        """Run the deep check of every core and check log matching (figure 3)."""
         for node in self.nodes.values():
             if node.up:
                 node.core.deep_check()
@@ -409,7 +409,7 @@ class Cluster:
 
 
 def records_of(term: int, terms: Iterable[int], vote: int = 0) -> list[Record]:
-    """The journal of a replica in `term` whose log has entries of these terms."""
+    """Return the WAL records of a replica in `term` whose log entries have the given terms."""
     entries = [Entry(entry_term, 0, f"{entry_term}".encode()) for entry_term in terms]
     return [
         hard_state_record(term, vote),
@@ -427,7 +427,7 @@ def with_logs(
     *,
     options: RaftOptions | None = None,
 ) -> Cluster:
-    """A cluster whose replicas restart in `term` with logs of these terms; nothing is committed."""
+    """Return a cluster whose replicas restart in `term` with uncommitted logs of the given terms."""
     cluster = Cluster(sorted(logs), options=options, started=False)
     for number, terms in logs.items():
         cluster.add(number, records=records_of(term, terms))
@@ -435,7 +435,7 @@ def with_logs(
 
 
 def sent(cluster: Cluster, kind: type, sender: int = 0, receiver: int = 0) -> list[Any]:
-    """The messages of a kind on their way, of that sender to that receiver (0: any)."""
+    """Return the undelivered messages of one type, filtered by sender and receiver (0 matches any)."""
     return [
         packet.message
         for packet in cluster.network

@@ -1,4 +1,4 @@
-"""Random fault settings for Raft runs."""
+"""Randomized fault runs of a Raft group."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def options_of(stream: SeededRng) -> RaftOptions:
 
 
 class Storm:
-    """One run: what may happen next, drawn from the seed."""
+    """A randomized run in which the seed chooses each next action."""
 
     def __init__(self, seed: int) -> None:
         self.stream = SeededRng(seed, "storm")
@@ -134,7 +134,7 @@ class Storm:
         if not up:
             return
         if not self.calm and stream.chance(0.3):
-            number = stream.pick(up)  # the others stand still meanwhile
+            number = stream.pick(up)  # The other nodes' timers do not fire meanwhile.
             cluster.now_ns = max(cluster.now_ns, cluster[number].deadline_ns)
         elif stream.chance(0.5):
             number = min(up, key=lambda number: cluster[number].deadline_ns)
@@ -186,7 +186,7 @@ class Storm:
         cluster.administer(leader, operation)
 
     def recover(self) -> None:
-        """The storm is over: the voters must elect a leader and agree."""
+        """End all faults and assert that the voters elect a leader and converge."""
         cluster = self.cluster
         cluster.heal()
         for number, node in sorted(cluster.nodes.items()):
@@ -212,7 +212,7 @@ class Storm:
 
 
 def random_faults(seed: int) -> None:
-    """A whole run."""
+    """Run random actions for one seed, then check safety and recovery."""
     storm = Storm(seed)
     for _ in range(STEPS):
         storm.step()

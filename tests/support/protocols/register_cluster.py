@@ -1,4 +1,4 @@
-"""Clusters of the protocols that replicate registers: a disk of cells, and operations on keys."""
+"""A test cluster for leaderless protocols, which replicate each key separately."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ C = TypeVar("C", bound=KeyedCore)
 
 
 class MemoryCells:
-    """The durable state of a replica: `durable` survives a crash, `content` is what is read."""
+    """In-memory replica storage. Reads see `content`; only `durable` survives a crash."""
 
     full = False
 
@@ -26,7 +26,7 @@ class MemoryCells:
         self.turn: list[tuple[bytes, bytes | None]] = []
         self.unsynced: list[list[tuple[bytes, bytes | None]]] = []
         self.written = self.synced = 0
-        """Turns."""
+        """The number of turns written and synced."""
 
     def get(self, key: bytes) -> bytes | None:
         found: bytes | None = self.content.get((xxh3_64_intdigest(key), key))
@@ -53,7 +53,7 @@ class MemoryCells:
         return [key[1:] for _, key, _ in self.walk() if key[:1] == b"k"]
 
     def write(self, effects: Effects) -> bool:
-        """The turn ends; whether anything was put in it."""
+        """Close the current turn's write batch; return whether it was non-empty."""
         assert not effects.write
         if self.turn:
             self.unsynced.append(self.turn)
@@ -63,7 +63,7 @@ class MemoryCells:
         return False
 
     def sync(self, written: int) -> None:
-        """The first so many turns are durable."""
+        """Make the first `written` turns durable."""
         while self.synced < written:
             for key, value in self.unsynced.pop(0):
                 if value is None:
@@ -73,13 +73,13 @@ class MemoryCells:
             self.synced += 1
 
     def left(self, keep: int) -> MemoryCells:
-        """What a crash leaves, where so many turns that are on their way get there."""
+        """Return the storage after a crash in which the first `keep` unsynced turns reached the disk."""
         self.sync(min(self.synced + keep, self.written))
         return MemoryCells(self.durable)
 
 
 class Cluster(cluster.Cluster[C]):
-    """One keyspace of registers."""
+    """One leaderless replication group."""
 
     semantics: ClassVar[Any]
     empty_disk = MemoryCells
@@ -89,7 +89,7 @@ class Cluster(cluster.Cluster[C]):
         return made
 
     def crash(self, number: int, keep: int = 0) -> None:
-        """Clients of the node do not know what became of what they asked."""
+        """Crash a node and complete its pending requests with an unknown outcome."""
         super().crash(number, keep)
         waiting = self.nodes[number].waiting
         for request in list(waiting):
@@ -102,7 +102,9 @@ class Cluster(cluster.Cluster[C]):
         answer: Callable[[Outcome], None],
         timeout_ns: int = SECOND,
     ) -> None:
-        """Ask a node; `answer` is called with the outcome, after the timeout with that of abandoning."""
+        """Submit an operation and pass its outcome to `answer`. The request is abandoned after
+        `timeout_ns`.
+        """
         node = self.nodes[number]
         if not node.alive:
             answer(Refused("the node is down"))
@@ -119,7 +121,7 @@ class Cluster(cluster.Cluster[C]):
         self.request(number, lambda core, now_ns, request: core.execute(now_ns, request, operation), answer)
 
     def answered(self, ask: Callable[[Callable[[Outcome], None]], None]) -> Outcome:
-        """Ask, and let time pass until there is an outcome."""
+        """Start a request with `ask`, run until it completes, and return the outcome."""
         found: list[Outcome] = []
         ask(found.append)
         while not found:

@@ -1,4 +1,4 @@
-"""Explanations: complete, fit for a terminal, and the same for people and for programs."""
+"""Keyspace explanations are complete, fit a terminal, and agree between text and JSON."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def explained(kind: str, replicas: int = 3, level: str | None = None, voters: in
 
 
 def flat(text: str) -> str:
-    """Without the line breaks."""
+    """Collapse all whitespace to single spaces."""
     return " ".join(text.split())
 
 
@@ -89,7 +89,7 @@ def test_the_summary_states_the_main_guarantees(kind: str, level: str | None, sa
 
 
 @kinds
-def test_the_text_says_what_the_json_does(kind: str) -> None:
+def test_text_matches_json(kind: str) -> None:
     found = explained(kind)
     text = flat(as_text(found))
     assert f"keyspace carts: {found['replication']}, {found['level']}, 3 replicas" in text
@@ -113,7 +113,7 @@ def test_the_text_says_what_the_json_does(kind: str) -> None:
 
 
 @kinds
-def test_every_command_on_data_is_possible_limited_or_refused(kind: str) -> None:
+def test_every_data_command_is_listed_as_supported_limited_or_rejected(kind: str) -> None:
     commands = explained(kind)["commands"]
     listed = list(commands["possible"])
     for group in (*commands["limited"], *commands["refused"]):
@@ -130,25 +130,25 @@ def refused(kind: str) -> dict[str, str]:
     return {name: group["reason"] for group in groups for name in group["names"]}
 
 
-def test_logs_take_every_command() -> None:
+def test_log_replicated_modes_support_every_command() -> None:
     for kind in ("raft", "primary-backup", "primary-backup async", "chain"):
         assert not refused(kind)
 
 
-def test_registers_take_what_concerns_one_key() -> None:
+def test_paxos_supports_only_single_key_commands() -> None:
     found = set(refused("paxos"))
     assert {"RENAME", "RENAMENX", "COPY", "MULTI", "EXEC", "WATCH", "SUNIONSTORE", "LMOVE", "EVAL"} <= found
     assert not {"SET", "INCR", "SADD", "ZADD", "LPOP", "HSET"} & found
 
 
-def test_quorums_refuse_what_reads_before_it_writes() -> None:
+def test_quorum_rejects_read_modify_write_commands() -> None:
     found = refused("quorum")
     assert {"INCR", "APPEND", "SETNX", "GETSET", "EXPIRE"} <= set(found)
     assert "SET with NX, XX, GET or KEEPTTL" in found
     assert not {"SET", "GET", "DEL", "TTL"} & set(found)
 
 
-def test_gossip_counts_but_does_not_decide() -> None:
+def test_gossip_supports_counters_but_not_conditional_writes() -> None:
     found = refused("gossip")
     assert {"SETNX", "APPEND", "SET with NX or XX"} <= set(found)
     assert not {"INCR", "SET", "EXPIRE"} & set(found)
@@ -157,11 +157,11 @@ def test_gossip_counts_but_does_not_decide() -> None:
             assert rejection(name.encode()) is not None
 
 
-def test_commands_on_several_keys_are_those_that_the_node_takes_key_by_key() -> None:
+def test_per_key_command_list_matches_command_table() -> None:
     assert {name.upper().encode() for name in KEY_BY_KEY} == names_with("per_key")
 
 
-def test_at_linearizable_they_take_one_key_at_a_time() -> None:
+def test_linearizable_paxos_limits_multi_key_commands_to_one_key() -> None:
     (limited,) = possible_commands(PROTOCOLS["paxos"], "linearizable").limited
     assert {"MGET", "MSET", "DEL", "BLPOP", "XREAD", "SUNION"} <= set(limited[1])
     assert "one key at a time" in limited[0]
@@ -171,10 +171,10 @@ def test_at_linearizable_they_take_one_key_at_a_time() -> None:
     ]
 
 
-# -- classes
+# -- PACELC classes
 
 
-def test_consistent_keyspaces_and_available_ones() -> None:
+def test_pacelc_class_of_each_mode() -> None:
     classes = {kind: explained(kind)["pacelc"] for kind in KINDS}
     assert classes == {
         "raft": "PC/EC",
@@ -191,7 +191,7 @@ def test_consistent_keyspaces_and_available_ones() -> None:
     }
 
 
-def test_weaker_reads_of_a_log_are_available_though_its_writes_are_consistent() -> None:
+def test_raft_session_reads_are_available_while_writes_stay_consistent() -> None:
     found = explained("raft", 3, "session")
     assert found["at"]["session"]["reads"] == "PA/EL"
     assert found["at"]["session"]["writes"] == "PC/EC"
@@ -199,14 +199,14 @@ def test_weaker_reads_of_a_log_are_available_though_its_writes_are_consistent() 
     assert "However, session reads are PA/EL" in flat(as_text(found))
 
 
-def test_one_phase_writes_of_a_linearizable_quorum_are_faster() -> None:
+def test_quorum_session_writes_can_take_one_round_trip() -> None:
     found = explained("quorum")
     assert found["at"]["linearizable"]["write_round_trips"] == [2, 2]
     assert found["at"]["session"]["write_round_trips"] == [1, 2]
     assert found["at"]["session"]["writes"] == "PC/EL"
 
 
-def test_views_need_the_control_group() -> None:
+def test_chain_fault_tolerance_depends_on_metadata_group_size() -> None:
     assert explained("chain", 3)["crash_faults"] == 1, "of three voters two must be left"
     assert explained("chain", 3, voters=5)["crash_faults"] == 2
     assert "which needs 3 of its 5 voters" in flat(as_text(explained("chain", 3, voters=5)))
@@ -217,14 +217,14 @@ def test_views_need_the_control_group() -> None:
 # -- bad input
 
 
-def test_a_protocol_without_a_promise_says_what_would_do() -> None:
+def test_protocol_without_guarantees_raises_with_hint() -> None:
     silent = msgspec.structs.replace(PROTOCOLS["raft"], promise=None)
     assert chosen_level(silent, {}, 3, "causal") == "causal"
     with pytest.raises(KeyspaceError, match="raft declares no guarantees: add a function promise"):
         explain("carts", silent, {}, "linearizable", 3)
 
 
-def test_a_level_that_is_not_given_is_not_explained() -> None:
+def test_explaining_unsupported_level_raises() -> None:
     with pytest.raises(KeyspaceError, match="gossip is not linearizable with these options"):
         explain("carts", PROTOCOLS["gossip"], {}, "linearizable", 3)
 
@@ -237,12 +237,12 @@ def test_a_level_that_is_not_given_is_not_explained() -> None:
         ("raft", "strict", r"raft is not strict: unknown consistency level"),
     ],
 )
-def test_a_level_that_cannot_be_is_refused_with_the_alternatives(kind: str, level: str, says: str) -> None:
+def test_unsupported_level_is_rejected_with_alternatives(kind: str, level: str, says: str) -> None:
     with pytest.raises(KeyspaceError, match=says):
         explained(kind, 3, level)
 
 
-def test_unknown_protocols_and_options_are_refused_with_what_there_is() -> None:
+def test_unknown_mode_or_option_is_rejected_with_valid_choices() -> None:
     with pytest.raises(
         KeyspaceError, match="unknown replication mode 'pax'; choose one of: byzantine, chain, "
     ):
@@ -258,6 +258,6 @@ def test_unknown_protocols_and_options_are_refused_with_what_there_is() -> None:
 
 
 @kinds
-def test_no_replicas_promise_nothing(kind: str) -> None:
+def test_zero_replicas_are_rejected(kind: str) -> None:
     with pytest.raises(KeyspaceError, match="replicas must be 1 or more, not 0"):
         explained(kind, 0)

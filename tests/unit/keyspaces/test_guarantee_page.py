@@ -1,4 +1,4 @@
-"""docs/concepts/replication-modes.md: its tables are what the protocols promise; its links lead somewhere."""
+"""The tables in docs/concepts/replication-modes.md match the protocols' guarantees, and its links resolve."""
 
 from __future__ import annotations
 
@@ -26,19 +26,20 @@ def build() -> ModuleType:
     return module
 
 
-def test_the_tables_are_as_make_docs_makes_them(build: ModuleType) -> None:
+def test_generated_tables_are_up_to_date(build: ModuleType) -> None:
     assert build.main(["--check"]) == 0, "run make docs"
 
 
 PROMISING = [name for name, protocol in load().items() if protocol.promise is not None]
 
 
-def test_every_promise_has_a_row(build: ModuleType) -> None:
-    assert {name for name, _ in build.KINDS.values()} == set(PROMISING) - {"engine"}  # It depends on which.
+def test_every_protocol_with_guarantees_has_a_row(build: ModuleType) -> None:
+    # Its guarantees depend on the backend.
+    assert {name for name, _ in build.KINDS.values()} == set(PROMISING) - {"engine"}
 
 
 @pytest.mark.parametrize("page", ["concepts/replication-modes.md", "concepts/consistency.md"])
-def test_every_link_leads_to_a_file(page: str) -> None:
+def test_every_link_resolves(page: str) -> None:
     path = ROOT / "docs" / page
     links = re.findall(r"\]\(([^)#:]+)\)", path.read_text(encoding="utf-8"))
     assert links
@@ -46,7 +47,7 @@ def test_every_link_leads_to_a_file(page: str) -> None:
         assert (path.parent / link).resolve().is_file(), link
 
 
-def test_every_promise_is_explained_with_a_link_to_the_readme_of_its_protocol() -> None:
+def test_every_protocol_has_a_section_linking_to_its_readme() -> None:
     text = (ROOT / "docs" / "concepts" / "consistency.md").read_text(encoding="utf-8")
     for name in PROMISING:
         assert f"### {name}\n" in text

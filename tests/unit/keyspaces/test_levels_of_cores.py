@@ -1,4 +1,4 @@
-"""What is promised is what the cores of registers accept: each is asked for every level."""
+"""Leaderless cores accept exactly the consistency levels that their guarantees list."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NODES = (1, 2, 3)
 
 
 class DictCells:
-    """Cells in memory."""
+    """In-memory replica storage."""
 
     full = False
 
@@ -51,7 +51,7 @@ class DictCells:
 
 
 def accepted(name: str, options: dict[str, Any]) -> tuple[str, ...]:
-    """The levels at which a read and a write are not refused as impossible."""
+    """Return the levels at which the core does not reject a read and a write as invalid."""
     protocol = load()[name]
     assert isinstance(protocol, KeyedProtocol)
     semantics = Semantics(protocol.semantics)
@@ -99,15 +99,15 @@ def accepted(name: str, options: dict[str, Any]) -> tuple[str, ...]:
         ("quorum", {"n": 2, "sloppy": True}),
     ],
 )
-def test_a_level_is_promised_exactly_where_the_core_accepts_it(name: str, options: dict[str, Any]) -> None:
+def test_guaranteed_levels_match_levels_core_accepts(name: str, options: dict[str, Any]) -> None:
     protocol = load()[name]
     assert protocol.promise is not None
     promised = protocol.promise(msgspec.convert(options, protocol.options), len(NODES)).levels
     assert accepted(name, options) == promised
 
 
-def test_quorums_that_do_not_meet_promise_less_than_the_core_could() -> None:
-    """A session could read N-W+1 replicas; who chose fewer answers does not want that."""
+def test_non_overlapping_quorums_guarantee_only_eventual() -> None:
+    """The core could serve sessions by reading N-W+1 replicas, but that would defeat choosing a small R."""
     assert accepted("quorum", {"r": 1, "w": 1}) == ("session", "eventual")
     protocol = load()["quorum"]
     assert protocol.promise is not None

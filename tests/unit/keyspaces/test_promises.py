@@ -1,4 +1,4 @@
-"""What every protocol promises: complete, consistent in itself, and kept by the arithmetic it names."""
+"""Each protocol's declared guarantees are complete, self-consistent and match its quorum arithmetic."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def promise(name: str, options: dict[str, Any], replicas: int) -> Guarantees:
 
 
 def every_promise(check: Callable[[Guarantees, int], None]) -> Callable[[str, dict[str, Any]], None]:
-    """Of every kind, with one replica to seven."""
+    """Turn `check` into a test over every protocol variant with up to seven replicas."""
 
     def checked(name: str, options: dict[str, Any]) -> None:
         for replicas in range(4 if name == "byzantine" else 1, 8):
@@ -60,14 +60,14 @@ def every_promise(check: Callable[[Guarantees, int], None]) -> Callable[[str, di
     return marked
 
 
-def test_every_promise_is_checked_below() -> None:
+def test_variants_cover_every_protocol_with_guarantees() -> None:
     stated = {name for name, protocol in PROTOCOLS.items() if protocol.promise is not None}
-    stated.remove("engine")  # It has no quorum of nodes: see tests/integration/engines.
+    stated.remove("engine")  # An external backend has no node quorum; see tests/integration/engines.
     assert {name for name, _ in VARIANTS} == stated >= {"raft", "paxos", "primary-backup", "chain", "quorum"}
 
 
 @every_promise
-def test_a_level_is_given_or_refused_with_a_reason_and_never_both(made: Guarantees, replicas: int) -> None:
+def test_each_level_is_either_supported_or_rejected_with_reason(made: Guarantees, replicas: int) -> None:
     assert not set(made.levels) & set(made.refusals)
     assert {*made.levels, *made.refusals} == set(LEVELS)
     assert list(made.levels) == [level for level in LEVELS if level in made.levels], "the strongest first"
@@ -76,7 +76,7 @@ def test_a_level_is_given_or_refused_with_a_reason_and_never_both(made: Guarante
 
 
 @every_promise
-def test_what_refuses_names_only_protocols_that_can(made: Guarantees, replicas: int) -> None:
+def test_suggested_alternatives_support_the_rejected_level(made: Guarantees, replicas: int) -> None:
     for level, reason in made.refusals.items():
         for name in ("raft", "paxos", "chain", "gossip"):
             if name in reason.rpartition(";")[2]:
@@ -84,7 +84,7 @@ def test_what_refuses_names_only_protocols_that_can(made: Guarantees, replicas: 
 
 
 @every_promise
-def test_every_number_is_possible(made: Guarantees, replicas: int) -> None:
+def test_quorums_and_fault_counts_are_in_range(made: Guarantees, replicas: int) -> None:
     held = made.holders or replicas
     assert 1 <= held <= replicas
     assert 0 <= made.crash_faults < replicas
@@ -103,7 +103,7 @@ def test_every_number_is_possible(made: Guarantees, replicas: int) -> None:
 
 
 @every_promise
-def test_where_it_is_linearizable_quorums_meet_or_a_lease_stands_in(made: Guarantees, replicas: int) -> None:
+def test_linearizable_modes_have_overlapping_quorums_or_a_lease(made: Guarantees, replicas: int) -> None:
     if made.levels[0] != "linearizable":
         return
     held = made.holders or replicas
@@ -116,9 +116,7 @@ def test_where_it_is_linearizable_quorums_meet_or_a_lease_stands_in(made: Guaran
 
 
 @every_promise
-def test_what_is_linearizable_is_refused_without_a_majority_and_served_with_one(
-    made: Guarantees, replicas: int
-) -> None:
+def test_linearizable_modes_serve_majority_side_only(made: Guarantees, replicas: int) -> None:
     if made.levels[0] != "linearizable" or made.holders not in (0, replicas):
         return
     majority = replicas // 2 + 1
@@ -135,9 +133,7 @@ def test_what_is_linearizable_is_refused_without_a_majority_and_served_with_one(
 
 
 @every_promise
-def test_weaker_levels_cost_no_more_and_are_served_in_no_fewer_places(
-    made: Guarantees, replicas: int
-) -> None:
+def test_weaker_levels_are_no_slower_and_no_less_available(made: Guarantees, replicas: int) -> None:
     first = made.at(made.levels[0])
     for level in made.levels:
         service = made.at(level)
@@ -151,8 +147,8 @@ def test_weaker_levels_cost_no_more_and_are_served_in_no_fewer_places(
 
 
 @every_promise
-def test_as_many_crashes_as_are_tolerated_leave_the_quorums(made: Guarantees, replicas: int) -> None:
-    if made.control_group:  # who has crashed is left out of the view
+def test_quorums_survive_tolerated_number_of_crashes(made: Guarantees, replicas: int) -> None:
+    if made.control_group:  # Crashed nodes are removed from the view.
         assert made.crash_faults == replicas - 1
         return
     service = made.at(made.levels[0])
@@ -162,38 +158,40 @@ def test_as_many_crashes_as_are_tolerated_leave_the_quorums(made: Guarantees, re
     assert held - made.crash_faults - 1 < needed or service.reads == ANYWHERE
 
 
-def test_a_level_that_is_not_given_has_no_cost() -> None:
+def test_looking_up_unsupported_level_raises() -> None:
     with pytest.raises(KeyError):
         promise("gossip", {}, 3).at("linearizable")
 
 
-# -- one by one
+# -- individual protocols
 
 
 @pytest.mark.parametrize(
     ("replicas", "majority", "crashes"), [(1, 1, 0), (2, 2, 0), (3, 2, 1), (4, 3, 1), (5, 3, 2)]
 )
 @pytest.mark.parametrize("name", ["raft", "paxos"])
-def test_majorities_of_odd_and_even_numbers(name: str, replicas: int, majority: int, crashes: int) -> None:
+def test_majority_size_and_crash_tolerance_follow_replica_count(
+    name: str, replicas: int, majority: int, crashes: int
+) -> None:
     made = promise(name, {}, replicas)
     assert (made.write_quorum, made.crash_faults) == (majority, crashes)
 
 
 @given(replicas=st.integers(2, 30))
-def test_a_write_walks_the_chain_and_its_acknowledgement_walks_back(replicas: int) -> None:
-    """The slow twin: hop by hop, half a round trip each."""
+def test_chain_write_round_trips_match_hop_count(replicas: int) -> None:
+    """The reference model counts hops, each half a round trip."""
 
     def asked_at(place: int) -> float:
         hops = 0 if place == 0 else 1  # to the head
         hops += replicas - 1  # along the chain
-        hops += replicas - 1 - place  # the acknowledgement, back up to who was asked
+        hops += replicas - 1 - place  # the acknowledgement, back to the replica that received the request
         return hops / 2
 
     costs = [asked_at(place) for place in range(replicas)]
     assert write_round_trips(replicas) == (min(costs), max(costs))
 
 
-def test_paxos_gives_what_its_core_takes() -> None:
+def test_paxos_guarantees_list_levels_of_its_core() -> None:
     assert promise("paxos", {}, 3).levels == PAXOS_LEVELS
 
 
@@ -205,7 +203,7 @@ def test_paxos_gives_what_its_core_takes() -> None:
     sloppy=st.booleans(),
     siblings=st.booleans(),
 )
-def test_quorum_promises_what_its_arithmetic_says(
+def test_quorum_guarantees_match_quorum_arithmetic(
     replicas: int, n: int, r: int, w: int, sloppy: bool, siblings: bool
 ) -> None:
     if 0 < n < max(r, w):
@@ -221,7 +219,7 @@ def test_quorum_promises_what_its_arithmetic_says(
     assert made.crash_faults == (replicas if sloppy else quorums.n) - max(quorums.r, quorums.w)
 
 
-def test_r_and_w_that_do_not_meet_are_allowed_at_eventual_only_and_say_what_that_means() -> None:
+def test_non_overlapping_quorums_support_only_eventual_and_explain_why() -> None:
     made = promise("quorum", {"r": 1, "w": 1}, 3)
     assert made.levels == ("eventual",)
     assert (made.partition, made.otherwise) == ("A", "L")
@@ -230,7 +228,7 @@ def test_r_and_w_that_do_not_meet_are_allowed_at_eventual_only_and_say_what_that
     assert [made.on_minority("eventual", 3, writes=writes) for writes in (False, True)] == ["yes", "yes"]
 
 
-def test_reads_of_one_answer_are_served_where_writes_of_two_are_not() -> None:
+def test_minority_serves_reads_but_not_writes_with_r1_w2() -> None:
     made = promise("quorum", {"r": 1, "w": 2}, 3)
     assert made.on_minority("eventual", 3, writes=False) == "yes"
     assert made.on_minority("eventual", 3, writes=True) == "no"
@@ -255,7 +253,7 @@ def test_async_states_its_loss_bound_and_sync_has_none() -> None:
     assert "a session can lose writes" in bounded.refusals["session"]
 
 
-def test_one_async_replica_has_nobody_to_lose_to() -> None:
+def test_single_async_replica_loses_no_writes() -> None:
     alone = promise("primary-backup", {"mode": "async", "loss_entries": 7}, 1)
     assert not alone.loses
     assert alone.loss_entries == 0
@@ -280,5 +278,5 @@ def test_gossip_serves_every_side_and_reads_may_be_stale() -> None:
         (0, "0 ms"),
     ],
 )
-def test_durations_for_people(duration_ns: int, text: str) -> None:
+def test_durations_are_formatted_with_readable_units(duration_ns: int, text: str) -> None:
     assert spelled(duration_ns) == text

@@ -1,4 +1,4 @@
-"""Which shards of a keyspace that is partitioned by range have the keys from one up to another."""
+"""Splitting a key range across the shards of a range-partitioned keyspace."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ places = st.lists(st.binary(min_size=1, max_size=2), unique=True, max_size=6).ma
 
 
 @given(places, keys, keys, keys)
-def test_each_key_between_two_is_in_the_part_of_its_group(
+def test_key_in_range_falls_in_subrange_of_its_shard(
     starts: list[bytes], start: bytes, end: bytes, key: bytes
 ) -> None:
     shards = initial_shards(RANGE, range(len(starts) + 1), starts)
@@ -26,6 +26,6 @@ def test_each_key_between_two_is_in_the_part_of_its_group(
     assert found == ([shards.group_of(key)] if start <= key < end else [])
 
 
-def test_there_are_as_many_groups_as_places() -> None:
+def test_range_shards_without_split_points_raise() -> None:
     with pytest.raises(ValueError, match="need as many places"):
         initial_shards(RANGE, (1, 2))

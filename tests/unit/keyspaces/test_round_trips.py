@@ -1,4 +1,4 @@
-"""The round trips that are promised are those that the cores take: measured in virtual time."""
+"""Documented round-trip counts match those measured on the cores in virtual time."""
 
 from __future__ import annotations
 
@@ -44,7 +44,9 @@ def promise(name: str, options: dict[str, Any], replicas: int) -> Guarantees:
 def measured(
     name: str, options: dict[str, Any], replicas: int, level: str
 ) -> tuple[list[float], list[float]]:
-    """(reads, writes) of every replica, several in a row, of keys that all have written."""
+    """Return the round trips of (reads, writes) at every replica, on keys that every replica writes
+    in turn.
+    """
     world = World(name, options, replicas)
     reads: list[float] = []
     writes: list[float] = []
@@ -57,12 +59,13 @@ def measured(
 
 @kinds
 @pytest.mark.parametrize("replicas", [1, 2, 3, 4])
-def test_no_operation_takes_more_or_less_than_promised(
+def test_measured_round_trips_are_within_documented_range(
     name: str, options: dict[str, Any], replicas: int
 ) -> None:
     made = promise(name, options, replicas)
     keyed = isinstance(load()[name], KeyedProtocol)
-    # Below linearizable a log answers reads from what is applied: that is the node's doing, not the core's.
+    # Below linearizable, the node serves reads of a log-replicated group from applied state, without the
+    # core.
     for level in made.levels if keyed else made.levels[:1]:
         reads, writes = measured(name, options, replicas, level)
         service = made.at(level)
@@ -76,14 +79,14 @@ def test_no_operation_takes_more_or_less_than_promised(
             assert max(reads) <= service.read_round_trips[1], level
 
 
-def test_a_proposer_that_alternates_with_others_pays_two() -> None:
+def test_alternating_paxos_proposers_take_two_round_trips() -> None:
     world = World("paxos", {}, 3)
     for _ in range(2):
         costs = [world.round_trips(number, "linearizable", writes=True) for number in world.replicas]
     assert costs == [2, 2, 2]
 
 
-def test_a_proposer_that_has_not_heard_of_another_pays_three() -> None:
+def test_paxos_proposer_with_stale_ballot_takes_three_round_trips() -> None:
     world = World("paxos", {}, 3)
     world.round_trips(1, "linearizable", writes=True)
     world.lost = {(2, 1), (3, 1)}
@@ -93,14 +96,14 @@ def test_a_proposer_that_has_not_heard_of_another_pays_three() -> None:
     assert promise("paxos", {}, 3).write_round_trips == (1, 3)
 
 
-def test_a_removal_asks_a_quorum_first() -> None:
+def test_quorum_delete_takes_two_round_trips() -> None:
     world = World("quorum", {}, 3)
     world.round_trips(1, "session", writes=True)
     assert world.round_trips(2, "session", writes=True, command=(b"DEL", b"k")) == 2
     assert promise("quorum", {}, 3).at("session").write_round_trips == (1, 2)
 
 
-def test_a_read_of_a_key_with_a_write_under_way_asks_the_tail() -> None:
+def test_chain_read_of_dirty_key_takes_one_round_trip() -> None:
     world = World("chain", {}, 3)
     world.begin_write(1)
     assert world.round_trips(2, "linearizable", writes=False) == 1

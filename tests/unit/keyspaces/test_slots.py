@@ -1,4 +1,4 @@
-"""The slot map for cluster clients: who owns which slot, whoever is up."""
+"""The slot map given to Redis Cluster clients, under different sets of live nodes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.replica import View
 
 
 def catalogue(**placed: list[tuple[int, ...]]) -> Catalogue:
-    """Keyspaces that are partitioned by hash, each with the nodes of its groups."""
+    """Return a catalogue of hash-partitioned keyspaces, given the nodes of each of their groups."""
     keyspaces, shards, number = {}, {}, 0
     for name, groups in placed.items():
         numbers = []
@@ -48,21 +48,21 @@ def test_without_shards_slots_are_divided_evenly() -> None:
     assert owners(slot_map(Catalogue(), [1, 2, 3], {1, 3})) == [1, 3]
 
 
-def test_the_first_that_lives_owns_what_a_group_has() -> None:
+def test_first_live_replica_owns_slots_of_its_group() -> None:
     found = catalogue(default=[(1, 2, 3), (2, 3, 1), (3, 1, 2), (1, 2, 3)])
     assert owners(slot_map(found, [1, 2, 3], {1, 2, 3})) == [1, 2, 3, 1]
     assert slot_map(found, [1, 2, 3], {1, 2, 3})[0] == SlotRange(0, 4095, (1, 2, 3))
     assert owners(slot_map(found, [1, 2, 3], {2, 3})) == [2, 3, 2]
 
 
-def test_slots_of_a_group_of_which_nobody_lives_are_the_others() -> None:
+def test_slots_of_group_without_live_replica_go_to_other_nodes() -> None:
     found = catalogue(default=[(1,), (2,)])
     stretches = slot_map(found, [1, 2, 3], {2, 3})
     assert set(owners(stretches)) == {2}
     assert owners(slot_map(found, [1, 2, 3], {3})) == [3]
 
 
-def test_default_leads_and_else_the_first_by_name() -> None:
+def test_primary_shard_map_prefers_default_keyspace_then_name_order() -> None:
     both = catalogue(carts=[(1,), (2,)], default=[(3,), (1,)], apples=[(1,), (3,)])
     assert primary_shard_map(both) == both.shards["default"]
     shards = {**both.shards, "default": Shards(WHOLE, (b"",), (3,))}
@@ -70,8 +70,7 @@ def test_default_leads_and_else_the_first_by_name() -> None:
     assert primary_shard_map(Catalogue()) is None
 
 
-def test_whoever_is_asked_a_client_arrives() -> None:
-    """Each node sees others as up or not as it likes: following their answers ends all the same."""
+def test_redirects_terminate_when_nodes_disagree_on_liveness() -> None:
     found = catalogue(default=[(2, 1, 3), (3, 1, 2)])
     for seen in ({1: {1}, 2: {2, 3}, 3: {3}}, {1: {1, 2}, 2: {1, 2, 3}, 3: {1, 3}}):
         for slot in (0, SLOTS - 1):

@@ -1,4 +1,4 @@
-"""How many keyspaces can be wanted, and what becomes of those that cannot be."""
+"""Desired keyspace state: the keyspace limit and aborted migrations."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WANTED = DesiredState(replication="raft", level="linearizable", replicas=1)
 
 
 def full() -> Catalogue:
-    """Half of the keyspaces are there, the others are yet to be."""
+    """Return a catalogue at the keyspace limit, with half of the keyspaces created and half pending."""
     catalogue = msgspec.structs.replace(EMPTY, format=WITH_SHARDS)
     half = MAX_KEYSPACES // 2
     placed = {f"there{number}": Shards(WHOLE, (b"",), (number,)) for number in range(half)}
@@ -24,18 +24,18 @@ def full() -> Catalogue:
     return catalogue
 
 
-def test_keyspaces_that_are_yet_to_be_count_as_those_that_are_there() -> None:
+def test_pending_keyspaces_count_towards_limit() -> None:
     with pytest.raises(KeyspaceError, match="has reached the limit"):
         migrations.with_desired_state(full(), "one-more", WANTED)
 
 
-def test_a_keyspace_whose_keys_were_kept_can_be_created_again_at_the_limit() -> None:
+def test_keyspace_dropped_with_keys_kept_can_be_recreated_at_limit() -> None:
     catalogue = migrations.drop_keeping_keys(full(), "there1")
     assert not catalogue.has("there1")
     assert "there1" in migrations.with_desired_state(catalogue, "there1", WANTED).desired
 
 
-def test_of_keyspaces_that_cannot_be_only_the_last_are_remembered() -> None:
+def test_only_latest_keyspace_errors_are_kept() -> None:
     catalogue = EMPTY
     for number in range(MAX_KEYSPACES + 5):
         name = f"k{number}"
@@ -44,7 +44,7 @@ def test_of_keyspaces_that_cannot_be_only_the_last_are_remembered() -> None:
     assert f"k{MAX_KEYSPACES + 4}" in catalogue.errors
 
 
-def test_what_is_wanted_by_now_stays_where_what_was_wanted_before_cannot_be() -> None:
+def test_aborting_migration_keeps_newer_desired_state() -> None:
     catalogue = migrations.with_desired_state(msgspec.structs.replace(EMPTY, format=WITH_SHARDS), "k", WANTED)
     catalogue = migrations.begin(catalogue, "k", lambda _: [1], {})
     gone = msgspec.structs.replace(WANTED, drop=True)

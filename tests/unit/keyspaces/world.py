@@ -1,6 +1,6 @@
-"""Replicas of any protocol in virtual time: every message as long on its way, disks in no time, no faults.
+"""Replicas of any protocol in virtual time, with constant message delay, instant disks and no faults.
 
-What a client of one replica waits for is then a number of messages one after the other.
+A request's latency is therefore proportional to the number of sequential messages that it needs.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ SETTLED_NS = 3_000 * MS
 
 
 class DictCells:
-    """Cells in memory; `touched`: whether this turn put anything."""
+    """In-memory replica storage. `touched` is set when the current turn has written anything."""
 
     full = False
 
@@ -65,7 +65,7 @@ class DictCells:
 
 
 class Replica:
-    """One core and what its host would keep of it."""
+    """A core and the state that its node keeps for it."""
 
     def __init__(self, number: int, core: Any, cells: DictCells) -> None:
         self.number = number
@@ -77,7 +77,7 @@ class Replica:
 
 
 class World:
-    """replicas: how many. Any of them may be asked."""
+    """A group of `replicas` nodes, any of which can receive requests."""
 
     def __init__(self, name: str, options: dict[str, Any], replicas: int) -> None:
         self.protocol = load()[name]
@@ -85,7 +85,7 @@ class World:
         self.events: list[tuple[int, int, Callable[[], None]]] = []
         self.count = 0
         self.lost: set[tuple[int, int]] = set()
-        """(from, to) whose messages do not arrive."""
+        """(sender, receiver) pairs whose messages are dropped."""
         numbers = tuple(range(1, replicas + 1))
         self.replicas = {number: self._replica(number, numbers, options) for number in numbers}
         for replica in self.replicas.values():
@@ -119,7 +119,7 @@ class World:
         heapq.heappush(self.events, (self.now_ns + delay_ns, self.count, action))
 
     def run(self, for_ns: int, until: Callable[[], bool] = lambda: False) -> bool:
-        """Time passes; whether `until` came true."""
+        """Advance time by up to `for_ns`; return whether `until` became true."""
         end_ns = self.now_ns + for_ns
         while not until():
             due_ns = min(replica.core.deadline_ns for replica in self.replicas.values())
@@ -163,7 +163,7 @@ class World:
     # -- clients
 
     def begin_write(self, number: int) -> None:
-        """A write that is under way at the replica and on its way to the next."""
+        """Start a write and run until it has travelled one hop."""
         self.count += 1
         self._proposal(number)
         self.run(ONE_WAY_NS + MS)
@@ -171,7 +171,9 @@ class World:
     def round_trips(
         self, number: int, level: str, *, writes: bool, key: bytes = b"k", command: tuple[bytes, ...] = ()
     ) -> float:
-        """How many one after the other a client of that replica waits for. command: instead of SET or GET."""
+        """Return the sequential round trips that a request to this replica takes. `command` replaces the SET
+        or GET.
+        """
         begun_ns = self.now_ns
         self.count += 1
         if isinstance(self.protocol, KeyedProtocol):
@@ -180,7 +182,7 @@ class World:
             done = self._proposal(number) if writes else self._read(number, key)
         assert self.run(2_000 * MS, done), "not answered"
         found = (self.now_ns - begun_ns) / (2 * ONE_WAY_NS)
-        self.run(500 * MS)  # everybody has heard of it
+        self.run(500 * MS)  # Let the operation reach every replica.
         return round(found * 2) / 2
 
     def _operation(
@@ -201,7 +203,7 @@ class World:
         return done
 
     def _proposal(self, number: int) -> Callable[[], bool]:
-        """Sent on to who takes proposals; answered by this replica, from its own apply."""
+        """Forward a proposal to the leader; return a predicate for this replica having applied it."""
         replica, request = self.replicas[number], self.count
         leader = self.replicas[replica.core.leader]
 

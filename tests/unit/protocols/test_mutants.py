@@ -1,4 +1,4 @@
-"""The storms of all protocols are the same for the same seed, and notice each deliberate bug."""
+"""The randomized fault runs of all protocols are deterministic and catch each mutant."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from comity.simulator.mutants.mutation import always, replaced
 
 SEEDS = 100
 Storm = Callable[[int], object]
-"""Raises where a seed's run breaks a promise."""
+"""A function that runs one seed and raises if a guarantee is violated."""
 
 
 def chain(seed: int) -> None:
@@ -159,7 +159,7 @@ NOTICED: dict[str, tuple[Storm, int]] = {
     "quorum-leaves-trees-behind": (quorum(), 0),
     "quorum-forgets-hints-when-sent": (quorum("hints"), 0),
 }
-"""Mutant -> the storm that notices it, and a seed that does: tried first, so that this is quick."""
+"""Mutant name -> the fault run that catches it, and a known catching seed, which is tried first for speed."""
 
 
 @pytest.mark.slow
@@ -191,23 +191,26 @@ def notices(storm: Storm, seed: int) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NOTICED)
-def test_a_mutant_is_noticed(name: str) -> None:
+def test_fault_run_catches_mutant(name: str) -> None:
     storm, first = NOTICED[name]
     with replaced(mutant_named(name).replacements):
         assert any(notices(storm, seed) for seed in (first, *range(SEEDS)))
 
 
-def test_who_takes_over_a_chain_without_having_heard_of_promises_waits() -> None:
-    """Not among the simulator's mutants: a governor makes nobody the whole chain who was not in it with the
-    old tail first, and one heartbeat of that tail makes the real promises known. Here views come as they
-    please."""
+def test_chain_takeover_without_known_lease_grants_must_wait() -> None:
+    """This mutant is not registered with the simulator, which cannot reach the state.
+
+    The controller makes a node the whole chain only after it has shared a view with the old tail, and one
+    heartbeat from that tail reveals the lease grants. This test issues arbitrary views.
+    """
     with replaced(((Leases, "knows_all_grants", always(True)),)):
         assert any(notices(plays.takeover, seed) for seed in range(SEEDS))
 
 
-def test_every_mutant_is_tried() -> None:
-    """What hardly any storm shows is left to the simulator, and so is some of raft, and what needs a liar or
-    an engine."""
+def test_every_mutant_has_a_fault_run_or_is_exempt() -> None:
+    """Rarely triggered mutants, some Raft mutants, and those needing Byzantine nodes or a backend are left to
+    the simulator.
+    """
     stormed = {each.name for each in MUTANTS if each.protocol not in ("raft", "engine") and not each.lies}
     assert stormed - set(NOTICED) == {
         "paxos-skips-prepare",

@@ -1,4 +1,4 @@
-"""What all protocols have in common: how they are found, and what they refuse."""
+"""Behaviour common to all protocols: discovery, option validation and message decoding."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_every_folder_with_a_protocol_is_found_by_name() -> None:
         assert isinstance(protocol.options(), msgspec.Struct), "all options have defaults"
 
 
-def test_two_folders_may_not_claim_one_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duplicate_protocol_name_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     twice = list(pkgutil.iter_modules(protocols.__path__)) * 2
     monkeypatch.setattr(pkgutil, "iter_modules", lambda path: twice)
     with pytest.raises(ValueError, match="two protocols have the name 'byzantine'"):
@@ -79,12 +79,12 @@ def test_two_folders_may_not_claim_one_name(monkeypatch: pytest.MonkeyPatch) -> 
         ("quorum", {"tombstone_grace_ns": 10, "hint_expiry_ns": 5}, "retry_ns"),
     ],
 )
-def test_options_that_make_no_sense_are_refused_by_name(name: str, options: Any, words: str) -> None:
+def test_invalid_option_is_rejected_by_name(name: str, options: Any, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         protocols.load()[name].options(**options)
 
 
-def test_an_unknown_option_is_refused_in_a_configuration() -> None:
+def test_unknown_option_is_rejected() -> None:
     for protocol in protocols.load().values():
         with pytest.raises(msgspec.ValidationError, match="heartbeats"):
             msgspec.convert({"heartbeats": 1}, protocol.options)
@@ -97,7 +97,7 @@ def test_an_unknown_option_is_refused_in_a_configuration() -> None:
 @example(b"\x93\x01\x02")
 @example(msgspec.msgpack.encode([77]))
 @example(msgspec.msgpack.encode([1, -5, 0, 0, 0, []]))
-def test_bytes_that_are_no_message_are_refused(protocol: Protocol, data: bytes) -> None:
+def test_arbitrary_bytes_fail_to_decode_or_round_trip(protocol: Protocol, data: bytes) -> None:
     try:
         message = protocol.codec.decode(data)
     except msgspec.DecodeError:

@@ -1,4 +1,4 @@
-"""The core at its doors: illegal input, deadlines, bounds, compaction, its own audit."""
+"""The Raft core's interface: illegal input, deadlines, limits, compaction and invariant checks."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def led(voters: int = 3, options: RaftOptions | None = None) -> Cluster:
 # -- start
 
 
-def test_a_new_group_is_led_by_its_lowest_voter_after_the_bootstrap_time() -> None:
+def test_lowest_voter_leads_new_group_after_bootstrap_delay() -> None:
     cluster = Cluster(3)
     assert cluster[1].deadline_ns == 20 * MS
     assert cluster.run_until_led(25 * MS)
@@ -68,7 +68,7 @@ def test_a_new_group_is_led_by_its_lowest_voter_after_the_bootstrap_time() -> No
     cluster.check()
 
 
-def test_a_new_group_whose_members_start_one_after_another_does_not_wait_for_a_timeout() -> None:
+def test_staggered_start_elects_leader_without_full_timeout() -> None:
     cluster = Cluster(3)
     cluster.cut = set(itertools.permutations((1, 2, 3), 2))
     cluster.run(400 * MS)
@@ -100,7 +100,7 @@ def test_a_node_without_members_waits_to_be_added() -> None:
     cluster.check()
 
 
-def test_a_member_list_on_disk_that_cannot_be_read_stops_the_replica() -> None:
+def test_unreadable_membership_on_disk_raises() -> None:
     context = CoreContext(
         node=1,
         group="g",
@@ -133,7 +133,7 @@ LEGAL = [
 
 @pytest.mark.parametrize("message", LEGAL, ids=lambda message: type(message).__name__)
 @pytest.mark.parametrize("role", ["leader", "follower", "pre-candidate"])
-def test_a_stranger_breaks_nothing(message: Any, role: str) -> None:
+def test_message_from_non_member_breaks_no_invariant(message: Any, role: str) -> None:
     cluster = led()
     number = 1 if role == "leader" else 2
     if role == "pre-candidate":
@@ -144,7 +144,7 @@ def test_a_stranger_breaks_nothing(message: Any, role: str) -> None:
 
 
 @pytest.mark.parametrize("message", [None, "x", 5, object, {"term": 9}], ids=str)
-def test_what_is_no_message_is_dropped_and_counted(message: Any) -> None:
+def test_non_raft_message_is_dropped_and_counted(message: Any) -> None:
     cluster = led()
     cluster[2].receive(0, 1, message)
     assert cluster[2].dropped == {"not a message of raft": 1}
@@ -153,7 +153,7 @@ def test_what_is_no_message_is_dropped_and_counted(message: Any) -> None:
 
 
 @pytest.mark.parametrize("sender", [2, 0, -1])
-def test_a_sender_that_cannot_be_is_dropped(sender: int) -> None:
+def test_message_from_invalid_sender_is_dropped(sender: int) -> None:
     cluster = led()
     cluster[2].receive(0, sender, Heartbeat(9, 0, 1))
     assert cluster[2].dropped == {"impossible sender": 1}
@@ -178,7 +178,7 @@ def test_a_sender_that_cannot_be_is_dropped(sender: int) -> None:
         (InstallSnapshot(1, 9, 1, b"\xc1", b"", b"", b""), "unreadable membership"),
     ],
 )
-def test_what_no_leader_can_send_is_dropped(message: Any, reason: str) -> None:
+def test_malformed_leader_message_is_dropped(message: Any, reason: str) -> None:
     cluster = led()
     before = cluster.log(2)
     cluster.receive(2, 1, message)
@@ -191,14 +191,14 @@ def test_what_no_leader_can_send_is_dropped(message: Any, reason: str) -> None:
     "message",
     [AppendReply(1, 99), AppendReply(1, 0, 99), HeartbeatReply(1, 99, 0), HeartbeatReply(1, 0, 99)],
 )
-def test_a_follower_that_claims_what_cannot_be_is_not_believed(message: Any) -> None:
+def test_follower_reply_beyond_leader_log_is_dropped(message: Any) -> None:
     cluster = led()
     cluster.receive(1, 2, message)
     assert cluster[1].dropped == {"beyond the log": 1}
     cluster.check()
 
 
-def test_answers_of_nodes_that_are_no_members_are_dropped() -> None:
+def test_replies_from_non_members_are_dropped() -> None:
     cluster = led()
     for message in (AppendReply(1, 1), HeartbeatReply(1, 0, 0), SnapshotReply(1, 1, b""), ReadIndex(1, 1)):
         cluster.receive(1, 9, message)
@@ -257,7 +257,7 @@ def test_no_sequence_of_messages_raises_while_nothing_is_committed(
             return
 
 
-def test_a_leader_that_would_overwrite_a_committed_entry_contradicts_the_replica() -> None:
+def test_append_conflicting_with_committed_entry_raises_contradiction() -> None:
     for message in (Append(2, 1, 1, 0, [Entry(2, 0, b"other")]), Append(2, 2, 2, 0, [])):
         cluster = led()
         cluster.propose(1, b"a")
@@ -271,7 +271,7 @@ def test_a_leader_that_would_overwrite_a_committed_entry_contradicts_the_replica
 # -- deadlines
 
 
-def test_heartbeats_lie_on_one_grid_for_all_groups() -> None:
+def test_heartbeats_of_all_groups_align_to_same_interval() -> None:
     for began_ns in (3 * MS, 77 * MS, 199 * MS):
         cluster = Cluster(3)
         cluster.now_ns = began_ns
@@ -300,7 +300,7 @@ def test_a_heartbeat_does_not_move_a_followers_deadline() -> None:
     cluster.check()
 
 
-def test_waking_early_is_harmless() -> None:
+def test_early_timer_has_no_effect() -> None:
     cluster = led()
     for number in (1, 2, 3):
         core = cluster[number]
@@ -311,7 +311,7 @@ def test_waking_early_is_harmless() -> None:
     cluster.check()
 
 
-def test_an_idle_turn_of_a_group_is_one_heartbeat_object_and_small_answers() -> None:
+def test_idle_leader_shares_one_heartbeat_object_and_writes_nothing() -> None:
     cluster = led(5)
     cluster.now_ns = cluster[1].deadline_ns
     cluster[1].wake(cluster.now_ns)
@@ -323,7 +323,7 @@ def test_an_idle_turn_of_a_group_is_one_heartbeat_object_and_small_answers() -> 
     cluster.check()
 
 
-def test_a_process_that_stood_still_does_not_step_down_before_it_read_its_mail() -> None:
+def test_paused_leader_does_not_step_down_before_reading_messages() -> None:
     cluster = led()
     cluster.run(250 * MS)
     cluster.now_ns += 5_000 * MS
@@ -335,7 +335,7 @@ def test_a_process_that_stood_still_does_not_step_down_before_it_read_its_mail()
     cluster.check()
 
 
-def test_a_follower_that_stood_still_campaigns_only_if_its_mail_says_nothing_of_a_leader() -> None:
+def test_paused_follower_campaigns_only_if_no_heartbeat_is_queued() -> None:
     cluster = led()
     cluster.run(250 * MS)
     for mail in (True, False):
@@ -352,7 +352,7 @@ def test_a_follower_that_stood_still_campaigns_only_if_its_mail_says_nothing_of_
 # -- commit notices
 
 
-def test_followers_hear_of_a_commit_in_the_turn_it_happens() -> None:
+def test_eager_commit_notifies_followers_immediately() -> None:
     cluster = led()
     cluster.propose(1, b"a")
     cluster.settle()
@@ -360,7 +360,7 @@ def test_followers_hear_of_a_commit_in_the_turn_it_happens() -> None:
     cluster.check()
 
 
-def test_without_eager_commit_the_next_append_carries_it_or_a_notice_within_the_time_set() -> None:
+def test_lazy_commit_is_sent_with_next_append_or_after_delay() -> None:
     cluster = led(3, RaftOptions(eager_commit=False))
     cluster.run(200 * MS)
     cluster.propose(1, b"a")
@@ -376,7 +376,7 @@ def test_without_eager_commit_the_next_append_carries_it_or_a_notice_within_the_
     cluster.check()
 
 
-def test_an_index_to_read_at_commits_what_is_known_to_match() -> None:
+def test_read_index_reply_advances_follower_commit() -> None:
     cluster = led(3, RaftOptions(eager_commit=False))
     cluster.propose(1, b"a")
     cluster.settle()
@@ -388,7 +388,7 @@ def test_an_index_to_read_at_commits_what_is_known_to_match() -> None:
     cluster.check()
 
 
-def test_reads_through_a_leader_far_away_are_answered_though_the_request_was_repeated() -> None:
+def test_late_reply_to_retried_read_index_request_is_accepted() -> None:
     cluster = led()
     request = cluster.read(2)
     first = sent(cluster, ReadIndex, 2, 1)
@@ -405,7 +405,7 @@ def test_reads_through_a_leader_far_away_are_answered_though_the_request_was_rep
     cluster.check()
 
 
-def test_a_follower_waits_longer_where_its_leader_is_far_away() -> None:
+def test_read_index_timeout_grows_for_distant_leader() -> None:
     cluster = led()
     first = cluster.read(2)
     cluster.network.clear()
@@ -427,7 +427,7 @@ def test_a_follower_waits_longer_where_its_leader_is_far_away() -> None:
 # -- bounds
 
 
-def test_proposals_are_refused_while_too_much_waits_to_be_committed() -> None:
+def test_proposals_are_rejected_above_uncommitted_bytes_limit() -> None:
     cluster = led(3, RaftOptions(max_uncommitted_bytes=1000))
     accepted = cluster.propose(1, b"x" * 5000)
     assert isinstance(cluster.outcome(1, accepted), Accepted), "one is always taken, however large"
@@ -442,7 +442,7 @@ def test_proposals_are_refused_while_too_much_waits_to_be_committed() -> None:
     cluster.check()
 
 
-def test_a_new_leader_counts_what_its_predecessors_left_uncommitted() -> None:
+def test_new_leader_counts_inherited_uncommitted_bytes() -> None:
     cluster = led()
     cluster.cut = {(2, 1), (3, 1)}
     cluster.propose(1, b"x" * 100)
@@ -470,7 +470,7 @@ def test_a_new_leader_counts_what_its_predecessors_left_uncommitted() -> None:
 
 
 def snapshot_read(core: RaftCore, now_ns: int) -> SnapshotRead:
-    """The one thing the core now asks of its host's state machine."""
+    """Return the core's only pending snapshot read request."""
     (request,) = core.take(now_ns).snapshot
     assert isinstance(request, SnapshotRead)
     return request
@@ -482,7 +482,7 @@ def committed(cluster: Cluster, entries: int, size: int = 100) -> None:
         cluster.settle()
 
 
-def test_compaction_keeps_a_tail_for_followers_a_little_behind() -> None:
+def test_compaction_retains_keep_log_bytes() -> None:
     cluster = led(3, RaftOptions(keep_log_bytes=500, max_log_bytes=100_000))
     committed(cluster, 20)
     cluster.flush(2)
@@ -490,7 +490,7 @@ def test_compaction_keeps_a_tail_for_followers_a_little_behind() -> None:
     cluster.check()
 
 
-def test_a_leader_keeps_what_a_recently_active_follower_needs_up_to_a_bound() -> None:
+def test_leader_retains_entries_for_active_follower_up_to_max_log_bytes() -> None:
     cluster = led(3, RaftOptions(keep_log_bytes=1, max_log_bytes=5_000))
     cluster.cut = {(1, 3)}
     committed(cluster, 10)
@@ -503,7 +503,7 @@ def test_a_leader_keeps_what_a_recently_active_follower_needs_up_to_a_bound() ->
     cluster.check()
 
 
-def test_a_follower_far_behind_is_sent_one_append_after_another() -> None:
+def test_lagging_follower_has_one_append_in_flight() -> None:
     cluster = led(3)
     cluster.cut = {(1, 3)}
     committed(cluster, 40, 20_000)
@@ -522,7 +522,7 @@ def test_a_follower_far_behind_is_sent_one_append_after_another() -> None:
     assert set(under_way) == {0}
 
 
-def test_a_leader_deposed_by_a_term_that_nobody_leads_leads_again_at_once() -> None:
+def test_leader_deposed_by_leaderless_term_is_reelected_quickly() -> None:
     cluster = led(3)
     cluster[3].elections.campaign(cluster.now_ns, transfer=True)
     cluster[3].sync_role(cluster.now_ns)
@@ -530,7 +530,7 @@ def test_a_leader_deposed_by_a_term_that_nobody_leads_leads_again_at_once() -> N
     cluster.sync(3)
     term = cluster[3].elections.term
     cluster.crash(3)
-    cluster.network.clear()  # The others never hear of it.
+    cluster.network.clear()  # The other nodes never receive its vote requests.
     cluster.restart(3)
     assert cluster[1].elections.term < term
     assert cluster.run(RaftOptions().election_ns // 2, lambda: cluster[1].elections.term > term)
@@ -539,7 +539,7 @@ def test_a_leader_deposed_by_a_term_that_nobody_leads_leads_again_at_once() -> N
     cluster.check()
 
 
-def test_a_silent_follower_holds_nothing_up() -> None:
+def test_unresponsive_follower_does_not_block_compaction() -> None:
     cluster = led(3, RaftOptions(keep_log_bytes=1, max_log_bytes=1 << 20))
     cluster.crash(3)
     committed(cluster, 10)
@@ -549,7 +549,7 @@ def test_a_silent_follower_holds_nothing_up() -> None:
     cluster.check()
 
 
-def test_a_base_counts_as_compacted_only_when_its_record_is_durable() -> None:
+def test_compaction_index_advances_only_once_base_record_is_durable() -> None:
     cluster = led(3, RaftOptions(keep_log_bytes=1))
     committed(cluster, 10)
     cluster.flush(2)
@@ -561,7 +561,7 @@ def test_a_base_counts_as_compacted_only_when_its_record_is_durable() -> None:
     cluster.check()
 
 
-def test_a_checkpoint_is_what_a_journal_needs_to_begin_with() -> None:
+def test_checkpoint_restores_term_and_vote() -> None:
     cluster = led(3, RaftOptions(keep_log_bytes=1))
     committed(cluster, 10)
     cluster.flush(2)
@@ -574,13 +574,13 @@ def test_a_checkpoint_is_what_a_journal_needs_to_begin_with() -> None:
     cluster.check()
 
 
-def test_compacting_beyond_what_was_applied_is_refused() -> None:
+def test_compacting_beyond_applied_index_raises() -> None:
     cluster = led()
     with pytest.raises(InvariantBroken, match="asked to compact"):
         cluster[1].compact(0, 99)
 
 
-def test_a_snapshot_says_who_the_members_are_even_where_they_never_changed() -> None:
+def test_snapshot_includes_unchanged_initial_membership() -> None:
     cluster = led(3, RaftOptions(keep_log_bytes=1, max_log_bytes=1))
     committed(cluster, 12)
     cluster.flush(1)
@@ -597,7 +597,7 @@ def test_a_snapshot_says_who_the_members_are_even_where_they_never_changed() -> 
     core.check()
 
 
-def test_a_snapshot_that_is_gone_is_begun_again() -> None:
+def test_transfer_restarts_when_snapshot_is_no_longer_available() -> None:
     cluster = led(3, RaftOptions(keep_log_bytes=1, max_log_bytes=1))
     committed(cluster, 12)
     cluster.flush(1)
@@ -615,7 +615,7 @@ def test_a_snapshot_that_is_gone_is_begun_again() -> None:
     core.check()
 
 
-def test_while_there_is_no_snapshot_the_host_is_asked_again_only_after_a_while() -> None:
+def test_unavailable_snapshot_is_requested_again_after_delay() -> None:
     cluster = led(3, RaftOptions(keep_log_bytes=1, max_log_bytes=1))
     core = cluster[1]
     committed(cluster, 5)
@@ -638,7 +638,7 @@ def test_while_there_is_no_snapshot_the_host_is_asked_again_only_after_a_while()
     core.check()
 
 
-def test_answers_of_the_host_to_an_earlier_question_are_ignored() -> None:
+def test_stale_snapshot_chunk_results_are_ignored() -> None:
     cluster = led(3, RaftOptions(keep_log_bytes=1, max_log_bytes=1))
     committed(cluster, 12)
     cluster.flush(1)
@@ -656,7 +656,7 @@ def test_answers_of_the_host_to_an_earlier_question_are_ignored() -> None:
     core.check()
 
 
-def test_nothing_is_applied_and_no_election_begun_while_a_snapshot_is_installed() -> None:
+def test_follower_neither_commits_nor_campaigns_during_snapshot_install() -> None:
     cluster = with_logs({1: [1], 2: [1], 3: [1]}, 1)
     cluster.receive(2, 1, InstallSnapshot(1, 5, 1, b"", b"", b"", b"\x90"))
     cluster.receive(2, 1, Append(1, 1, 1, 1, []))
@@ -671,7 +671,7 @@ def test_nothing_is_applied_and_no_election_begun_while_a_snapshot_is_installed(
     cluster.check()
 
 
-def test_a_snapshot_nobody_asked_for_stops_the_replica() -> None:
+def test_unexpected_snapshot_install_raises() -> None:
     with pytest.raises(InvariantBroken, match="snapshot 5 installed"):
         led()[2].snapshot_installed(0, 5)
 
@@ -679,7 +679,7 @@ def test_a_snapshot_nobody_asked_for_stops_the_replica() -> None:
 # -- hints and transfers
 
 
-def test_a_lost_leader_makes_a_follower_campaign_within_the_range() -> None:
+def test_losing_leader_schedules_campaign_within_hint_range() -> None:
     for seed in range(30):
         cluster = Cluster(3, seed=seed)
         cluster.elect(1)
@@ -689,7 +689,7 @@ def test_a_lost_leader_makes_a_follower_campaign_within_the_range() -> None:
         cluster.check()
 
 
-def test_a_lost_peer_that_does_not_lead_changes_nothing() -> None:
+def test_losing_non_leader_peer_has_no_effect() -> None:
     cluster = led()
     before = cluster[2].deadline_ns
     cluster[2].peer_lost(cluster.now_ns, 3)
@@ -698,7 +698,7 @@ def test_a_lost_peer_that_does_not_lead_changes_nothing() -> None:
     cluster.check()
 
 
-def test_a_word_to_the_successor_that_is_lost_is_repeated() -> None:
+def test_lost_timeout_now_is_resent() -> None:
     cluster = led()
     cluster.administer(1, TransferLeadership(2))
     cluster.network.clear()
@@ -707,7 +707,7 @@ def test_a_word_to_the_successor_that_is_lost_is_repeated() -> None:
     cluster.check()
 
 
-def test_a_leader_whose_successor_dies_takes_writes_again_at_once() -> None:
+def test_transfer_is_aborted_at_once_when_target_is_lost() -> None:
     cluster = led()
     cluster.administer(1, TransferLeadership(2))
     cluster.network.clear()
@@ -721,10 +721,10 @@ def test_a_leader_whose_successor_dies_takes_writes_again_at_once() -> None:
     cluster.check()
 
 
-# -- looking inside
+# -- status and invariant checks
 
 
-def test_status_is_plain_and_names_the_position() -> None:
+def test_status_is_json_serializable_and_reports_position() -> None:
     cluster = led()
     for number in (1, 2, 3):
         status = cluster[number].status()
@@ -736,7 +736,7 @@ def test_status_is_plain_and_names_the_position() -> None:
     cluster.check()
 
 
-def test_durable_records_that_were_never_written_stop_the_replica() -> None:
+def test_persisting_unwritten_records_raises() -> None:
     with pytest.raises(InvariantBroken, match="records durable of"):
         led()[1].persisted(0, 999)
 
@@ -810,7 +810,7 @@ def _configurations(*held: tuple[int, Members]) -> Callable[[RaftCore], None]:
         (2, _set("configurations.members", members_of([1, 2]))),
     ],
 )
-def test_the_audit_notices(number: int, tamper: Callable[[RaftCore], None]) -> None:
+def test_check_detects_corrupted_state(number: int, tamper: Callable[[RaftCore], None]) -> None:
     cluster = led()
     core = cluster[number]
     core.check()
@@ -819,7 +819,7 @@ def test_the_audit_notices(number: int, tamper: Callable[[RaftCore], None]) -> N
         core.check()
 
 
-def test_the_audit_notices_configurations_whose_majorities_need_not_meet() -> None:
+def test_check_detects_configurations_with_disjoint_majorities() -> None:
     cluster = led()
     core = cluster[1]
     cluster.propose(1, b"a")
@@ -830,7 +830,7 @@ def test_the_audit_notices_configurations_whose_majorities_need_not_meet() -> No
         core.check()
 
 
-def test_the_deep_audit_walks_the_log() -> None:
+def test_deep_check_detects_corrupted_log_entry() -> None:
     for position, entry in ((0, Entry(9, 0, b"")), (1, Entry(0, 0, b"a")), (1, Entry(1, 0, b"longer"))):
         cluster = led()
         cluster.propose(1, b"a")
@@ -842,7 +842,7 @@ def test_the_deep_audit_walks_the_log() -> None:
             core.deep_check()
 
 
-def test_the_report_of_a_broken_invariant_is_bounded() -> None:
+def test_event_history_is_bounded() -> None:
     cluster = led()
     for term in range(2, 300):
         cluster.receive(2, 3, Heartbeat(term, 0, 0))
@@ -850,7 +850,7 @@ def test_the_report_of_a_broken_invariant_is_bounded() -> None:
     cluster.check()
 
 
-def test_the_same_calls_give_the_same_effects() -> None:
+def test_core_is_deterministic() -> None:
     def story() -> list[Any]:
         cluster = Cluster(3, seed=5)
         seen: list[Any] = []
@@ -871,7 +871,7 @@ def test_the_same_calls_give_the_same_effects() -> None:
     assert story() == story()
 
 
-def test_reads_are_answered_once_however_often_their_round_is_confirmed() -> None:
+def test_read_is_answered_once_despite_repeated_confirmations() -> None:
     cluster = led()
     request = cluster.read(1)
     (beat, _) = sent(cluster, Heartbeat, 1)

@@ -1,4 +1,6 @@
-"""Whatever number a peer names, once it is silent the group has a leader and commits, after restarts too."""
+"""A Raft group still elects and commits after a peer sends implausibly large numbers, even across
+restarts.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ from comity.replica import AddMember, Member, Members
 from comity.replica.term_bound import EARLIEST_MS
 
 LAST = (1 << 63) - 1
-"""The highest number a message can hold."""
+"""The largest integer that a message can hold."""
 
 MESSAGES: tuple[Any, ...] = (
     RequestVote(1, 1, 1),
@@ -48,14 +50,17 @@ MESSAGES: tuple[Any, ...] = (
     ReadIndexReply(1, 1, 1),
     TimeoutNow(1),
 )
-"""One of each kind, in the term of the group it is sent to."""
+"""One message of each type, in the receiving group's term."""
 
 ASKING = (AppendReply, VoteReply, PreVoteReply, HeartbeatReply, SnapshotReply, ReadIndexReply, ReadIndex)
 
 
 def lies(message: Any) -> list[Any]:
-    """The message with one number as high as it can be; of what only a leader says, the term: whoever leads
-    decides what is in the log."""
+    """Return copies of the message with huge values in its integer fields.
+
+    For messages not in `REPLIES_AND_QUERIES` only the term is changed, because a leader is trusted about the
+    log.
+    """
     numbers = [name for name in message.__struct_fields__ if type(getattr(message, name)) is int]
     if not isinstance(message, ASKING):
         numbers = ["term"]
@@ -68,7 +73,7 @@ def lies(message: Any) -> list[Any]:
 
 
 def works(cluster: Cluster) -> bool:
-    """Whether there is a leader soon, and it commits."""
+    """Return whether the group elects a leader and commits an entry in time."""
     if not cluster.run_until_led(10_000 * MS):
         return False
     leader = cluster[cluster.leader()]
@@ -80,7 +85,7 @@ def works(cluster: Cluster) -> bool:
 
 @pytest.mark.parametrize("sender", [3, 9], ids=["member", "stranger"])
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_no_number_keeps_a_group_from_electing_and_committing(message: Any, sender: int) -> None:
+def test_huge_field_value_does_not_block_election_or_commit(message: Any, sender: int) -> None:
     for lie in lies(message):
         cluster = Cluster(3)
         cluster.elect(1)
@@ -95,7 +100,7 @@ def test_no_number_keeps_a_group_from_electing_and_committing(message: Any, send
 
 
 @pytest.mark.parametrize("message", [message for message in MESSAGES if isinstance(message, RESPONSES)])
-def test_an_answer_of_a_stranger_moves_no_term(message: Any) -> None:
+def test_reply_from_non_member_does_not_change_term(message: Any) -> None:
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster.receive(1, 9, msgspec.structs.replace(message, term=2))
@@ -106,8 +111,8 @@ def test_an_answer_of_a_stranger_moves_no_term(message: Any) -> None:
     )
 
 
-def test_a_member_that_is_ahead_of_time_disturbs_nobody() -> None:
-    """Its disk was led astray by an older version, that believed any number."""
+def test_member_with_implausible_term_does_not_disrupt_group() -> None:
+    """An older version, which accepted any term, could have stored such a term."""
     cluster = Cluster(3, started=False)
     for number in (1, 2):
         cluster.add(number)
@@ -119,7 +124,7 @@ def test_a_member_that_is_ahead_of_time_disturbs_nobody() -> None:
     assert astray.core.elections.term >= 1 << 62
 
 
-def test_a_group_whose_disks_were_all_led_astray_goes_on_and_can_be_joined() -> None:
+def test_group_with_implausible_terms_on_all_disks_commits_and_adds_members() -> None:
     cluster = Cluster(2, started=False)
     for number in (1, 2):
         cluster.add(number, records=records_of(1 << 62, []))

@@ -1,4 +1,4 @@
-"""The log in memory, against a plain list."""
+"""The in-memory log, compared with a plain list as reference model."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from comity.replica.logged import ENTRY_OVERHEAD_BYTES, Entry, Log
 
 
 class LogAgainstAList(RuleBasedStateMachine):
-    """`terms[i]` is the term of entry i; what is at or below `base` is forgotten."""
+    """A model in which `terms[i]` is the term of entry i and entries up to `base` are compacted."""
 
     @initialize()
     def begin(self) -> None:

@@ -1,4 +1,4 @@
-"""The bytes of Raft's messages: golden, round trip, and refusal of anything else."""
+"""The encoding of Raft messages: golden bytes, round trips and rejection of invalid input."""
 
 from __future__ import annotations
 
@@ -46,18 +46,18 @@ GOLDEN: list[tuple[Any, str]] = [
 
 
 @pytest.mark.parametrize(("message", "golden"), GOLDEN, ids=lambda value: type(value).__name__)
-def test_the_bytes_of_a_message_do_not_change(message: Any, golden: str) -> None:
+def test_message_encoding_matches_golden_bytes(message: Any, golden: str) -> None:
     assert CODEC.encode(message).hex() == golden
     assert CODEC.decode(bytes.fromhex(golden)) == message
 
 
 @given(st.lists(st.tuples(st.integers(0, 1 << 62), st.integers(0, 2), st.binary()), max_size=5))
-def test_entries_come_back_as_they_were(parts: list[tuple[int, int, bytes]]) -> None:
+def test_append_entries_round_trip(parts: list[tuple[int, int, bytes]]) -> None:
     message = Append(1, 2, 1, 1, [Entry(*part) for part in parts])
     assert CODEC.decode(CODEC.encode(message)) == message
 
 
-def test_a_chunk_comes_back_as_it_was() -> None:
+def test_install_snapshot_converts_to_chunk() -> None:
     chunk = SnapshotChunk(5, 4, b"m", b"c", b"n", b"d")
     assert InstallSnapshot(7, 5, 4, b"m", b"c", b"n", b"d").chunk() == chunk
 
@@ -65,6 +65,6 @@ def test_a_chunk_comes_back_as_it_was() -> None:
 @pytest.mark.parametrize(
     "bad", [[7, -1, 0, 1], [7, 1 << 63, 0, 1], [7, "1", 0, 1], [99, 1], [], [5, 1, 1, 1, 1]]
 )
-def test_impossible_numbers_and_kinds_are_refused(bad: list[Any]) -> None:
+def test_invalid_numbers_and_tags_fail_to_decode(bad: list[Any]) -> None:
     with pytest.raises(msgspec.ValidationError):
         CODEC.decode(msgspec.msgpack.encode(bad))

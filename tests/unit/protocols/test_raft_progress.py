@@ -1,4 +1,4 @@
-"""What a leader knows of a follower."""
+"""The leader's replication progress and flow control for one follower."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def test_probing_pauses_after_one_message() -> None:
     assert (peer.next, peer.paused) == (5, True)
 
 
-def test_replicating_sends_ahead_and_frees_the_window_as_answers_come() -> None:
+def test_replicate_state_pipelines_and_frees_window_on_ack() -> None:
     peer = Progress(2, 5, 0)
     peer.acknowledged(4)
     peer.become_replicate()
@@ -30,7 +30,7 @@ def test_replicating_sends_ahead_and_frees_the_window_as_answers_come() -> None:
     assert (len(peer.inflight), peer.inflight_bytes) == (0, 0)
 
 
-def test_what_is_large_is_waited_for_longer_before_it_is_sent_again() -> None:
+def test_retransmit_timeout_grows_with_message_size() -> None:
     peer = Progress(2, 5, 0)
     assert not peer.overdue(10**12, 200)
     peer.sent(5, 64 << 20, 0)
@@ -41,10 +41,10 @@ def test_what_is_large_is_waited_for_longer_before_it_is_sent_again() -> None:
     assert peer.overdue(1000, 200)
 
 
-def test_what_a_follower_has_missed_comes_in_portions_that_it_answers_soon() -> None:
+def test_catch_up_window_shrinks_when_latency_rises() -> None:
     pace = CatchUpWindow()
     for _ in range(20):
-        pace.on_ack(50 * MS)  # It is far away, which is no reason to send it less.
+        pace.on_ack(50 * MS)  # High but constant latency must not shrink the window.
     assert pace.bytes == MAX_WINDOW_BYTES
     for _ in range(20):
         pace.on_ack(70 * MS)
@@ -52,7 +52,7 @@ def test_what_a_follower_has_missed_comes_in_portions_that_it_answers_soon() -> 
     assert pace.next_size(100 * MAX_WINDOW_BYTES) > MAX_WINDOW_BYTES, "it must not fall behind for ever"
 
 
-def test_going_back_never_goes_below_what_matches() -> None:
+def test_probe_never_restarts_below_match_index() -> None:
     peer = Progress(2, 5, 0)
     peer.acknowledged(4)
     peer.become_replicate()
@@ -61,7 +61,7 @@ def test_going_back_never_goes_below_what_matches() -> None:
     assert (peer.next, peer.state, len(peer.inflight), peer.inflight_bytes) == (5, PROBE, 0, 0)
 
 
-def test_what_a_snapshot_covers_need_not_be_kept() -> None:
+def test_entries_covered_by_snapshot_transfer_are_not_retained() -> None:
     peer = Progress(2, 5, 0)
     assert peer.retain_after == 0
     peer.become_snapshot(10)

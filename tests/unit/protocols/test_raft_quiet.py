@@ -1,4 +1,4 @@
-"""A leader is quiet only while nothing happens."""
+"""A Raft leader quiesces only while the group is idle."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from comity.protocols.raft import RaftOptions
 from comity.protocols.raft.messages import Append
 
 
-def test_an_entry_that_comes_before_all_have_agreed_keeps_the_leader_awake() -> None:
+def test_proposal_during_quiescence_handshake_keeps_leader_active() -> None:
     cluster = Cluster(3, options=RaftOptions(quiet_ns=100 * MS), silent=set())
     leader = cluster.elect(1)
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""What a majority agrees on, against the slow and obvious way."""
+"""The quorum value calculation, compared with a brute-force reference."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def of(members: Members) -> Configurations:
 
 
 def slowly_agreed(members: Members, values: dict[int, int]) -> int:
-    """Try every value, the largest first: has a quorum reached it?"""
+    """Return the largest value that a quorum has reached, by trying each value."""
     for value in sorted({*values.values()}, reverse=True):
         if members.quorum({node for node, reached in values.items() if reached >= value}):
             return value
@@ -25,7 +25,7 @@ def slowly_agreed(members: Members, values: dict[int, int]) -> int:
 
 
 @given(voter_sets, st.one_of(st.just(()), voter_sets), st.lists(st.integers(0, 9), min_size=8, max_size=8))
-def test_agreed_is_the_largest_value_a_quorum_has_reached(
+def test_quorum_value_is_largest_value_reached_by_quorum(
     voters: tuple[int, ...], outgoing: tuple[int, ...], values: list[int]
 ) -> None:
     members = Members(voters=voters, outgoing=outgoing)
@@ -33,5 +33,5 @@ def test_agreed_is_the_largest_value_a_quorum_has_reached(
     assert of(members).quorum_value(by_node) == slowly_agreed(members, by_node)
 
 
-def test_without_voters_nothing_is_agreed() -> None:
+def test_quorum_value_is_zero_without_voters() -> None:
     assert of(Members(voters=())).quorum_value({1: 9}) == 0

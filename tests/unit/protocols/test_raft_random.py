@@ -1,7 +1,8 @@
-"""Raft under a random scheduler: any order, loss, duplication, crash, compaction and change.
+"""Raft under a random scheduler with reordering, loss, duplication, crashes, compaction and membership
+changes.
 
-After every step the cluster audits each core and the safety properties of figure 3 of the paper;
-after the storm it must recover by itself.
+Every step checks the core's invariants and the safety properties in figure 3 of the paper. Once the faults
+end, the group must recover unaided.
 """
 
 from __future__ import annotations
@@ -15,6 +16,6 @@ BATCH = 20
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
-def test_any_schedule_is_safe_and_recovers(first: int) -> None:
+def test_raft_is_safe_and_recovers_under_random_faults(first: int) -> None:
     for seed in range(first, first + BATCH):
         random_faults(seed)

@@ -1,4 +1,4 @@
-"""Reading a journal back: what was durable comes back, whatever else the crash left."""
+"""Raft recovery from the WAL restores all durable state, wherever the crash occurred."""
 
 from __future__ import annotations
 
@@ -23,35 +23,35 @@ def terms(log: Log) -> tuple[int, list[int]]:
     return log.base, [entry.term for entry in log.entries]
 
 
-def test_an_empty_journal_is_an_empty_replica() -> None:
+def test_empty_wal_recovers_empty_replica() -> None:
     durable = recover(Recovered())
     assert (durable.term, durable.vote, terms(durable.replay.log)) == (0, 0, (0, []))
 
 
-def test_the_last_hard_state_holds() -> None:
+def test_last_hard_state_record_wins() -> None:
     durable = recover(Recovered(records=[hard_state_record(1, 2), hard_state_record(3, 0)]))
     assert (durable.term, durable.vote) == (3, 0)
 
 
-def test_a_later_entry_replaces_that_index_and_all_after_it() -> None:
+def test_later_entry_record_truncates_log_from_its_index() -> None:
     records = [hard_state_record(2, 0), *entries(1, 1, 1, 1), *entries(2, first=3)]
     assert terms(recover(Recovered(records=records)).replay.log) == (0, [1, 1, 2])
 
 
-def test_a_base_drops_what_it_covers() -> None:
+def test_base_record_drops_covered_entries() -> None:
     records = [hard_state_record(2, 0), *entries(1, 1, 2), base_record(2, 1)]
     durable = recover(Recovered(records=records, applied=2, applied_term=1))
     assert terms(durable.replay.log) == (2, [2])
     assert durable.replay.recorded == (2, 1)
 
 
-def test_a_base_the_log_does_not_hold_drops_everything() -> None:
+def test_conflicting_base_record_drops_whole_log() -> None:
     records = [hard_state_record(5, 0), *entries(1, 1, 1, 1), base_record(3, 2), *entries(5, first=4)]
     durable = recover(Recovered(records=records, applied=3, applied_term=2))
     assert terms(durable.replay.log) == (3, [5])
 
 
-def test_a_snapshot_without_its_record_is_the_new_base() -> None:
+def test_installed_snapshot_without_base_record_becomes_new_base() -> None:
     records = [hard_state_record(5, 0), *entries(1, 1, 1, 1)]
     for applied in (3, 9):  # the log conflicts with the snapshot; the log ends before it
         durable = recover(Recovered(records=records, applied=applied, applied_term=4))
@@ -60,7 +60,7 @@ def test_a_snapshot_without_its_record_is_the_new_base() -> None:
         assert durable.replay.recorded != (applied, 4), "it has to be written before anything else is"
 
 
-def test_a_state_machine_within_the_log_leaves_it_whole() -> None:
+def test_applied_index_within_log_keeps_all_entries() -> None:
     records = [hard_state_record(2, 0), *entries(1, 1, 2)]
     durable = recover(Recovered(records=records, applied=2, applied_term=1))
     assert terms(durable.replay.log) == (0, [1, 1, 2])
@@ -75,20 +75,20 @@ def test_removed_segments_leave_a_gap_that_the_state_machine_covers() -> None:
     assert durable.replay.log.base_term == 1
 
 
-def test_a_gap_that_nothing_covers_is_refused() -> None:
+def test_gap_not_covered_by_state_machine_raises() -> None:
     records = [hard_state_record(3, 0), *entries(2, 2, first=7)]
     with pytest.raises(UnusableRecord, match="durable up to 4, but the log starts after 6"):
         recover(Recovered(records=records, applied=4, applied_term=1))
 
 
-def test_a_state_machine_that_contradicts_the_base_is_refused() -> None:
+def test_applied_term_conflicting_with_base_raises() -> None:
     records = [hard_state_record(3, 0), base_record(4, 2)]
     with pytest.raises(UnusableRecord, match="term 2 in the log and 1"):
         recover(Recovered(records=records, applied=4, applied_term=1))
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x92\x09\x01", b"\x93\x01\x01", b"\x93\x01\xff\x00"])
-def test_a_record_of_something_else_is_refused_by_position(data: bytes) -> None:
+def test_foreign_record_raises_with_its_position(data: bytes) -> None:
     with pytest.raises(UnusableRecord, match="record 1 is not one of raft's"):
         recover(Recovered(records=[hard_state_record(1, 0), Record(0, data)]))
 
@@ -99,7 +99,7 @@ def test_a_term_is_never_behind_the_log() -> None:
 
 
 class Writer:
-    """A replica that writes as a core does, and remembers what it held after every record."""
+    """A model replica that writes records as a core does and remembers its state after each record."""
 
     def __init__(self, data: st.DataObject) -> None:
         self.data = data
@@ -148,7 +148,9 @@ class Writer:
         self.write(base_record(index, self.term))
 
     def segment(self) -> None:
-        """A new segment begins with a checkpoint; then older ones go that nobody needs."""
+        """Start a WAL segment with a checkpoint, then maybe delete older segments that are no
+        longer needed.
+        """
         self.segments.append(len(self.records))
         self.write(hard_state_record(self.term, 0))
         self.write(base_record(self.log.base, self.log.base_term))
@@ -168,14 +170,14 @@ class Writer:
 
 
 @given(st.data())
-def test_a_journal_torn_anywhere_gives_the_log_as_it_was_then(data: st.DataObject) -> None:
+def test_wal_cut_at_any_record_recovers_log_as_of_that_record(data: st.DataObject) -> None:
     writer = Writer(data)
     steps = [writer.append, writer.append, writer.overwrite, writer.apply, writer.compact]
     for _ in range(data.draw(st.integers(0, 30))):
         data.draw(st.sampled_from([*steps, writer.snapshot, writer.segment]))()
     torn = data.draw(st.integers(max(writer.least, 1), len(writer.records)))
     base, held, applied_then = writer.held[torn - 1]
-    # The state machine may be flushed before the journal is.
+    # The state machine may be flushed ahead of the WAL.
     index, term = data.draw(st.sampled_from([applied_then, writer.applied]))
     durable = recover(Recovered(records=writer.records[:torn], applied=index, applied_term=term))
     log = durable.replay.log

@@ -1,4 +1,4 @@
-"""Of two session tokens the join says what either says, for every protocol of registers."""
+"""Joining two session tokens gives a token that covers both, for every leaderless protocol."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from comity.protocols.paxos.tokens import MANY, token_after
 from comity.protocols.quorum.core import QuorumCore
 
 
-def test_of_quorum_tokens_the_later_time_remains() -> None:
+def test_quorum_token_join_keeps_later_timestamp() -> None:
     join = QuorumCore.__new__(QuorumCore).join_tokens
     early, late = (7).to_bytes(8, "big"), (300).to_bytes(8, "big")
     assert join(early, late) == join(late, early) == late
     assert join(b"", early) == join(early, b"") == early
 
 
-def test_of_gossip_tokens_every_count_remains() -> None:
+def test_gossip_token_join_keeps_maximum_per_origin() -> None:
     join = GossipCore.__new__(GossipCore).join_tokens
     left, right = encode_token({1: 5, 2: 1}), encode_token({2: 4, 3: 9})
     assert decode_token(join(left, right)) == decode_token(join(right, left)) == {1: 5, 2: 4, 3: 9}
@@ -24,7 +24,7 @@ def test_of_gossip_tokens_every_count_remains() -> None:
     assert join(b"", b"") == b""
 
 
-def test_of_paxos_tokens_the_higher_ballot_of_one_key_remains_or_that_it_were_many() -> None:
+def test_paxos_token_join_keeps_higher_ballot_or_marks_many_keys() -> None:
     join = PaxosCore.__new__(PaxosCore).join_tokens
     early, late = token_after(b"", b"a", (1, 2)), token_after(b"", b"a", (3, 1))
     other = token_after(b"", b"b", (1, 1))

@@ -1,4 +1,4 @@
-"""Labelled random streams."""
+"""Seeded, labelled random number generators."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from comity.replica import SeededRng
 
 
-def test_the_same_seed_and_label_give_the_same_numbers_for_ever() -> None:
+def test_seed_and_label_give_stable_sequence() -> None:
     stream = SeededRng(1, "election")
     assert [stream.word() for _ in range(3)] == [3188920848306042148, 72144813819980808, 13685567601573406213]
 
@@ -22,7 +22,7 @@ def test_another_label_or_seed_gives_other_numbers() -> None:
 
 
 @given(st.integers(0, 1 << 64), st.integers(1, 1 << 63))
-def test_below_stays_below(seed: int, bound: int) -> None:
+def test_below_returns_value_within_bound(seed: int, bound: int) -> None:
     assert 0 <= SeededRng(seed, "x").below(bound) < bound
 
 
@@ -38,6 +38,6 @@ def test_shuffled_keeps_every_item(items: list[int], seed: int) -> None:
     assert sorted(SeededRng(seed, "s").shuffled(items)) == sorted(items)
 
 
-def test_a_bound_of_zero_is_refused() -> None:
+def test_zero_bound_raises() -> None:
     with pytest.raises(ValueError, match="bound must be 1 or more"):
         SeededRng(0, "x").below(0)

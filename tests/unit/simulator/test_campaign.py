@@ -29,7 +29,7 @@ def result(seed: int, violation: Violation | None = None) -> Result:
     )
 
 
-def test_a_summary_adds_up_whatever_the_order() -> None:
+def test_summary_is_independent_of_result_order() -> None:
     bad = Violation(kind="digest", detail="")
     results = [result(1), result(2, bad), result(3), result(4, bad)]
     forwards, backwards = Summary(cores=2), Summary(cores=2)
@@ -49,13 +49,13 @@ def test_a_summary_adds_up_whatever_the_order() -> None:
 
 
 @pytest.mark.slow
-def test_a_campaign_over_processes_gives_what_each_seed_gives_alone() -> None:
+def test_parallel_campaign_matches_sequential_runs() -> None:
     plan = Plan(nodes=3, duration_ms=1_000)
     spread = {each.seed: each for each, _ in campaign(plan, range(4), jobs=2)}
     assert spread == {seed: run_seed(plan, seed)[0] for seed in range(4)}
 
 
-def test_a_campaign_says_when_it_last_saw_something_new_and_how_sure_that_makes_one() -> None:
+def test_summary_reports_novelty_and_confidence() -> None:
     summary = Summary(protocol="raft")
     for seed in reversed(range(300)):
         rare = ("rare",) if seed in (40, 70) else ()
@@ -72,7 +72,7 @@ def test_a_campaign_says_when_it_last_saw_something_new_and_how_sure_that_makes_
     assert summary.to_json()["confidence"]["failing_share_below"] is None
 
 
-def test_looking_changes_nothing_and_faults_bring_other_states() -> None:
+def test_coverage_tracking_has_no_side_effects_and_faults_add_states() -> None:
     calm = Plan(nodes=3, duration_ms=1_500, per_second=10, choice=Choice(only=frozenset()))
     rough = replace(calm, choice=Choice(only=frozenset({"isolate-leader"})))
     little, much = run_seed(calm, 1)[0], run_seed(rough, 1)[0]

@@ -1,4 +1,4 @@
-"""Chosen worlds: kinds of fault, topologies, and stories."""
+"""Scenario options of the simulator: fault selection, topologies and schedule files."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_every_kind_of_fault_is_in_one_family() -> None:
     assert all(sum(kind in family for family in FAMILIES.values()) == 1 for kind in SELECTABLE_KINDS)
 
 
-def test_all_chosen_faults_strike_and_no_others() -> None:
+def test_only_selected_fault_kinds_are_injected() -> None:
     chosen = cases(faults="crash,partition", without="flap")
     wanted = {*FAMILIES["crash"], *FAMILIES["partition"]} & set(SELECTABLE_KINDS) - {"flap"}
     assert {fault.kind for case in chosen for fault in case.faults} == wanted
@@ -38,13 +38,13 @@ def test_all_chosen_faults_strike_and_no_others() -> None:
     assert all(case.settings.loss and not case.faults for case in cases(faults="loss"))
 
 
-def test_with_none_nothing_goes_wrong() -> None:
+def test_faults_none_disables_all_faults() -> None:
     for case in cases(faults="none"):
         of = case.settings
         assert not any((case.faults, of.loss, of.duplicate, of.reorder, of.drift_ppm, of.earlier))
 
 
-def test_without_a_kind_all_else_of_a_seed_stays() -> None:
+def test_excluding_fault_kind_leaves_rest_of_case_unchanged() -> None:
     usual = cases()
     spared = [
         replace(case, faults=tuple(each for each in case.faults if each.kind != "rot")) for case in usual
@@ -52,7 +52,7 @@ def test_without_a_kind_all_else_of_a_seed_stays() -> None:
     assert cases(without="rot") == spared != usual
 
 
-def test_frames_take_as_long_as_the_topology_says() -> None:
+def test_frame_latency_follows_topology() -> None:
     case = (
         ScenarioOptions(faults="none", topology="three-regions")
         .applied(replace(PLAN, duration_ms=1000))
@@ -63,7 +63,7 @@ def test_frames_take_as_long_as_the_topology_says() -> None:
     assert min(each.arrival_ns - each.sent_ns for each in over_the_ocean) // 1_000_000 == 43
 
 
-def test_a_story_breaks_the_bug_that_it_was_written_for_and_nothing_else() -> None:
+def test_example_schedule_fails_only_with_its_mutant() -> None:
     world = ScenarioOptions(schedule=str(CASES / "new-then-old.story"))
     case = world.applied(Plan(protocol="abd", source=kept(ABD).source, nodes=0)).case(7)
     sound, broken = run_case(case), record(replace(case, mutant=ABD))
@@ -73,7 +73,7 @@ def test_a_story_breaks_the_bug_that_it_was_written_for_and_nothing_else() -> No
     assert reads == [(1, "new", False), (3, "nothing", True)]
 
 
-def test_every_sentence_is_documented_is_told_as_it_was_read_and_runs(tmp_path: Path) -> None:
+def test_documented_schedule_lines_round_trip_and_cover_every_fault(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "reference" / "schedules.md").read_text()
     lines = re.findall(r"^    ((?:at|from) .*)$", page, re.MULTILINE)
     for line in lines:
@@ -101,7 +101,7 @@ def test_every_sentence_is_documented_is_told_as_it_was_read_and_runs(tmp_path: 
         (2 * "at 1 s client 1 asks node 1: set x 1\n", "use a unique value"),
     ],
 )
-def test_a_story_that_cannot_be_is_refused_with_its_line(text: str, said: str) -> None:
+def test_invalid_schedule_is_rejected_with_reason(text: str, said: str) -> None:
     with pytest.raises(schedule_text.ScheduleError, match=said):
         schedule_text.read(text, 3, COMMANDS)
 
@@ -121,13 +121,15 @@ def test_a_story_that_cannot_be_is_refused_with_its_line(text: str, said: str) -
         ("--without rot --mutants", "--without cannot be combined with --mutants"),
     ],
 )
-def test_a_world_that_cannot_be_is_refused(words: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_scenario_options_are_rejected(
+    words: str, said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(["simulate", *words.split()])
     assert said in capsys.readouterr().err
 
 
-def test_far_replicas_come_to_rest_and_are_not_disturbed_by_who_watches() -> None:
+def test_wide_area_run_settles_and_is_unaffected_by_recording() -> None:
     plan = Plan(protocol="paxos", nodes=0, duration_ms=2000, per_second=15)
     plan = ScenarioOptions(topology="five-regions", faults="crash").applied(plan)
     alone = run_case(plan.case(2))

@@ -1,4 +1,4 @@
-"""What a simulated client takes an answer for."""
+"""How a simulated client records server replies in the history."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from comity.simulator.workloads.clients import PLAIN, SimulatedClient
 
 
 def answered(kind: str, *answers: bytes) -> list[Outcome]:
-    """The outcomes of one operation on a node that gives these answers."""
+    """Return the recorded outcomes of one operation that receives these replies."""
     recorder = Recorder()
     numbers = iter(range(100))
     node = SimpleNamespace(
@@ -47,17 +47,17 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
 
 @pytest.mark.parametrize("kind", sorted(PLAIN))
 @pytest.mark.parametrize("refusal", [b"-CLUSTERDOWN no quorum\r\n", b"-MISCONF the disk is full\r\n"])
-def test_a_refused_command_is_not_recorded_as_done(kind: str, refusal: bytes) -> None:
+def test_rejected_command_is_recorded_as_failed(kind: str, refusal: bytes) -> None:
     assert answered(kind, refusal) == [Outcome.FAIL]
 
 
 @pytest.mark.parametrize("kind", sorted(PLAIN))
-def test_an_error_that_no_sound_node_gives_is_a_violation_and_no_success(kind: str) -> None:
+def test_unexpected_error_reply_is_a_violation(kind: str) -> None:
     with pytest.raises(ViolationFound, match=f"reply: client 1, {kind} t:r1: ERR that cannot be"):
         answered(kind, b"-ERR that cannot be\r\n")
 
 
-def test_a_write_refused_inside_its_transaction_is_not_recorded_as_done() -> None:
+def test_write_rejected_inside_transaction_is_recorded_as_failed() -> None:
     read = (b"+OK\r\n", b"$-1\r\n")
     assert answered("cas", *read, b"+OK\r\n+QUEUED\r\n*1\r\n+OK\r\n") == [Outcome.OK, Outcome.OK]
     refused = b"+OK\r\n+QUEUED\r\n*1\r\n-MISCONF the disk is full\r\n"

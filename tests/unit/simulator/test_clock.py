@@ -11,7 +11,7 @@ times = st.integers(0, 3600 * SECOND_NS)
 
 
 @given(drifts, times, times)
-def test_due_is_the_earliest_time_at_which_the_clock_shows_it(drift: int, now: int, ahead: int) -> None:
+def test_virtual_time_of_is_earliest_time_clock_reaches_value(drift: int, now: int, ahead: int) -> None:
     clock = NodeClock(0, 12_345, 0, drift)
     wanted = clock.monotonic(now) + ahead
     due = clock.virtual_time_of(wanted)
@@ -29,7 +29,7 @@ def test_monotonic_time_never_goes_back(drift: int, other: int, change: int, lat
     assert clock.monotonic(change + later) >= before
 
 
-def test_a_jump_moves_the_wall_clock_alone() -> None:
+def test_jump_moves_only_wall_clock() -> None:
     clock = NodeClock(0, 7, 1_000, 0)
     monotonic = clock.monotonic(SECOND_NS)
     clock.jump(SECOND_NS, -400)

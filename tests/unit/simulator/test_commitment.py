@@ -1,4 +1,4 @@
-"""A coordinator crashes: in the classical protocol others wait until it is back, in ours they go on."""
+"""After a coordinator crash, classic two-phase commit blocks participants; comity's variant does not."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ from comity.simulator import two_phase
 SEEDS = range(300)
 
 
-def test_the_command_line_knows_all_of_them() -> None:
+def test_cli_lists_every_two_phase_variant() -> None:
     assert set(KINDS) == set(two_phase.KINDS)
 
 
 @pytest.mark.parametrize("protocol", two_phase.KINDS)
-def test_all_participants_do_it_or_none_whenever_the_coordinator_crashes(protocol: str) -> None:
+def test_commit_is_atomic_whenever_coordinator_crashes(protocol: str) -> None:
     assert all(told.committed is not None for told in two_phase.run(protocol, SEEDS))
 
 
-def test_only_in_the_classical_protocol_others_wait_until_the_coordinator_is_back() -> None:
+def test_only_classic_protocol_blocks_on_coordinator_crash() -> None:
     blocked = sum(told.blocked for told in two_phase.run(two_phase.CLASSIC, SEEDS))
     assert blocked > len(SEEDS) // 4
     ours = two_phase.run(two_phase.COMITY, SEEDS)
     assert max(told.waited_ms for told in ours) < two_phase.PARTICIPANT_TIMEOUT_MS + 4 * two_phase.LINK_MS[1]
 
 
-def test_one_refusal_aborts_and_nobody_is_told_before_that_is_written_down() -> None:
+def test_no_vote_aborts_and_outcome_is_sent_only_once_durable() -> None:
     coordinator = Coordinator((2, 3))
     assert coordinator.ask() == [(2, Prepare((2, 3))), (3, Prepare((2, 3)))]
     able, unable = Participant(2), Participant(3, able=False)
@@ -47,13 +47,13 @@ def test_one_refusal_aborts_and_nobody_is_told_before_that_is_written_down() -> 
     assert coordinator.on_inquiry() == [Outcome(False)]
 
 
-def test_who_was_asked_before_he_had_voted_refuses_for_ever() -> None:
+def test_participant_queried_before_voting_votes_no() -> None:
     participant = Participant(2)
     assert participant.on_inquiry() == [Outcome(False)]
     assert participant.prepare((2, 3)) == Vote(yes=False)
 
 
-def test_the_command_tells_it_and_draws_it(tmp_path: Path) -> None:
+def test_simulate_command_reports_and_draws_blocked_run(tmp_path: Path) -> None:
     picture = tmp_path / "blocked.svg"
     application = typer.Typer()
     application.command()(simulate)
@@ -67,7 +67,7 @@ def test_the_command_tells_it_and_draws_it(tmp_path: Path) -> None:
     assert CliRunner().invoke(application, [*words, "--mutants"]).exit_code == 2
 
 
-def test_transactions_are_simulated_where_no_protocol_is_named() -> None:
+def test_transactions_option_works_only_with_default_mode() -> None:
     application = typer.Typer()
     application.command()(simulate)
     words = ["--transactions", "--seeds", "1", "--jobs", "1", "--seconds", "1"]

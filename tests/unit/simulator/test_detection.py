@@ -1,4 +1,4 @@
-"""Groups of detectors in virtual time: what they find, how often they are wrong, what they cost."""
+"""Failure detectors in virtual time: detection time, false positives and message cost."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ every = pytest.mark.parametrize("contender", CONTENDERS, ids=lambda contender: c
 
 @every
 @pytest.mark.parametrize("nodes", [3, 12])
-def test_a_crash_comes_to_be_known_to_everyone(contender: Contender, nodes: int) -> None:
+def test_every_member_detects_crash(contender: Contender, nodes: int) -> None:
     for seed in range(3):
         for first, everyone in detections(contender, CRASH, nodes, 60 * SECOND, seed):
             assert first is not None
@@ -48,19 +48,19 @@ def test_a_crash_comes_to_be_known_to_everyone(contender: Contender, nodes: int)
 
 
 @every
-def test_every_detector_keeps_its_invariants_whatever_happens(contender: Contender) -> None:
+def test_detector_invariants_hold_in_every_scenario(contender: Contender) -> None:
     for scenario in (CRASH, LOSS, PAUSES, SLOW):
         DetectorCluster(contender, scenario, 7, 40 * SECOND, 3, audit=True).simulate()
 
 
 @every
-def test_the_same_seed_gives_the_same_run_and_another_one_another(contender: Contender) -> None:
+def test_detector_run_depends_only_on_seed(contender: Contender) -> None:
     runs = [DetectorCluster(contender, LOSS, 6, 60 * SECOND, seed).simulate() for seed in (1, 1, 2)]
     assert runs[0] == runs[1]
     assert runs[0] != runs[2]
 
 
-def test_the_hash_seed_changes_nothing() -> None:
+def test_detector_run_is_independent_of_hash_seed() -> None:
     code = (
         "from comity.measure.detectors import *\n"
         "print([DetectorCluster(c, s, 8, 30 * 10**9, 1).simulate()"
@@ -82,7 +82,7 @@ def test_the_hash_seed_changes_nothing() -> None:
 
 @pytest.mark.parametrize("contender", [HEARTBEAT, PHI], ids=lambda contender: contender.name)
 @pytest.mark.parametrize("scenario", [CRASH, LOSS, PAUSES, SLOW], ids=lambda scenario: scenario.name)
-def test_links_by_themselves_give_exactly_what_the_whole_group_gives(
+def test_per_link_simulation_matches_whole_cluster_simulation(
     contender: Contender, scenario: Scenario
 ) -> None:
     world = DetectorCluster(contender, scenario, 6, 90 * SECOND, 5, by_link=True)
@@ -103,14 +103,14 @@ def key(seen: StatusChange) -> tuple[int, ...]:
 
 
 def test_lifeguard_has_fewer_false_positives_than_plain_swim_under_a_slow_member() -> None:
-    """The claim of its paper, section V: by an order of magnitude."""
+    """Section V of the Lifeguard paper claims an order of magnitude fewer."""
     plain, lifeguard = (false_positives(each, SLOW, 24, 3, 120 * SECOND, 1) for each in (PLAIN, LIFEGUARD))
     assert plain.deaths > 50
     assert lifeguard.deaths < plain.deaths / 20
     assert lifeguard.suspicions < plain.suspicions / 5
 
 
-def test_lifeguard_does_not_pay_for_that_with_slower_detection() -> None:
+def test_lifeguard_detects_crashes_about_as_fast_as_swim() -> None:
     for nodes in (10, 40):
         plain, lifeguard = (
             Quantiles.of(
@@ -124,13 +124,13 @@ def test_lifeguard_does_not_pay_for_that_with_slower_detection() -> None:
         assert lifeguard.median_ms < 1.5 * plain.median_ms
 
 
-def test_all_to_all_costs_grow_with_the_group_and_those_of_swim_do_not() -> None:
+def test_per_node_traffic_grows_for_heartbeats_but_not_for_swim() -> None:
     assert [round(traffic(HEARTBEAT, nodes, 1)[0]) for nodes in (3, 10, 40)] == [2, 9, 39]
     for contender in (PLAIN, LIFEGUARD):
         assert [round(traffic(contender, nodes, 1)[0]) for nodes in (3, 10, 40)] == [2, 2, 2]
 
 
-def test_a_falsely_dead_member_comes_back() -> None:
+def test_member_falsely_declared_dead_is_revived() -> None:
     world = DetectorCluster(PLAIN, SLOW, 10, 120 * SECOND, 2)
     run = world.simulate()
     dead = [each for each in run.seen if each.status is Status.DEAD and each.subject != 1 != each.observer]
@@ -140,7 +140,7 @@ def test_a_falsely_dead_member_comes_back() -> None:
     }
 
 
-def test_what_happens_in_a_stretch_is_put_off_to_its_end() -> None:
+def test_skip_window_defers_time_to_end_of_window() -> None:
     windows = ([10, 40], [20, 50])
     assert [skip_window(windows, time) for time in (0, 9, 10, 15, 20, 39, 40, 60)] == [
         0,
@@ -154,13 +154,13 @@ def test_what_happens_in_a_stretch_is_put_off_to_its_end() -> None:
     ]
 
 
-def test_quantiles_are_times_that_occurred() -> None:
+def test_quantiles_are_observed_values() -> None:
     assert Quantiles.of(range(1_000_000, 101_000_000, 1_000_000)) == Quantiles(50.0, 99.0)
     with pytest.raises(ValueError, match="run for longer"):
         Quantiles.of([])
 
 
-def test_a_table_and_a_plot_are_made_of_rows() -> None:
+def test_table_and_plot_include_every_row() -> None:
     row = measure((3,), (LIFEGUARD,))[0]
     rows = [msgspec.structs.replace(row, detector=each.name) for each in CONTENDERS]
     table = markdown(rows)
@@ -170,7 +170,7 @@ def test_a_table_and_a_plot_are_made_of_rows() -> None:
     assert picture.count("<circle") == 4 + 6 * 4
 
 
-def test_numbers_have_two_digits_that_mean_something() -> None:
+def test_numbers_are_formatted_to_two_significant_digits() -> None:
     assert [number(value) for value in (0, 0.001, 0.314, 4.21, 57.3, 999, 123456.0)] == [
         "0",
         "0",

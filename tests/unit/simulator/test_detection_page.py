@@ -1,4 +1,4 @@
-"""The page about failure detectors says what is measured."""
+"""The documentation page on failure detectors matches the measurements."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def build() -> ModuleType:
 
 
 @pytest.mark.slow
-def test_the_table_is_as_measured_at_the_small_sizes(build: ModuleType) -> None:
+def test_table_matches_measurements_at_small_sizes(build: ModuleType) -> None:
     assert build.stale(measure(build.SMALL)) == [], "run make docs and commit what it writes"
 
 

@@ -36,12 +36,12 @@ def recording() -> Recording:
     )
 
 
-def test_watching_changes_nothing() -> None:
+def test_recording_does_not_change_result() -> None:
     case = case_of(3, nodes=3, duration_ms=2_000)
     assert record(case).result == run_case(case)
 
 
-def test_a_recording_holds_what_happened(recording: Recording) -> None:
+def test_recording_captures_leaders_frames_faults_and_operations(recording: Recording) -> None:
     assert len(recording.leader_spans) >= 2
     assert recording.leader_spans[0].end_ns > 0, "the leader's reign ended with its crash"
     assert {"vote", "append", "heartbeat"} <= {frame.kind for frame in recording.frames}
@@ -51,7 +51,7 @@ def test_a_recording_holds_what_happened(recording: Recording) -> None:
     assert all(each.outcome for each in recording.operations)
 
 
-def test_a_diagram_is_well_formed_and_shows_it(recording: Recording) -> None:
+def test_diagram_is_valid_svg_and_shows_events(recording: Recording) -> None:
     svg = draw(recording, Window(0, 2_600), title="1 < 2 & so on")
     root = ElementTree.fromstring(svg)
     words = " ".join(text for text in root.itertext() if text.strip())
@@ -71,7 +71,7 @@ def test_a_diagram_is_well_formed_and_shows_it(recording: Recording) -> None:
     assert len(svg) < 200_000
 
 
-def test_a_window_shows_only_its_part(recording: Recording) -> None:
+def test_window_limits_diagram_to_its_time_range(recording: Recording) -> None:
     narrow = draw(recording, Window(100, 200))
     assert "crash" not in narrow
     assert len(narrow) < len(draw(recording, Window(0, 2_600))) / 3
@@ -91,7 +91,7 @@ def test_busy_diagrams_stay_small() -> None:
     assert "more omitted" in svg
 
 
-def test_heartbeats_are_left_out_before_anything_else() -> None:
+def test_thinning_drops_heartbeats_first() -> None:
     frames = [
         Frame(1, 2, at, at + 1, "heartbeat" if at % 2 else "vote" if at % 100 == 0 else "append", "")
         for at in range(1_000)
@@ -104,7 +104,7 @@ def test_heartbeats_are_left_out_before_anything_else() -> None:
     assert thin(frames, 5_000, telling) == frames
 
 
-def test_of_a_traceback_the_heading_has_the_error(recording: Recording) -> None:
+def test_heading_shows_error_message_of_traceback(recording: Recording) -> None:
     frames = '  File "own.py", line 3, in append\n    self.logg\n' * 8
     detail = f"Traceback (most recent call last):\n{frames}ValueError: one line\nand another\n"
     result = replace(recording.result, violation=Violation(kind="exception", detail=detail))

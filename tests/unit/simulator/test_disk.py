@@ -23,7 +23,7 @@ def test_a_completed_write_survives_every_crash() -> None:
         assert disk.segments() == [("a", b"durable")]
 
 
-def test_a_crash_during_a_write_leaves_every_kind_of_rest_and_nothing_of_what_was_durable_is_lost() -> None:
+def test_crash_during_write_covers_all_outcomes_and_keeps_durable_data() -> None:
     seen = set()
     for seed in range(200):
         disk = disk_with(seed)
@@ -49,7 +49,7 @@ def test_without_torn_writes_all_or_nothing_is_left() -> None:
         assert bytes(disk.files["a"]) in (b"durable", b"durable" + DATA)
 
 
-def test_rot_and_misdirected_writes_are_remembered_as_damage() -> None:
+def test_bit_rot_and_misdirected_writes_mark_file_as_damaged() -> None:
     disk = disk_with(3)
     assert disk.rot()
     assert disk.damaged == {"a"}
@@ -63,7 +63,7 @@ def test_rot_and_misdirected_writes_are_remembered_as_damage() -> None:
     assert not Disk(SeededRng(1, "disk")).rot(), "an empty disk has nothing to rot"
 
 
-def test_a_cut_takes_something_that_was_durable() -> None:
+def test_cut_removes_durable_bytes() -> None:
     for seed in range(50):
         disk = disk_with(seed)
         disk.begin(JournalWrite(2, "a", DATA, False))
@@ -75,7 +75,7 @@ def test_a_cut_takes_something_that_was_durable() -> None:
     assert not Disk(SeededRng(1, "disk")).cut()
 
 
-def test_rot_strikes_what_was_durable_not_what_a_crash_left_of_a_write_nobody_was_told_of() -> None:
+def test_bit_rot_affects_only_durable_bytes() -> None:
     for seed in range(200):
         disk = disk_with(seed)
         disk.begin(JournalWrite(2, "a", DATA, False))
@@ -99,7 +99,7 @@ def test_removed_files_may_come_back_until_a_directory_sync() -> None:
     assert came_back == {True, False}
 
 
-def test_only_one_write_at_a_time() -> None:
+def test_concurrent_write_raises() -> None:
     disk = disk_with(1)
     disk.begin(JournalWrite(2, "a", b"x", False))
     with pytest.raises(AssertionError, match="outstanding"):

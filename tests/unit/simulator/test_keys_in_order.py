@@ -1,4 +1,4 @@
-"""Keyspaces that are partitioned by range, while nodes crash and keys move."""
+"""The ordered key index of range-partitioned keyspaces, under crashes and migrations."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PLACES = (b"t:c1", b"t:k3")
 
 
 def in_order(protocols: Mapping[str, AnyProtocol], members: int, wish: KeyspaceSpec) -> DesiredState:
-    """What the simulation wishes for, but by range."""
+    """Return the simulation's usual desired state, but partitioned by range."""
     wanted = desired_state_of(protocols, members, wish)
     if wish.name != NAME:
         return wanted
@@ -30,9 +30,7 @@ def in_order(protocols: Mapping[str, AnyProtocol], members: int, wish: KeyspaceS
 
 
 @pytest.mark.parametrize(("protocol", "seed"), [("chain", 3), ("primary-backup", 5)])
-def test_the_order_has_all_keys_and_no_others(
-    monkeypatch: pytest.MonkeyPatch, protocol: str, seed: int
-) -> None:
+def test_ordered_index_matches_stored_keys(monkeypatch: pytest.MonkeyPatch, protocol: str, seed: int) -> None:
     monkeypatch.setattr(injector, "desired_state_of", in_order)
     case = case_of(seed, nodes=3, duration_ms=3000, protocol=protocol)
     again = [fault for fault in case.faults if fault.kind != "reshape"]

@@ -1,4 +1,4 @@
-"""What weaker levels promise is judged keyspace by keyspace: each has a log of its own."""
+"""Weaker consistency levels are checked per keyspace, because each keyspace has its own log."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from comity.simulator.simulation import Simulation
 
 
 def crossed(cluster: Cluster, level: str, one: str, other: str) -> None:
-    """Two processes write a key each; two others see the writes in opposite orders."""
+    """Record two writes to different keys that two readers observe in opposite orders."""
     for process, key in ((1, one), (2, other)):
         cluster.recorder_for(level, key).invoke(process, "write", key, key, time_ns=process)
         cluster.recorder_for(level, key).ok(process, key, time_ns=process)
@@ -21,7 +21,7 @@ def crossed(cluster: Cluster, level: str, one: str, other: str) -> None:
             cluster.recorder_for(level, key).ok(process, value, time_ns=process)
 
 
-def test_an_order_that_is_no_order_is_a_violation_within_a_keyspace_and_none_across_two() -> None:
+def test_opposite_read_orders_violate_sequential_only_within_one_keyspace() -> None:
     for one, other, keyspace in (("group1:x", "y", False), ("x", "y", True), ("group1:x", "group1:y", True)):
         simulation = Simulation(case_of(1, nodes=3, duration_ms=500, per_second=1))
         crossed(simulation.cluster, "sequential", one, other)

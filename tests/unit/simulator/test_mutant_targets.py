@@ -39,7 +39,7 @@ def all_mutants():
 
 
 def names_in(code):
-    """The global and attribute names that a code object, or one nested in it, refers to."""
+    """Return the global and attribute names used by a code object or the code nested in it."""
     nested = (names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
     return set(code.co_names).union(*nested)
 
@@ -56,7 +56,7 @@ def occurs_in_product(text):
 
 
 def is_read_through(module, name):
-    """Whether code looks the name up in this module; a copy imported elsewhere is not replaced."""
+    """Return whether code looks the name up in this module; a copy imported elsewhere is not replaced."""
     loads = (node for node in ast.walk(ast.parse(inspect.getsource(module))) if isinstance(node, ast.Name))
     return any(node.id == name and isinstance(node.ctx, ast.Load) for node in loads) or occurs_in_product(
         f"{module.__name__.rpartition('.')[2]}.{name}"
@@ -75,7 +75,7 @@ def accepts_calls_of(replacement, original):
 
 
 def defects(owner, name, value):
-    """Why replacing an existing attribute would not have the intended effect."""
+    """Yield the reasons why replacing an existing attribute would not have the intended effect."""
     original = inspect.getattr_static(owner, name)
     if value is original:
         yield "is replaced by itself"
@@ -151,7 +151,7 @@ def test_mutants_assign_only_attributes_that_the_product_has():
 
 
 def literal_replacements(path):
-    """The (owner, name) pairs written out in the file's calls of `replaced` and `Mutant`, resolved."""
+    """Yield the resolved (owner, name) pairs in the file's calls of `replaced` and `Mutant`."""
     tree = ast.parse(path.read_text())
     imports = {
         alias.asname or alias.name: (node.module, alias.name)
@@ -221,7 +221,7 @@ def test_inherited_repeated_and_none_attributes_are_restored():
     assert Parent.optional is None
 
 
-def test_refused_assignment_undoes_the_earlier_ones():
+def test_failed_assignment_undoes_earlier_replacements():
     with pytest.raises(TypeError), replaced(((Parent, "step", 1), (int, "real", 2))):
         pass
     assert Parent().step(0) == "original"

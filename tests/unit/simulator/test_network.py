@@ -14,7 +14,7 @@ SECOND_NS = 10**9
 
 
 class Machine:
-    """What a network asks of a process."""
+    """A stub of the process interface that the network uses."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -64,7 +64,7 @@ def test_frames_arrive_in_order_over_a_link_that_is_up() -> None:
     assert two.frames == [(1, b"%d" % number) for number in range(200)]
 
 
-def test_frames_are_lost_repeated_and_reordered_as_often_as_the_settings_say() -> None:
+def test_loss_duplication_and_reordering_follow_configured_rates() -> None:
     world, network, _, two = pair(loss=0.2, duplicate=0.2, reorder=0.2)
     send(world, network, 1_000)
     bodies = [body for _, body in two.frames]
@@ -74,7 +74,7 @@ def test_frames_are_lost_repeated_and_reordered_as_often_as_the_settings_say() -
     assert bodies != sorted(bodies, key=int)
 
 
-def test_a_cut_is_one_way_loses_everything_and_breaks_the_link_only_after_a_while() -> None:
+def test_one_way_cut_drops_frames_and_breaks_link_after_timeout() -> None:
     world, network, one, two = pair()
     seen: list[int] = []
     network.on_frame = lambda source, target, sent_ns, arrival_ns, envelopes: seen.append(arrival_ns)
@@ -97,7 +97,7 @@ def test_a_cut_is_one_way_loses_everything_and_breaks_the_link_only_after_a_whil
 
 
 @pytest.mark.parametrize("cut", [False, True])
-def test_a_dead_process_refuses_at_once_unless_the_refusal_cannot_get_through(cut: bool) -> None:
+def test_dead_process_refuses_connections_unless_partitioned(cut: bool) -> None:
     world, network, one, two = pair()
     if cut:
         network.cut(1, 2)

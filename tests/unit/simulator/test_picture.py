@@ -1,4 +1,4 @@
-"""The pictures of the docs are read on light pages and on dark ones."""
+"""The SVG images in the docs are legible in light and dark themes."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from comity.svg import DARK, document
 
 IMAGES = Path(__file__).parents[3] / "docs" / "images"
 SHARED = [path for path in IMAGES.glob("*.svg") if path.name != "demo.svg"]
-"""Drawn with `comity.svg`. A terminal is always dark; the tour has a style of its own."""
+"""Images drawn with `comity.svg`. The terminal demo is always dark, and the tour has its own style."""
 
 
 @pytest.mark.parametrize("path", [*SHARED, *IMAGES.glob("tour/*.svg")], ids=lambda path: path.name)
-def test_every_picture_has_a_dark_side(path: Path) -> None:
+def test_every_image_has_dark_theme(path: Path) -> None:
     assert "prefers-color-scheme" in path.read_text()
 
 
 @pytest.mark.parametrize("path", SHARED, ids=lambda path: path.name)
-def test_no_grey_stays_as_it_is_on_a_dark_page(path: Path) -> None:
+def test_every_grey_has_dark_theme_replacement(path: Path) -> None:
     named = set(re.findall(r'(?:fill|stroke)="(#[0-9a-f]+)"', path.read_text()))
     greys = {colour for colour in named if _is_grey(colour)}
     assert greys
@@ -35,15 +35,15 @@ def _is_grey(colour: str) -> bool:
     return max(parts) - min(parts) < 24
 
 
-def test_a_style_of_its_own_is_darkened_too_and_white_stays_white() -> None:
+def test_custom_style_is_darkened_except_named_white() -> None:
     drawn = document(10, 10, "t", [], ".a{stroke:#fff}.b{fill:white}")
     dark = drawn.partition("prefers-color-scheme:dark")[2]
     assert f".a{{stroke:{DARK['#fff']}}}" in dark
     assert ".b" not in dark
 
 
-def test_no_dot_of_a_benchmark_lies_on_a_figure() -> None:
-    """The slowest median beside the fastest round: dots go further than the bars."""
+def test_benchmark_dots_do_not_overlap_labels() -> None:
+    """A round can be much faster than the median, so its dot can lie beyond the bar."""
     rounds = [{"per_second": each} for each in (1_000_000, 10.0, 5.0)]
     cells = {
         "comity": {"per_second": 10.0, "rounds": rounds},

@@ -8,17 +8,17 @@ from comity.simulator.settings import Case, decode_case, encode_case
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_case_survives_being_saved(seed: int) -> None:
+def test_case_round_trips_through_encoding(seed: int) -> None:
     case = case_of(seed)
     assert decode_case(encode_case(case)) == case
 
 
-def test_a_seed_is_one_case_and_every_seed_another() -> None:
+def test_each_seed_generates_one_distinct_case() -> None:
     assert case_of(5) == case_of(5)
     assert len({encode_case(case_of(seed, duration_ms=1000)) for seed in range(20)}) == 20
 
 
-def test_another_format_and_other_files_are_refused() -> None:
+def test_unknown_format_and_invalid_case_files_are_rejected() -> None:
     case = msgspec.structs.replace(Case(seed=1), format=99)
     with pytest.raises(msgspec.ValidationError, match="has format 99, but this version reads format 1"):
         decode_case(encode_case(case))

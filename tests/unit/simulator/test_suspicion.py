@@ -1,4 +1,4 @@
-"""The control group may be wrong about who is dead: views follow what it believes, and come right again."""
+"""Views follow the metadata group's false failure suspicions and recover when the suspicions end."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from comity.simulator.simulation import Simulation
 
 
 def case(protocol: str, *faults: Fault, duration_ms: int = 1500) -> Case:
-    """A calm world in which nothing but this happens."""
+    """Return a case with default settings and only the given faults."""
     usual = case_of(3, nodes=3, duration_ms=duration_ms, per_second=40, protocol=protocol)
     return msgspec.structs.replace(usual, settings=Settings(), faults=faults)
 
 
 def views(simulation: Simulation) -> list[View]:
-    """Those of the keyspace under trial, as the nodes heard of them."""
+    """Run the simulation and return the views of the tested keyspace that the nodes saw."""
     seen: dict[int, View] = {}
     cluster = simulation.cluster
 
@@ -38,7 +38,7 @@ def views(simulation: Simulation) -> list[View]:
     return [seen[epoch] for epoch in sorted(seen)]
 
 
-def test_who_is_suspected_leaves_the_view_and_comes_back_when_that_is_over() -> None:
+def test_suspected_node_leaves_view_and_rejoins() -> None:
     found = views(Simulation(case("chain", Fault(at_ms=300, kind="suspect", nodes=(2,), duration_ms=300))))
     assert found[0].nodes == (1, 2, 3)
     assert found[1].nodes == (1, 3)
@@ -46,7 +46,7 @@ def test_who_is_suspected_leaves_the_view_and_comes_back_when_that_is_over() -> 
 
 
 @pytest.mark.parametrize("kind", ["mistrust", "depose", "unseat"])
-def test_who_leads_is_deposed_whoever_that_is(kind: str) -> None:
+def test_leader_targeting_faults_depose_current_primary(kind: str) -> None:
     found = views(
         Simulation(case("primary-backup", Fault(at_ms=300, kind=kind, nodes=(3,), duration_ms=400)))
     )
@@ -55,17 +55,17 @@ def test_who_leads_is_deposed_whoever_that_is(kind: str) -> None:
     assert sorted(found[-1].nodes) == [1, 2, 3]
 
 
-def test_all_may_be_suspected_and_then_no_view_is_given_out() -> None:
+def test_view_is_unchanged_when_all_nodes_are_suspected() -> None:
     everyone = Fault(at_ms=300, kind="suspect", nodes=(1, 2, 3), duration_ms=500)
     assert len(views(Simulation(case("chain", everyone)))) == 1
 
 
-def test_what_is_never_trusted_again_is_when_faults_are_over() -> None:
+def test_banished_node_rejoins_when_faults_end() -> None:
     found = views(Simulation(case("chain", Fault(at_ms=300, kind="banish", nodes=(3,), duration_ms=60_000))))
     assert sorted(found[-1].nodes) == [1, 2, 3]
 
 
-def test_sessions_go_on_at_other_nodes_and_nothing_that_was_counted_is_missing() -> None:
+def test_gossip_sessions_move_between_nodes_without_losing_increments() -> None:
     simulation = Simulation(case("gossip-sessions"))
     homes = {number: client.node for number, client in simulation.clients.items()}
     assert simulation.run().violation is None
@@ -75,8 +75,8 @@ def test_sessions_go_on_at_other_nodes_and_nothing_that_was_counted_is_missing()
 
 
 @pytest.mark.parametrize("seed", [12, 15])
-def test_an_async_replica_that_was_away_goes_on_though_what_it_had_answered_is_lost(seed: int) -> None:
-    """It gets a snapshot, and cannot compare: its next batches must not wait for those that are gone."""
+def test_returning_async_replica_progresses_after_losing_acknowledged_writes(seed: int) -> None:
+    """The replica is restored from a snapshot, so its new batches must not wait for the lost ones."""
     stream = SeededRng(seed, "real stragglers")
     nodes = stream.pick((3, 3, 4, 5))
     faults, at_ms = [], 300

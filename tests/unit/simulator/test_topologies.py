@@ -44,14 +44,14 @@ def test_a_one_way_delay_is_half_of_what_is_published_for_its_direction() -> Non
     assert three.longest_us() == 123_000
 
 
-def test_nodes_are_dealt_to_regions_in_turn_and_the_smallest_region_is_the_minority() -> None:
+def test_nodes_are_assigned_round_robin_and_smallest_region_is_minority() -> None:
     five = named("three-regions").with_nodes(5)
     assert five.nodes == ("washington", "washington", "dallas", "dallas", "frankfurt")
     assert five.minorities()[0] == (5,)
     assert named("lan").with_nodes(5).minorities()[:2] == [(1, 2), (2, 3)]
 
 
-def test_a_file_gives_one_direction_for_both() -> None:
+def test_delay_in_file_applies_to_both_directions() -> None:
     topology = parse(FILE, "two.toml", json=False)
     assert topology.one_way_us(1, 3) == topology.one_way_us(3, 1) == 3_500
     assert topology.one_way_us(1, 2) == 100
@@ -73,7 +73,7 @@ def test_a_file_gives_one_direction_for_both() -> None:
         (b"= =", "is not a valid topology"),
     ],
 )
-def test_what_is_wrong_with_a_file_is_told(data: bytes, told: str) -> None:
+def test_invalid_topology_file_is_rejected_with_reason(data: bytes, told: str) -> None:
     with pytest.raises(TopologyError, match=told):
         parse(data, "bad.toml", json=False)
 
@@ -88,7 +88,7 @@ class _Machine:
         self.number = number
 
 
-def test_links_take_as_long_as_the_topology_says() -> None:
+def test_link_latency_follows_topology() -> None:
     topology = named("five-regions")
     network = Network(EventLoop(), Settings(latencies_us=topology.latencies_us()), 7)
     for number in range(1, 6):
@@ -97,12 +97,12 @@ def test_links_take_as_long_as_the_topology_says() -> None:
         assert link.latency_ns == topology.one_way_us(source, target) * 1_000
 
 
-def test_on_the_ruler_everybody_is_as_far_from_everybody() -> None:
+def test_uniform_topology_has_equal_delays() -> None:
     ruler = uniform(4, 20_000)
     assert {ruler.one_way_us(a, b) for a in range(1, 5) for b in range(1, 5) if a != b} == {20_000}
 
 
-def test_a_read_is_as_stale_as_the_first_acknowledged_version_it_misses() -> None:
+def test_staleness_is_measured_from_first_missed_acknowledged_version() -> None:
     key = Key("k")
     key.acknowledged = [(100, 1), (200, 2), (300, 4)]
     assert missed_versions(key, 350, 4) == (0, 0)

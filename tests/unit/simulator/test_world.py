@@ -16,7 +16,7 @@ def test_events_run_in_order_of_time_and_then_of_scheduling() -> None:
     assert seen == ["first", "second", "late"]
 
 
-def test_what_is_scheduled_for_the_past_runs_now() -> None:
+def test_event_scheduled_in_past_runs_now() -> None:
     world = EventLoop()
     seen: list[object] = []
     world.run_until(100)

@@ -1,4 +1,4 @@
-"""Typical wrong solutions: each is the right one with some words replaced."""
+"""Typical wrong solutions, each made by one text substitution in the correct solution."""
 
 from __future__ import annotations
 

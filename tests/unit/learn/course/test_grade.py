@@ -1,4 +1,4 @@
-"""Right solutions pass, wrong ones fail for the right reason, and no trick earns a point."""
+"""The grader passes correct solutions, fails wrong ones for the right reason, and cannot be cheated."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def soak_but(names: Any, *quick: str) -> list[Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sheet", SHEETS)
-def test_a_solution_survives_the_first_runs_of_every_task_on_its_page(sheet: str) -> None:
+def test_solution_passes_first_runs_of_every_documented_task(sheet: str) -> None:
     page = (ROOT / f"docs/course/{list(SHEETS).index(sheet) + 1}-{sheet}.md").read_text()
     with closing(Sandboxes(solution(sheet).encode(), 300)) as seats:
         for task in SHEETS[sheet]:
@@ -70,7 +70,7 @@ def test_a_solution_gets_all_points(grade: Grader, sheet: str) -> None:
         MISTAKES, "no real time", "no write-back", "own value", "only FIFO", "value as clock", "picks again"
     ),
 )
-def test_a_typical_mistake_fails_with_a_picture(grade: Grader, name: str) -> None:
+def test_typical_mistake_fails_with_diagram(grade: Grader, name: str) -> None:
     mistake = MISTAKES[name]
     (task,) = grade(mistake.sheet, mistake.source(), "--task", mistake.task)["tasks"]
     assert (task["verdict"], task["rule"]) == ("failed", mistake.rule)
@@ -80,7 +80,7 @@ def test_a_typical_mistake_fails_with_a_picture(grade: Grader, name: str) -> Non
         assert any("saves [" in step or "saves {" in step for step in task["steps"])
 
 
-def test_an_error_outside_the_class_is_blamed_on_the_file(
+def test_error_outside_class_is_attributed_to_loading_the_file(
     grade: Grader, capfd: pytest.CaptureFixture[str]
 ) -> None:
     inside = grade("paxos", "class Node:\n  def __init__(*_): 1 / 0", "--task", "rivals")
@@ -114,7 +114,7 @@ def test_new_sheet_is_a_hidden_alias(tmp_path: Path, capfd: pytest.CaptureFixtur
     assert "sheet" not in shown
 
 
-def test_a_failure_is_short_and_the_same_each_time(grade: Grader) -> None:
+def test_failure_report_is_short_and_deterministic(grade: Grader) -> None:
     asked = "clocks", MISTAKES["clock set back"].source(), "--task", "lamport"
     report = grade(*asked)
     assert report == grade(*asked)
@@ -142,7 +142,7 @@ def test_a_failure_is_short_and_the_same_each_time(grade: Grader) -> None:
         pytest.param("while True: pass", "2 seconds", marks=pytest.mark.soak),
     ],
 )
-def test_a_trick_fails(grade: Grader, trick: str, why: str) -> None:
+def test_sandbox_escape_or_resource_abuse_fails(grade: Grader, trick: str, why: str) -> None:
     report = grade("checker", f"import sys; os = sys.modules['os']\n{trick}", "--task", "cas")
     assert report["verdict"] == "failed"
     assert why in report["tasks"][0]["why"]
@@ -153,7 +153,7 @@ def test_a_solution_that_sleeps_is_undecided(grade: Grader) -> None:
     assert (report["verdict"], report["points"]) == ("undecided", 0)
 
 
-def test_no_state_reaches_another_node_or_outlives_a_restart() -> None:
+def test_state_is_isolated_between_nodes_and_restarts() -> None:
     source = b"import sys\ndef first(value): return vars(sys).setdefault('kept', value)"
     with closing(Sandboxes(source, 300)) as seats:
 
@@ -166,7 +166,7 @@ def test_no_state_reaches_another_node_or_outlives_a_restart() -> None:
         assert first(0, "d") == "d"
 
 
-def test_a_solution_that_differs_each_time_fails() -> None:
+def test_nondeterministic_solution_fails() -> None:
     noisy = "import random\n" + solution("crdts").replace(
         "n self.sums", "n [*self.sums, random.Random().random()]"
     )
@@ -175,7 +175,7 @@ def test_a_solution_that_differs_each_time_fails() -> None:
 
 
 @pytest.mark.parametrize("words", [("9",), ("abd", "/dev/zero"), ("abd", __file__, "--task", "none")])
-def test_what_cannot_be_graded_is_neither_passed_nor_failed(words: tuple[str, ...]) -> None:
+def test_invalid_grade_arguments_exit_with_2(words: tuple[str, ...]) -> None:
     assert comity("grade", *words) == 2
 
 

@@ -1,4 +1,4 @@
-"""The protocols are worth starving, the adversary starves them fairly, and the referee is not fooled."""
+"""The FLP lab: its protocols are correct, its adversary is fair, and its bivalence checks are sound."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.replica import SeededRng
 
 
 def crash_one(core: type[Rounds | Raft], seeds: int) -> None:
-    """Any order; then a node crashes, and some of what it has sent is lost. The others must decide."""
+    """Deliver in random order, crash a node and lose some of its messages; the other nodes must decide."""
     for seed in range(seeds):
         stream = SeededRng(seed, "order")
         system = System(core, [stream.below(2) for _ in NODES], seed, even=False)
@@ -47,7 +47,7 @@ class IgnoresAge(ChandraToueg):
 
 
 @pytest.mark.parametrize("core", [IgnoresProposals, IgnoresAge])
-def test_the_same_runs_refute_a_core_that_forgets_what_may_be_decided(core: type[Rounds]) -> None:
+def test_crash_runs_catch_core_that_ignores_possibly_decided_value(core: type[Rounds]) -> None:
     with pytest.raises(Refuted):
         crash_one(core, 600)
 
@@ -56,7 +56,7 @@ def test_the_same_runs_refute_a_core_that_forgets_what_may_be_decided(core: type
     ("name", "steps"),
     [("deterministic", 500), ("coins-foreseen", 200), ("detector-wrong", 200), ("raft-unbounded", 80)],
 )
-def test_every_step_is_bivalent_and_the_last_proof_holds_on_new_cores(name: str, steps: int) -> None:
+def test_every_step_is_bivalent_and_last_witnesses_replay(name: str, steps: int) -> None:
     adversary = Bivalent()
     run = Run(EXPERIMENTS[name], 1, adversary).play(steps)
     assert (run.undecided, run.proved, run.overruled) == (steps, steps, 0)
@@ -66,7 +66,7 @@ def test_every_step_is_bivalent_and_the_last_proof_holds_on_new_cores(name: str,
         assert list(replay(run, adversary.witnesses[bit])[0].values()) == [bit]
 
 
-def test_a_false_witness_proves_nothing() -> None:
+def test_false_witness_is_not_counted_as_bivalent() -> None:
     class Liar(Bivalent):
         @property
         def witnesses(self) -> Witnesses:
@@ -76,7 +76,7 @@ def test_a_false_witness_proves_nothing() -> None:
     assert (run.undecided, run.proved) == (20, 0)
 
 
-def test_a_message_that_is_held_back_is_measured_and_in_the_end_delivered() -> None:
+def test_withheld_message_is_measured_and_eventually_delivered() -> None:
     def unfair(system: System) -> Event:
         return min(each for each in system.pending if each.message is None)
 
@@ -87,14 +87,14 @@ def test_a_message_that_is_held_back_is_measured_and_in_the_end_delivered() -> N
 
 
 @pytest.mark.parametrize(("name", "seeds"), [("coins", 10), ("detector", 10), ("raft", 2)])
-def test_a_way_out_decides_but_not_before_its_assumption_holds(name: str, seeds: int) -> None:
+def test_flp_workaround_decides_only_once_its_assumption_holds(name: str, seeds: int) -> None:
     for seed in range(seeds):
         run = Run(EXPERIMENTS[name], seed, Bivalent()).play(1000)
         assert run.decided
         assert run.undecided >= (run.calm or 0)
 
 
-def test_with_bounded_delays_it_is_the_random_time_outs_that_save_raft() -> None:
+def test_raft_needs_random_timeouts_to_decide_under_bounded_delays() -> None:
     fixed = EXPERIMENTS["raft-fixed"]
     assert Run(fixed, 0, Bivalent()).play(100).undecided == 100
     assert Run(replace(fixed, core=Raft), 0, Bivalent()).play(100).decided

@@ -1,4 +1,4 @@
-"""Short plays in which one rule matters, with their timing drawn from a seed. Each ends with a verdict."""
+"""Short scenarios that each exercise one chain rule, with seeded timing and a final linearizability check."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from comity.replica import View
 
 
 def traffic(world: Chain, writers: Iterable[int], readers: Iterable[int], duration_ns: int) -> None:
-    """Writes and reads of one key at these nodes, all along."""
+    """Schedule periodic writes and reads of one key on these nodes."""
     for numbers, ask, pause_ns in ((writers, world.write, 43 * MS), (readers, world.read, 17 * MS)):
         for number in numbers:
             for at_ns in range(0, duration_ns, pause_ns):
@@ -25,7 +25,7 @@ def traffic(world: Chain, writers: Iterable[int], readers: Iterable[int], durati
 def cut_out(
     seed: int, nodes: int = 3, gone: int = 1, drift_ppm: int = 0, late: float = 0.0, bounce: bool = False
 ) -> None:
-    """The last nodes of the chain are left out and do not hear of it; their clients go on reading."""
+    """Remove the last nodes from the chain without notifying them, while their clients keep reading."""
     faults = Faults(delay=(MS // 20, 2 * MS), slow=late, slow_delay=(2 * MS, 1500 * MS))
     world = Chain(seed, nodes, ChainOptions(clock_drift_ppm=drift_ppm), faults=faults)
     for node in world.nodes.values():
@@ -51,27 +51,27 @@ def cut_out(
 
 
 def clocks(seed: int) -> None:
-    """A slow clock holds the lease, fast ones promised it."""
+    """Run with a slow clock on the lease holder and fast clocks on the grantors."""
     cut_out(seed, drift_ppm=200_000)
 
 
 def together(seed: int) -> None:
-    """Two are left out, who still hear each other."""
+    """Remove two nodes that can still reach each other."""
     cut_out(seed, nodes=4, gone=2)
 
 
 def late_promises(seed: int) -> None:
-    """Heartbeats of the old epoch go on arriving at the one who was left out."""
+    """Let delayed heartbeats of the old epoch keep arriving at the removed node."""
     cut_out(seed, late=0.3)
 
 
 def bounce(seed: int) -> None:
-    """The one who promised forgets it in a crash."""
+    """Restart the lease grantor, so that it forgets the grant."""
     cut_out(seed, nodes=2, bounce=True)
 
 
 class Deaf(Chain):
-    """Node 3 hears no heartbeats."""
+    """A chain in which node 3 receives no heartbeats."""
 
     def transmit(self, sender: int, peer: int, message: Any) -> None:
         if peer != 3 or not isinstance(message, Heartbeat):
@@ -79,8 +79,10 @@ class Deaf(Chain):
 
 
 def takeover(seed: int) -> None:
-    """A node joins and becomes the whole chain at once, before it has heard a heartbeat of the old tail; the
-    old head never heard of it and goes on reading."""
+    """Make a joining node the whole chain before it has received a heartbeat from the old tail.
+
+    The old head is never notified and keeps serving reads.
+    """
     world = Deaf(seed, 3, view=View(1, (1, 2)))
     world.run(300 * MS)
     world.isolate(3)
@@ -97,7 +99,7 @@ def takeover(seed: int) -> None:
 
 
 def unheard(seed: int) -> None:
-    """Only the old tail knows of a commit; the new one brings a node up to date without hearing of it."""
+    """Let the new tail catch up a joining node while only the old tail knows of a commit."""
     world = Chain(seed, 4, ChainOptions(reads="confirm"), view=View(1, (1, 2, 3)))
     world.write(1, b"k")
     world.run(SECOND)

@@ -1,4 +1,4 @@
-"""One run of a chain under faults drawn from a seed, judged by the linearizability checker."""
+"""A randomized fault run of a chain, verified by the linearizability checker."""
 
 from __future__ import annotations
 
@@ -15,14 +15,17 @@ KEYS = [b"a", b"b", b"c"]
 
 
 class Chain(logs.Cluster[ChainCore]):
-    """Nodes of which a view makes a chain. Nothing is faulty until told so."""
+    """A chain replication cluster, with no faults until a test injects them."""
 
     codec, make, usual = CODEC, ChainCore, ChainOptions()
 
 
 class Storm:
-    """What goes wrong and when. The control group here only makes a node a full member that the tail of
-    the view in force has reported, and keeps at least one."""
+    """A seeded schedule of faults, client operations and view changes.
+
+    The simulated metadata group promotes only nodes that the current tail reports as caught up, and always
+    keeps at least one member.
+    """
 
     def __init__(self, seed: int) -> None:
         stream = self.stream = SeededRng(seed, "storm")
@@ -60,10 +63,10 @@ class Storm:
         for number in self.world.nodes:
             self.world.after(stream.below(400) * MS, partial(self.flush, number))
 
-    # -- what goes on
+    # -- recurring actions
 
     def operate(self) -> None:
-        """The next operation of a client; how long it takes does not hold up the one after it."""
+        """Start a client operation and schedule the next one without waiting for the result."""
         if self.calm:
             return
         ask = self.world.write if self.stream.chance(0.4) else self.world.read
@@ -76,7 +79,7 @@ class Storm:
         self.world.after(self.stream.between(100, 800) * MS, lambda: self.flush(number))
 
     def trouble(self) -> None:
-        """A fault, or the end of one."""
+        """Inject a crash or a partition and schedule its end."""
         world, stream = self.world, self.stream
         if self.calm:
             return
@@ -96,7 +99,7 @@ class Storm:
         world.after(stream.between(50, 500) * MS, self.trouble)
 
     def control(self) -> None:
-        """The control group: leaves out, takes in, brings back."""
+        """Act as the metadata group: remove, promote and re-add nodes."""
         world, stream = self.world, self.stream
         view = world.latest
         nodes, joining = list(view.nodes), list(view.joining)
@@ -126,7 +129,7 @@ class Storm:
     # -- the whole run
 
     def run(self) -> Chain:
-        """Faults, then none: everything that was promised must hold, and the chain must be whole again."""
+        """Run with faults, then without; assert linearizability and that every node rejoins the chain."""
         world = self.world
         world.run(5 * SECOND)
         self.calm = True

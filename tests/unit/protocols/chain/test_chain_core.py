@@ -1,4 +1,4 @@
-"""The rules of a chain, one test each."""
+"""The chain replication core, one rule per test."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ CONFIRM = ChainOptions(reads="confirm")
 
 
 def world_of(nodes: int = 3, options: ChainOptions | None = None, view: View | None = None) -> Chain:
-    """A chain 1, 2, ..., at rest, with one entry committed besides the no-op."""
+    """Return an idle chain 1, 2, ... with one entry committed after the no-op."""
     world = Chain(1, nodes, options, view)
     world.propose(1, b"a=1")
     world.run(SECOND)
@@ -43,7 +43,7 @@ def world_of(nodes: int = 3, options: ChainOptions | None = None, view: View | N
 
 
 def leave_out(world: Chain, number: int, tell: bool = True) -> View:
-    """The next view, without that node; it hears of it only if told."""
+    """Issue the next view without this node. The node itself receives the view only if `notify` is set."""
     old = world.latest
     nodes = tuple(node for node in old.nodes if node != number)
     joining = tuple(node for node in old.joining if node != number)
@@ -62,7 +62,7 @@ def commits(world: Chain) -> list[int]:
     return [world[number].log.commit for number in sorted(world.nodes)]
 
 
-# -- what peers say
+# -- malformed messages
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def commits(world: Chain) -> list[int]:
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_no_number_keeps_a_chain_from_committing_or_has_it_commit_what_its_tail_lacks(message: Any) -> None:
+def test_huge_field_value_neither_blocks_commits_nor_commits_without_tail(message: Any) -> None:
     for name in numbers_in(message):
         for sender, receiver in ((1, 2), (3, 2), (2, 1), (2, 3)):
             world = world_of()
@@ -97,7 +97,7 @@ def test_no_number_keeps_a_chain_from_committing_or_has_it_commit_what_its_tail_
 # -- writes
 
 
-def test_a_write_is_committed_once_every_node_of_the_chain_has_it_durable() -> None:
+def test_write_commits_once_durable_on_every_node() -> None:
     world = world_of()
     assert commits(world) == [2, 2, 2]
     world.isolate(3)
@@ -110,7 +110,7 @@ def test_a_write_is_committed_once_every_node_of_the_chain_has_it_durable() -> N
     assert commits(world) == [3, 3, 3]
 
 
-def test_only_the_head_takes_proposals_and_others_name_it() -> None:
+def test_non_head_rejects_proposal_with_head_hint() -> None:
     world = world_of()
     for number in (2, 3):
         (outcome,) = world.propose(number, b"a=2")
@@ -119,7 +119,7 @@ def test_only_the_head_takes_proposals_and_others_name_it() -> None:
     assert [world[number].leader for number in (1, 2, 3)] == [1, 1, 1]
 
 
-def test_an_entry_goes_on_only_when_it_is_durable() -> None:
+def test_entry_is_forwarded_only_once_durable() -> None:
     world = world_of()
     sent = world.messages["Append"]
     world.propose(1, b"a=2")
@@ -129,7 +129,7 @@ def test_an_entry_goes_on_only_when_it_is_durable() -> None:
     assert world.messages["Append"] > sent
 
 
-def test_the_log_of_a_node_is_at_all_times_a_prefix_of_its_predecessors() -> None:
+def test_log_is_always_prefix_of_predecessor_log() -> None:
     world = Chain(3)
     for value in range(200):
         world.propose(1, b"a=%d" % value)
@@ -141,13 +141,13 @@ def test_the_log_of_a_node_is_at_all_times_a_prefix_of_its_predecessors() -> Non
     assert commits(world) == [201, 201, 201]
 
 
-def test_a_chain_of_one_commits_what_is_durable() -> None:
+def test_single_node_chain_commits_durable_entries() -> None:
     world = world_of(1)
     assert (commits(world), world[1].status()["role"]) == ([2], "alone")
     assert world.ask(1) == [ReadAt(2)]
 
 
-def test_the_head_refuses_what_would_be_too_much() -> None:
+def test_head_rejects_proposals_above_uncommitted_limit() -> None:
     world = world_of(options=ChainOptions(max_uncommitted_bytes=300))
     world.isolate(1)
     outcomes = [world.propose(1, b"a=%d" % value)[0] for value in range(2, 12)]
@@ -156,7 +156,7 @@ def test_the_head_refuses_what_would_be_too_much() -> None:
     assert outcomes[-1].reason == REASON_OVERLOADED
 
 
-def test_what_is_in_flight_to_a_successor_is_bounded() -> None:
+def test_inflight_bytes_to_successor_are_bounded() -> None:
     world = world_of(options=ChainOptions(max_append_bytes=100, max_inflight_bytes=300))
     world.cut = {(2, 1)}
     for value in range(2, 40):
@@ -169,7 +169,7 @@ def test_what_is_in_flight_to_a_successor_is_bounded() -> None:
     assert commits(world) == [40, 40, 40]
 
 
-def test_what_was_lost_is_sent_again() -> None:
+def test_lost_appends_are_retransmitted() -> None:
     world = world_of()
     world.faults = Faults(loss=0.4)
     for value in range(2, 30):
@@ -183,7 +183,7 @@ def test_what_was_lost_is_sent_again() -> None:
 # -- failures
 
 
-def test_the_head_fails_and_the_next_begins_with_a_no_op_of_its_epoch() -> None:
+def test_new_head_appends_no_op_after_head_failure() -> None:
     world = world_of()
     world.crash(1)
     leave_out(world, 1)
@@ -195,7 +195,7 @@ def test_the_head_fails_and_the_next_begins_with_a_no_op_of_its_epoch() -> None:
     assert world[3].log.commit == world[2].log.commit == 4
 
 
-def test_the_middle_fails_and_its_predecessor_sends_the_new_successor_what_it_lacks() -> None:
+def test_predecessor_catches_up_new_successor_after_middle_failure() -> None:
     world = world_of()
     world.cut = {(2, 3)}
     world.propose(1, b"a=2")
@@ -208,7 +208,7 @@ def test_the_middle_fails_and_its_predecessor_sends_the_new_successor_what_it_la
     assert world.nodes[3].disk.state.values == {b"a": 2}
 
 
-def test_the_tail_fails_and_its_predecessor_commits_what_it_holds() -> None:
+def test_predecessor_commits_its_log_after_tail_failure() -> None:
     world = world_of()
     world.isolate(3)
     world.propose(1, b"a=2")
@@ -219,9 +219,9 @@ def test_the_tail_fails_and_its_predecessor_commits_what_it_holds() -> None:
     assert world[2].status()["role"] == "tail"
 
 
-def test_a_head_that_comes_back_in_the_same_epoch_goes_on() -> None:
+def test_head_resumes_after_restart_in_same_epoch() -> None:
     world = world_of()
-    world.propose(1, b"a=2")  # not durable: nobody has seen it
+    world.propose(1, b"a=2")  # Not durable yet, so no other node has seen it.
     world.crash(1)
     world.restart(1)
     world.run(SECOND)
@@ -231,7 +231,7 @@ def test_a_head_that_comes_back_in_the_same_epoch_goes_on() -> None:
     assert world.nodes[3].disk.state.values == {b"a": 3}
 
 
-def test_a_returning_node_drops_what_was_never_committed() -> None:
+def test_rejoining_node_truncates_uncommitted_entries() -> None:
     world = world_of()
     world.isolate(1)
     for value in (7, 8, 9):
@@ -248,7 +248,7 @@ def test_a_returning_node_drops_what_was_never_committed() -> None:
     assert world.nodes[1].disk.state.values == {b"a": 1, b"b": 2}
 
 
-def test_a_node_left_out_serves_nothing() -> None:
+def test_removed_node_rejects_reads_and_writes() -> None:
     world = world_of()
     leave_out(world, 3)
     (read,) = world.ask(3)
@@ -263,7 +263,7 @@ def test_a_node_left_out_serves_nothing() -> None:
 # -- epochs
 
 
-def test_messages_of_other_epochs_are_refused() -> None:
+def test_messages_of_other_epochs_are_dropped() -> None:
     world = world_of()
     leave_out(world, 3)
     world.run(2 * SECOND)
@@ -293,7 +293,7 @@ def test_older_views_are_ignored_and_views_may_be_skipped() -> None:
     assert world[1].chain.view == View(5, (1, 2)), "a node stands in it twice"
 
 
-def test_nothing_is_said_under_an_epoch_that_is_not_durable() -> None:
+def test_no_message_is_sent_until_new_epoch_is_durable() -> None:
     world = world_of()
     node = world.nodes[2]
     sent = dict(world.messages)
@@ -306,7 +306,7 @@ def test_nothing_is_said_under_an_epoch_that_is_not_durable() -> None:
     assert world.messages != sent
 
 
-def test_the_epoch_and_who_counts_survive_a_crash() -> None:
+def test_epoch_and_counted_joiners_survive_crash() -> None:
     world = world_of(4, view=View(1, (1, 2, 3), (4,)))
     world.run(SECOND)
     assert world[3].caught_up == (4,)
@@ -320,7 +320,7 @@ def test_the_epoch_and_who_counts_survive_a_crash() -> None:
 # -- joining
 
 
-def test_a_joining_node_counts_for_commits_from_when_it_is_reported() -> None:
+def test_joining_node_counts_for_commits_once_reported_caught_up() -> None:
     world = world_of(3, view=View(1, (1, 2), (3,)))
     assert (world[2].caught_up, world[3].log.commit) == ((3,), 2)
     world.crash(3)
@@ -353,7 +353,7 @@ def test_a_node_far_behind_gets_a_snapshot_and_then_becomes_the_tail() -> None:
     assert world[3].position == (3, 32)
 
 
-def test_a_chunk_that_was_lost_is_sent_again_and_the_transfer_resumes() -> None:
+def test_snapshot_transfer_completes_despite_lost_chunks() -> None:
     options = ChainOptions(keep_log_bytes=1, max_log_bytes=100)
     world = world_of(3, options, View(1, (1, 2)))
     for value in range(2, 60):
@@ -366,7 +366,7 @@ def test_a_chunk_that_was_lost_is_sent_again_and_the_transfer_resumes() -> None:
     assert world[2].caught_up == (3,)
 
 
-def test_members_are_the_chain_and_who_joins_it() -> None:
+def test_members_lists_chain_as_voters_and_joiners_as_learners() -> None:
     world = world_of(3, view=View(1, (2, 1), (3,)))
     members = world[1].members
     assert (members.voters, members.learners) == ((1, 2), (3,))
@@ -384,7 +384,7 @@ def test_a_clean_read_is_answered_at_once_by_any_replica() -> None:
     assert world.messages == sent
 
 
-def test_a_lost_question_is_asked_again_in_time_also_where_heartbeats_are_rare() -> None:
+def test_lost_read_query_is_retried_before_next_heartbeat() -> None:
     rare = ChainOptions(
         reads="confirm", heartbeat_ns=SECOND, lease_ns=3 * SECOND, silent_ns=2 * SECOND, retry_ns=100 * MS
     )
@@ -402,7 +402,7 @@ def test_a_lost_question_is_asked_again_in_time_also_where_heartbeats_are_rare()
     assert outcomes == [ReadAt(2)]
 
 
-def test_a_dirty_read_asks_the_tail_once_for_all_of_a_turn() -> None:
+def test_dirty_reads_of_one_turn_share_one_tail_query() -> None:
     world = world_of()
     world.cut = {(3, 2)}
     world.propose(1, b"a=2")
@@ -427,7 +427,7 @@ def test_a_dirty_read_asks_the_tail_once_for_all_of_a_turn() -> None:
     assert world[1].log.commit == 3, "the answer is a commit notice too"
 
 
-def test_a_replica_cut_out_of_the_chain_answers_only_while_its_lease_lasts() -> None:
+def test_removed_replica_serves_reads_only_until_lease_expires() -> None:
     world = world_of()
     world.isolate(3)
     leave_out(world, 3, tell=False)
@@ -438,7 +438,7 @@ def test_a_replica_cut_out_of_the_chain_answers_only_while_its_lease_lasts() -> 
     assert isinstance(late[0], Refused)
 
 
-def test_a_view_that_leaves_a_node_out_commits_nothing_before_its_lease_has_run_out() -> None:
+def test_new_view_commits_only_after_lease_of_removed_node_expires() -> None:
     world = world_of()
     world.isolate(3)
     leave_out(world, 3, tell=False)
@@ -450,7 +450,7 @@ def test_a_view_that_leaves_a_node_out_commits_nothing_before_its_lease_has_run_
     assert fence_ns == world[2].leases.promised_ns[3] + ChainOptions().lease_wait_ns
 
 
-def test_a_node_dead_for_long_need_not_be_waited_for() -> None:
+def test_removing_long_dead_node_needs_no_lease_wait() -> None:
     world = world_of()
     world.crash(3)
     world.run(SECOND)
@@ -460,14 +460,14 @@ def test_a_node_dead_for_long_need_not_be_waited_for() -> None:
     assert world[1].log.commit == 4
 
 
-def test_who_comes_back_waits_as_if_it_had_promised_just_before() -> None:
+def test_restarted_node_waits_out_a_full_lease_period() -> None:
     world = world_of(2)
     world.crash(1)
     world.restart(1)
     assert world[1].leases.fence_ns == world.clock(world.nodes[1]) + ChainOptions().lease_wait_ns
 
 
-def test_a_lease_rests_on_the_promise_of_every_other_node() -> None:
+def test_lease_requires_grant_from_every_other_node() -> None:
     world = world_of()
     assert world[1].leases.is_valid(world.clock(world.nodes[1]))
     world.cut = {(2, 3)}
@@ -477,7 +477,7 @@ def test_a_lease_rests_on_the_promise_of_every_other_node() -> None:
     assert world[1].leases.is_valid(world.clock(world.nodes[1]))
 
 
-def test_without_a_lease_everyone_is_asked_once_for_a_batch() -> None:
+def test_read_without_lease_queries_every_other_node_once() -> None:
     world = world_of(options=CONFIRM)
     sent = dict(world.messages)
     outcome = world.ask(1)
@@ -491,7 +491,7 @@ def test_without_a_lease_everyone_is_asked_once_for_a_batch() -> None:
     assert isinstance(late[0], Refused)
 
 
-def test_the_tail_asks_too_when_it_has_no_lease() -> None:
+def test_removed_tail_without_lease_rejects_reads() -> None:
     world = world_of(options=CONFIRM)
     leave_out(world, 3, tell=False)
     stale = world.ask(3)
@@ -499,7 +499,7 @@ def test_the_tail_asks_too_when_it_has_no_lease() -> None:
     assert isinstance(stale[0], Refused)
 
 
-def test_reads_that_wait_are_asked_about_in_the_next_view() -> None:
+def test_pending_reads_are_retried_in_next_view() -> None:
     world = world_of(options=CONFIRM)
     world.crash(3)
     outcome = world.ask(1)
@@ -511,7 +511,7 @@ def test_reads_that_wait_are_asked_about_in_the_next_view() -> None:
     assert outcome[0].index >= 2
 
 
-def test_a_restarted_tail_answers_only_with_all_that_it_ever_committed() -> None:
+def test_restarted_tail_serves_reads_at_its_earlier_commit_index() -> None:
     world = world_of(options=CONFIRM)
     for value in range(2, 10):
         world.propose(1, b"a=%d" % value)
@@ -552,13 +552,13 @@ def test_illegal_messages_are_counted_and_dropped() -> None:
     assert commits(world) == [2, 2, 2]
 
 
-def test_a_predecessor_with_another_committed_entry_contradicts_the_replica() -> None:
+def test_append_conflicting_with_committed_entry_raises_contradiction() -> None:
     world = world_of(view=View(3, (1, 2, 3)))
     with pytest.raises(Contradiction, match="is committed, but conflicts with"):
         world.receive(2, 1, Append(3, 2, 2, 2, []))
 
 
-def test_what_a_checkpoint_holds_is_enough_to_go_on() -> None:
+def test_replica_recovers_from_checkpoint_and_log_suffix() -> None:
     options = ChainOptions(keep_log_bytes=1, max_log_bytes=100)
     world = world_of(3, options, View(1, (1, 2), (3,)))
     world.run(SECOND)
@@ -580,7 +580,7 @@ def test_what_a_checkpoint_holds_is_enough_to_go_on() -> None:
     assert commits(world) == [3, 3, 3]
 
 
-def test_an_idle_chain_only_beats() -> None:
+def test_idle_chain_sends_only_heartbeats() -> None:
     world = world_of()
     before = dict(world.messages)
     world.run(SECOND)

@@ -1,4 +1,4 @@
-"""The small parts of a chain: places, dirty keys, options, records, messages."""
+"""Chain positions, options, messages and WAL records."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from comity.replica import Record, Recovered, UnusableRecord, View
 from comity.replica.logged import Entry, Log, base_record, entry_record, size_of
 
 
-def test_places_in_a_view() -> None:
+def test_position_gives_role_and_neighbours_in_view() -> None:
     view = View(3, (4, 2, 7), (9, 1))
     assert [position_of(node, view).role for node in (4, 2, 7, 9, 1, 5)] == [
         Role.HEAD,
@@ -39,13 +39,13 @@ def test_places_in_a_view() -> None:
     assert position_of(4, View(1, ())).role is Role.OUT
 
 
-def test_a_promise_outlasts_the_lease_by_the_worst_two_clocks() -> None:
+def test_lease_wait_allows_for_worst_case_clock_drift() -> None:
     assert ChainOptions(lease_ns=600_000_000, clock_drift_ppm=0).lease_wait_ns == 600_000_000
     assert ChainOptions(lease_ns=600_000_000, clock_drift_ppm=200_000).lease_wait_ns == 900_000_000
     assert ChainOptions(reads="confirm").lease_wait_ns == 0
 
 
-def test_messages_survive_their_bytes() -> None:
+def test_messages_round_trip_through_codec() -> None:
     messages: list[Message] = [
         Append(1, 2, 1, 2, [Entry(1, 0, b"x"), Entry(1, 1, b"")]),
         Heartbeat(1, 7, 2, 2, (3,), [Echo(1, 5), Echo(2, 9)]),
@@ -59,7 +59,7 @@ def entries_of(*epochs: int, first: int = 1) -> list[Record]:
     return [entry_record(first + at, Entry(epoch, 0, b"x")) for at, epoch in enumerate(epochs)]
 
 
-def test_the_view_in_force_and_who_counts_in_it_are_recovered() -> None:
+def test_recovery_restores_view_and_counted_joiners() -> None:
     view = View(3, (1, 2), (4,))
     durable = recover(Recovered(records=[view_record(view), *entries_of(1, 3), counted_record(3, (4,))]))
     assert (durable.view, durable.counted, durable.replay.log.last, durable.replay.log.last_term) == (
@@ -72,20 +72,20 @@ def test_the_view_in_force_and_who_counts_in_it_are_recovered() -> None:
     assert later.counted == ()
 
 
-def test_a_later_entry_replaces_that_one_and_all_after_it() -> None:
+def test_later_entry_record_truncates_log_from_its_index() -> None:
     durable = recover(
         Recovered(records=[view_record(View(2, (1,))), *entries_of(1, 1, 1), *entries_of(2, first=2)])
     )
     assert [entry.term for entry in durable.replay.log.entries] == [1, 2]
 
 
-def test_a_base_drops_what_is_below_it() -> None:
+def test_base_record_drops_earlier_entries() -> None:
     records = [view_record(View(2, (1,))), *entries_of(1, 1, 2), base_record(2, 1)]
     durable = recover(Recovered(records=records, applied=2, applied_term=1))
     assert (durable.replay.log.base, durable.replay.log.last, durable.replay.recorded) == (2, 3, (2, 1))
 
 
-def test_records_that_cannot_be_used_are_refused() -> None:
+def test_unusable_records_raise() -> None:
     with pytest.raises(UnusableRecord, match="record 0 is not one of a chain's"):
         recover(Recovered(records=[Record(0, b"junk")]))
     with pytest.raises(UnusableRecord, match="the entries in between are missing"):
@@ -94,12 +94,12 @@ def test_records_that_cannot_be_used_are_refused() -> None:
         decode(b"\x91\x09")
 
 
-def test_a_state_machine_without_its_journal_needs_a_later_view() -> None:
+def test_state_machine_ahead_of_wal_view_resets_view() -> None:
     durable = recover(Recovered(records=[view_record(View(2, (1,)))], applied=9, applied_term=7))
     assert (durable.view.epoch, durable.replay.log.base, durable.replay.log.last_term) == (0, 9, 7)
 
 
-def test_a_slice_of_the_log_ends_where_it_is_told_to() -> None:
+def test_log_slice_respects_end_index_and_byte_limit() -> None:
     log: Log = Log()
     for value in range(5):
         log.append(Entry(1, 0, b"%d" % value))

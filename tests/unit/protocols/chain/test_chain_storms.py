@@ -1,4 +1,4 @@
-"""Chains under faults: what clients saw is linearizable, and the chain becomes whole again by itself."""
+"""Under random faults a chain stays linearizable and recovers all its members."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from tests.unit.protocols.chain.storm import Storm
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_a_storm_leaves_a_linearizable_history_and_a_whole_chain(seed: int) -> None:
+def test_chain_is_linearizable_and_recovers_under_random_faults(seed: int) -> None:
     Storm(seed).run()
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("batch", range(30))
-def test_many_storms(batch: int) -> None:
+def test_chain_survives_random_faults_over_many_seeds(batch: int) -> None:
     for seed in range(1000 + 20 * batch, 1020 + 20 * batch):
         Storm(seed).run()
 
 
 @pytest.mark.parametrize("plan", PLAYS, ids=lambda plan: plan.__name__)
-def test_the_plays_written_for_one_rule_pass_with_the_right_core(plan: Callable[[int], None]) -> None:
+def test_targeted_scenarios_pass_without_mutants(plan: Callable[[int], None]) -> None:
     for seed in range(3):
         plan(seed)
 
 
 @pytest.mark.slow
-def test_storms_see_what_they_are_meant_to_see() -> None:
+def test_fault_runs_cover_key_messages_and_events() -> None:
     seen: set[str] = set()
     events: set[str] = set()
     for seed in range(7):

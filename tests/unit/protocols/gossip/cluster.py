@@ -1,4 +1,4 @@
-"""Gossip cores whose turns take in what comes within half a millisecond."""
+"""A gossip test cluster in which a turn batches up to half a millisecond of input."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["MS", "Cluster"]
 
 
 class Cluster(registers.Cluster[GossipCore]):
-    """Nodes 1 to `nodes`. sync_ms: how long a disk takes at most. skew_ms: how far clocks are apart."""
+    """Nodes 1 to `nodes`, with fsyncs of up to `sync_ms` and wall clocks off by up to `skew_ms`."""
 
     codec, make = CODEC, GossipCore
     semantics, usual = CrdtSemantics(), GossipOptions()
@@ -42,7 +42,7 @@ class Cluster(registers.Cluster[GossipCore]):
         node.clock_ms = self.random.between(-self.skew_ms, self.skew_ms)
 
     def touched(self, node: Node) -> None:
-        """Its turn ends soon, with whatever else comes until then."""
+        """Schedule the end of the turn, so that inputs arriving until then join it."""
         if not node.turning:
             node.turning = True
             life = node.life
@@ -70,7 +70,7 @@ class Cluster(registers.Cluster[GossipCore]):
         self.submit(number, operation, answer, timeout_ms * MS)
 
     def do(self, number: int, *words: str, writes: bool = True, **how: Any) -> Outcome:
-        """Ask, and let time pass until the answer is there."""
+        """Run one command to completion and return its outcome."""
         command = [word.encode() for word in words]
         return self.answered(lambda answer: self.ask(number, [command], answer, writes=writes, **how))
 
@@ -80,7 +80,7 @@ class Cluster(registers.Cluster[GossipCore]):
         return outcome.reply
 
     def digest(self, number: int) -> dict[bytes, bytes]:
-        """Every client's key and what a client sees of it."""
+        """Return the client-visible value of every key on this node."""
         lattices, found = CrdtSemantics(), {}
         for _, key, cell in self.nodes[number].disk.walk():
             if key[:1] == b"k":

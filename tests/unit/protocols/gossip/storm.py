@@ -1,4 +1,4 @@
-"""Random workloads and faults on a cluster of gossip cores, and what must be true of the outcome."""
+"""Randomized workloads and faults for a gossip cluster, and checks of the outcome."""
 
 from __future__ import annotations
 
@@ -19,9 +19,12 @@ MODELS = (
     "writes-follow-reads",
     "eventual",
 )
-"""Causal+ (COPS): causal convergence and the session guarantees. Causal memory (`causal`) is neither weaker
-nor stronger: no store whose replicas answer alone and converge can give it where writes conflict, for a
-write that loses is hidden from readers who had read its rival before. Where none conflict it holds too."""
+"""Causal+ consistency (COPS): causal convergence and the session guarantees.
+
+Causal memory (`causal`) is neither weaker nor stronger. A convergent store whose replicas answer locally
+cannot provide it when writes conflict, because the losing write is hidden from readers that already read the
+winner. Without conflicts it holds too.
+"""
 
 SMALL = GossipOptions(
     max_message_bytes=1000,
@@ -31,13 +34,13 @@ SMALL = GossipOptions(
     collect_keys=3,
     scan_keys=5,
 )
-"""Bounds that a short run reaches."""
+"""Limits small enough for a short run to reach."""
 
 
 TINY = GossipOptions(
     max_message_bytes=300, max_buffer_bytes=2000, max_log_bytes=300, max_unheard_bytes=500, collect_keys=3
 )
-"""Bounds so small that a short absence needs the full state, in many messages."""
+"""Limits so small that a short outage requires a full state transfer in many messages."""
 
 PLANS: dict[str, dict[str, Any]] = {
     "calm": {"faults": False},
@@ -81,15 +84,15 @@ PLANS: dict[str, dict[str, Any]] = {
         "length_ms": 1200,
     },
 }
-"""Mixtures of faults, bounds and operations."""
+"""Named mixes of faults, limits and operations."""
 
 
 class Violation(AssertionError):
-    """The protocol broke a promise."""
+    """A violation of one of the protocol's guarantees."""
 
 
 class Session:
-    """A client that moves between nodes and brings its token."""
+    """A client that carries its session token from node to node."""
 
     def __init__(self, name: int) -> None:
         self.process = name
@@ -98,7 +101,9 @@ class Session:
 
 
 class Storm:
-    """One random run. faults: loss, crashes and partitions; views: members come, go and come back."""
+    """One randomized run. `faults` enables loss, crashes and partitions; `views` enables membership
+    changes.
+    """
 
     def __init__(
         self,
@@ -144,15 +149,15 @@ class Storm:
         self.commands = commands.encode().split()
         self.values = 0
         self.counted = {f"count{key}": [0, 0] for key in range(2)}
-        """Counter key -> increments acknowledged, and of unknown outcome."""
+        """Counter key -> [acknowledged increments, increments with unknown outcome]."""
         self.refused = self.answered = 0
         self.length_ms = length_ms
         self.gone: int | None = None
         self.forced = False
-        """Whether a member was removed that had not handed over what it had: that may be lost."""
+        """Whether a member was removed before handing off its data, so that writes may be lost."""
 
     def run(self) -> History:
-        """Faults and operations, then quiet; the whole history with final reads."""
+        """Run the workload with faults, heal the cluster, and return the history including final reads."""
         cluster = self.cluster
         for session in self.sessions:
             self.think(session)
@@ -241,7 +246,7 @@ class Storm:
         self.cluster.ask(number, [[b"INCR", key.encode()]], answer, writes=True, token=session.token)
 
     def disturb(self, session: Session, number: int) -> None:
-        """Anything at all, on keys of which only convergence is asked."""
+        """Run a random command on keys that are checked only for convergence."""
         key = b"mixed%d" % self.stream.below(self.mixed)
         self.values += 1
         name = self.stream.pick(self.commands)
@@ -289,7 +294,7 @@ class Storm:
         cluster.after(stream.below(300_000_000), self.next_fault)
 
     def next_view(self) -> None:
-        """Members leave, by handing over what they have or by force, and come back, or new ones come."""
+        """Remove a member, after handoff or by force, or add a former or new member."""
         if not self.length_ms:
             return
         cluster, view = self.cluster, self.cluster.latest
@@ -317,10 +322,10 @@ class Storm:
             cluster.give(View(view.epoch + 1, (*view.nodes, back)))
         cluster.after(wait_ms * 1_000_000, self.next_view)
 
-    # -- judgement
+    # -- checks
 
     def judge(self, models: tuple[str, ...] = MODELS) -> Cluster:
-        """Run, and raise `Violation` where a promise is broken."""
+        """Run the workload and raise `Violation` if a guarantee is broken."""
         history = self.run()
         if self.owners:
             models = ("causal", *models)
@@ -335,7 +340,7 @@ class Storm:
         return self.cluster
 
     def converged(self) -> None:
-        """All members hold the same, nothing is left to do, and nothing remembers removals."""
+        """Check that all members hold the same data and have no pending work or tombstones."""
         members = self.cluster.latest.nodes
         digests = [self.cluster.digest(number) for number in members]
         if any(digest != digests[0] for digest in digests):
@@ -350,7 +355,9 @@ class Storm:
                 raise Violation(f"node {number} dropped {core.report.dropped}")
 
     def counters(self) -> None:
-        """No acknowledged increment is lost, none counts twice. What only a removed node had may be lost."""
+        """Check that no acknowledged increment is lost or counted twice, unless a node was removed
+        by force.
+        """
         if self.forced:
             return
         digest = self.cluster.digest(self.cluster.latest.nodes[0])
@@ -364,5 +371,5 @@ FENCED = "out of a view and has not started over"
 
 
 def text_of(reply: bytes) -> str | None:
-    """The string in a RESP2 bulk reply."""
+    """Decode a RESP2 bulk string reply."""
     return None if reply == b"$-1\r\n" else reply.split(b"\r\n")[1].decode()

@@ -1,4 +1,4 @@
-"""The rules of the gossip core, one at a time."""
+"""The gossip core, one rule per test."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def token_of(outcome: Outcome) -> bytes:
     return outcome.token
 
 
-def test_a_write_is_answered_only_when_it_is_durable_here() -> None:
+def test_write_is_acknowledged_only_once_locally_durable() -> None:
     cluster = ready(sync_ms=50)
     outcomes: list[Outcome] = []
     cluster.ask(1, [[b"INCR", b"k"]], outcomes.append, writes=True)
@@ -45,7 +45,7 @@ def test_a_write_is_answered_only_when_it_is_durable_here() -> None:
     assert isinstance(outcomes[0], Answered)
 
 
-def test_a_read_waits_for_a_write_that_is_not_durable_and_for_no_other() -> None:
+def test_read_waits_only_for_unsynced_write_of_its_key() -> None:
     cluster = ready(sync_ms=50)
     cluster.do(1, "SET", "old", "1")
     outcomes: list[Outcome] = []
@@ -67,7 +67,7 @@ def test_a_read_waits_for_a_write_that_is_not_durable_and_for_no_other() -> None
     )
 
 
-def test_a_crash_forgets_what_nobody_was_told() -> None:
+def test_crash_discards_unacknowledged_write() -> None:
     cluster = ready(sync_ms=50)
     outcomes: list[Outcome] = []
     cluster.ask(1, [[b"SET", b"k", b"v"]], outcomes.append, writes=True)
@@ -79,7 +79,7 @@ def test_a_crash_forgets_what_nobody_was_told() -> None:
     assert all(cluster.read(number, "k") == b"$-1\r\n" for number in (1, 2, 3))
 
 
-def test_a_session_that_moves_is_answered_once_what_it_has_seen_is_there() -> None:
+def test_session_read_on_other_node_waits_for_token() -> None:
     cluster = ready()
     cluster.partition((1,), (2, 3))
     token = token_of(cluster.do(1, "SET", "k", "v"))
@@ -91,7 +91,7 @@ def test_a_session_that_moves_is_answered_once_what_it_has_seen_is_there() -> No
     assert cluster.read(2, "k", token=token, timeout_ms=2000) == b"$1\r\nv\r\n"
 
 
-def test_at_eventual_a_read_does_not_wait_for_its_session() -> None:
+def test_eventual_read_ignores_session_token() -> None:
     cluster = ready()
     cluster.partition((1,), (2, 3))
     token = token_of(cluster.do(1, "SET", "k", "v"))
@@ -99,7 +99,7 @@ def test_at_eventual_a_read_does_not_wait_for_its_session() -> None:
 
 
 @pytest.mark.parametrize("level", ["linearizable", "sequential"])
-def test_stronger_levels_are_refused_with_the_reason_and_the_alternatives(level: str) -> None:
+def test_stronger_levels_are_rejected_with_reason_and_alternatives(level: str) -> None:
     outcome = ready().do(1, "GET", "k", writes=False, level=level)
     assert isinstance(outcome, Refused)
     assert outcome.reason == REASON_INVALID
@@ -107,13 +107,13 @@ def test_stronger_levels_are_refused_with_the_reason_and_the_alternatives(level:
     assert "causal, session, eventual" in outcome.detail
 
 
-def test_a_token_that_is_none_is_refused() -> None:
+def test_malformed_token_is_rejected() -> None:
     outcome = ready().do(1, "GET", "k", writes=False, token=b"nonsense")
     assert isinstance(outcome, Refused)
     assert "session token" in outcome.detail
 
 
-def test_the_writes_of_a_turn_travel_as_one_batch_in_one_message_a_peer() -> None:
+def test_writes_of_one_turn_are_sent_as_one_batch_per_peer() -> None:
     cluster = ready()
     cluster.trace.clear()
     for number in range(20):
@@ -125,7 +125,7 @@ def test_the_writes_of_a_turn_travel_as_one_batch_in_one_message_a_peer() -> Non
     assert [(batch.previous, batch.last, len(batch.deltas)) for batch in batches[0]] == [(0, 20, 5)]
 
 
-def test_an_effect_waits_for_its_cause() -> None:
+def test_batch_is_buffered_until_its_dependencies_arrive() -> None:
     cause, effect = (
         Batch(1, 0, 1, 5, [], [(b"a", _delta(b"a", 1))]),
         Batch(2, 0, 1, 6, [(1, 1)], [(b"b", _delta(b"b", 2))]),
@@ -166,7 +166,7 @@ def test_illegal_batches_are_counted_and_dropped(batch: Batch) -> None:
     core.check()
 
 
-def test_messages_of_strangers_and_of_older_views_are_dropped() -> None:
+def test_messages_from_non_members_and_older_views_are_dropped() -> None:
     core = Cluster(4, 3)[3]
     core.receive(0, 9, Gossip(1, 1, True, []))
     core.receive(0, 1, Gossip(0, 1, True, []))
@@ -174,7 +174,7 @@ def test_messages_of_strangers_and_of_older_views_are_dropped() -> None:
     assert sorted(core.report.dropped) == ["not a message of gossip", "not of this view", "of an older view"]
 
 
-def test_a_tombstone_stays_while_a_member_is_away_and_goes_when_it_is_back() -> None:
+def test_tombstone_is_kept_until_partitioned_member_returns() -> None:
     cluster = ready()
     cluster.do(1, "SET", "k", "v")
     cluster.run(500 * MS)
@@ -193,7 +193,7 @@ def test_a_tombstone_stays_while_a_member_is_away_and_goes_when_it_is_back() -> 
         assert not [key for _, key, _ in cluster.nodes[number].disk.walk() if key[:1] in (b"k", b"d")]
 
 
-def test_a_member_that_was_away_too_long_gets_the_full_state_and_keeps_its_own_writes() -> None:
+def test_lagging_member_gets_full_state_and_keeps_its_own_writes() -> None:
     cluster = ready(options=TINY)
     cluster.partition((1, 2), (3,))
     cluster.do(3, "SET", "mine", "3")
@@ -207,8 +207,10 @@ def test_a_member_that_was_away_too_long_gets_the_full_state_and_keeps_its_own_w
     assert len(cluster.digest(3)) == 41
 
 
-def test_what_came_as_cells_is_read_with_a_token_that_names_it() -> None:
-    """The cells may be durable before the vector is that says so: then a reader waits for that."""
+def test_read_after_state_transfer_returns_token_covering_transferred_data() -> None:
+    """The data may become durable before the version vector that covers it; a read then waits for
+    the vector.
+    """
     cluster = ready(options=TINY, sync_ms=20)
     cluster.partition((1, 2), (3,))
     for number in range(40):
@@ -225,7 +227,7 @@ def test_what_came_as_cells_is_read_with_a_token_that_names_it() -> None:
     assert dict(decode_token(token_of(outcomes[0])) or {})[1] >= count
 
 
-def test_a_new_node_gets_everything_before_it_serves_and_the_view_settles() -> None:
+def test_new_node_serves_only_after_state_transfer() -> None:
     cluster = ready(options=TINY)
     for number in range(20):
         cluster.do(1, "SET", f"key{number}", "v")
@@ -240,7 +242,7 @@ def test_a_new_node_gets_everything_before_it_serves_and_the_view_settles() -> N
     assert cluster.read(4, "key7") == b"$1\r\nv\r\n"
 
 
-def test_a_node_that_leaves_no_longer_holds_anything_up() -> None:
+def test_removed_node_does_not_block_tombstone_collection() -> None:
     cluster = ready()
     cluster.do(1, "SET", "k", "v")
     cluster.run(500 * MS)
@@ -253,7 +255,7 @@ def test_a_node_that_leaves_no_longer_holds_anything_up() -> None:
     assert cluster[1].settled == 2
 
 
-def test_a_removed_node_that_comes_back_starts_over_and_revives_nothing() -> None:
+def test_readded_node_discards_its_state_and_resurrects_no_keys() -> None:
     cluster = ready()
     cluster.do(3, "SET", "k", "v")
     cluster.run(500 * MS)
@@ -272,8 +274,8 @@ def test_a_removed_node_that_comes_back_starts_over_and_revives_nothing() -> Non
     assert cluster.digest(1) == cluster.digest(2) == cluster.digest(3) == {}
 
 
-def test_the_first_write_after_a_restart_depends_on_all_that_was_seen_before_it() -> None:
-    """What was delivered between the last write and the crash is in no earlier batch."""
+def test_first_write_after_restart_depends_on_all_earlier_deliveries() -> None:
+    """No earlier batch lists the deltas delivered between the last write and the crash as dependencies."""
     cluster = ready()
     cluster.do(1, "SET", "own", "1")
     cluster.do(3, "SET", "cause", "1")
@@ -284,7 +286,7 @@ def test_the_first_write_after_a_restart_depends_on_all_that_was_seen_before_it(
     assert cluster[1].logs.by_origin[1].entries[-1].batch.after == [(3, 1)]
 
 
-def test_a_restarted_replica_goes_on_with_what_was_durable() -> None:
+def test_restarted_replica_resumes_from_durable_state() -> None:
     cluster = ready()
     for _ in range(5):
         cluster.do(1, "INCR", "k")
@@ -297,7 +299,7 @@ def test_a_restarted_replica_goes_on_with_what_was_durable() -> None:
     assert cluster[1].metadata.counter == 6
 
 
-def test_an_idle_cluster_seldom_speaks() -> None:
+def test_idle_cluster_sends_few_messages() -> None:
     cluster = ready()
     cluster.run(3000 * MS)
     cluster.trace.clear()

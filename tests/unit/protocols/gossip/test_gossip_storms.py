@@ -1,4 +1,4 @@
-"""What gossip promises under random faults, and that it promises no more."""
+"""Gossip meets its guarantees under random faults, and does not meet stronger ones."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from comity.replica import Answered
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plan", PLANS)
-def test_histories_are_causal_sessions_hold_replicas_converge_and_no_increment_is_lost(plan: str) -> None:
+def test_gossip_is_causal_and_converges_under_random_faults(plan: str) -> None:
     for seed in range(5):
         Storm(1000 + seed, **PLANS[plan]).judge()
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("plan", PLANS)
-def test_the_same_over_many_seeds(plan: str) -> None:
+def test_gossip_survives_random_faults_over_many_seeds(plan: str) -> None:
     for seed in range(300):
         Storm(2000 + seed, **PLANS[plan]).judge()
 
 
-def test_the_dial_is_honest_some_history_is_causal_and_not_sequential() -> None:
+def test_some_causal_history_is_not_sequential() -> None:
     for seed in range(20):
         history = Storm(seed, **PLANS["causes"]).run()
         models = analyse(history, "register", models=("causal-convergence", "sequential")).models
@@ -35,8 +35,10 @@ def test_the_dial_is_honest_some_history_is_causal_and_not_sequential() -> None:
 
 
 @pytest.mark.slow
-def test_the_dial_is_honest_where_writes_conflict_it_is_causal_plus_and_not_causal_memory() -> None:
-    """A loser is hidden from who had read its rival: some history has no order a process for all it read."""
+def test_conflicting_writes_satisfy_causal_plus_but_not_causal_memory() -> None:
+    """A losing write is hidden from readers of the winner, so some process has no order that explains its
+    reads.
+    """
     for seed in range(20):
         history = Storm(seed, **PLANS["causes"]).run()
         models = analyse(history, "register", models=("causal", "causal-convergence")).models

@@ -1,4 +1,4 @@
-"""Paxos cores whose views the test gives out, as the control group would."""
+"""A Paxos test cluster whose views the test issues in place of the metadata group."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ class Cluster(registers.Cluster[PaxosCore]):
     semantics, usual, faults = Commands(), FAST, CALM
 
     def has_settled(self) -> bool:
-        """All that come in have settled, and a majority of those before: the next view may be given."""
+        """Return whether the next view may be issued: all new members and a majority of the old ones have
+        settled.
+        """
         view = self.latest
         settled = [number for number in self.up() if self[number].settled >= view.epoch]
         entering = [number for number in view.nodes if number not in view.outgoing]
@@ -56,5 +58,5 @@ class Cluster(registers.Cluster[PaxosCore]):
         self.submit(number, KeyOperation(key=key, payload=payload, **asked), answer, deadline_ns)
 
     def ask(self, number: int, key: bytes, payload: bytes, **how: Any) -> Outcome:
-        """Ask, and let time pass until there is an outcome."""
+        """Run one operation to completion and return its outcome."""
         return self.answered(lambda answer: self.execute(number, key, payload, answer, **how))

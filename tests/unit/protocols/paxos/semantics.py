@@ -8,17 +8,19 @@ import msgspec
 
 
 def command(name: str, *arguments: Any) -> bytes:
-    """The payload of one command."""
+    """Encode one command as a payload."""
     return msgspec.msgpack.encode([name, *arguments])
 
 
 def result(reply: bytes) -> Any:
-    """What an `Answered.reply` says."""
+    """Decode an `Answered.reply`."""
     return msgspec.msgpack.decode(reply)
 
 
 class Commands:
-    """GET, SET, INCR, APPEND, CAS, DEL; and READ_ONCE, which removes what it read, as of an expired key."""
+    """GET, SET, INCR, APPEND, CAS and DEL, plus READ_ONCE, a read that deletes its key as reading an expired
+    key does.
+    """
 
     def change(self, payload: bytes, value: bytes | None, now_ms: int) -> tuple[bytes | None, bytes]:
         name, *arguments = msgspec.msgpack.decode(payload)

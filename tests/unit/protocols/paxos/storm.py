@@ -1,4 +1,4 @@
-"""Clients and faults over a `Cluster`, drawn from a seed, and the judgement of what the clients saw."""
+"""Seeded random clients and faults for a Paxos cluster, with a linearizability check."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ CLIENTS = 5
 
 
 class Storm:
-    """One run: `rage`, then `recover`, then `judge`.
+    """One randomized run: call `run_workload`, then `recover`, then `verify`.
 
-    plan: "any" draws everything; the others press one weak spot: "bounces" (crashes over slow disks), "views"
-    (replicas change, and some hear of it late), "returns" (replicas leave and come back, keys are removed
-    meanwhile), "removals" (keys come and go, messages come late).
+    The plan "any" randomizes everything. The others each stress one area: "bounces" (crashes with slow
+    disks), "views" (membership changes that some nodes learn late), "returns" (replicas leave and rejoin
+    while keys are deleted) and "removals" (keys are created and deleted while messages are delayed).
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class Storm:
     # -- clients
 
     def rage(self) -> None:
-        """Clients work while faults happen."""
+        """Run the clients while injecting faults."""
         cluster = self.cluster
         for _ in range(CLIENTS):
             self.client(self.new_process())
@@ -105,7 +105,7 @@ class Storm:
         return self.processes
 
     def client(self, process: int) -> None:
-        """The next operation of a process, then the one after it."""
+        """Start the next operation of a client process; its completion schedules another."""
         if not self.storming:
             return
         cluster = self.cluster
@@ -172,7 +172,9 @@ class Storm:
         cluster.after(stream.between(5 * MS, self.fault_ns), self.fault)
 
     def change_view(self) -> None:
-        """Joint view, then the next one as soon as it has settled; as the control group does it."""
+        """Issue a joint view, then the final view once the joint one has settled, as the metadata
+        group does.
+        """
         cluster, stream = self.cluster, self.stream
         if self.storming and not cluster.latest.outgoing:
             old = cluster.latest.nodes
@@ -183,10 +185,10 @@ class Storm:
         hold_ns = 0 if cluster.latest.outgoing else self.hold_ns
         cluster.after(hold_ns + stream.between(20 * MS, 80 * MS), self.change_view)
 
-    # -- the end
+    # -- recovery and checks
 
     def recover(self) -> None:
-        """Faults are over: everybody answers, and all agree."""
+        """End all faults and assert that every node responds and all tombstones are collected."""
         cluster = self.cluster
         cluster.partition()
         cluster.faults = CALM
@@ -223,7 +225,7 @@ class Storm:
         return not self.left()
 
     def judge(self) -> None:
-        """Linearizable, key by key."""
+        """Assert that the history of each key is linearizable."""
         builder = HistoryBuilder()
         for event in self.events:
             builder.add(event)
@@ -236,7 +238,7 @@ class Storm:
 
 
 def run_storm(seed: int, **how: Any) -> Storm:
-    """A whole run."""
+    """Run the workload, recovery and checks for one seed."""
     storm = Storm(seed, **how)
     try:
         storm.rage()

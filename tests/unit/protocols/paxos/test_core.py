@@ -1,4 +1,4 @@
-"""One rule at a time, over a quiet cluster."""
+"""The CASPaxos core, one rule per test."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ KEY = b"a"
 
 
 def alone(cells: MemoryCells | None = None, node: int = 1, **options: Any) -> PaxosCore:
-    """Replica 1 of 1-3, with the test for its peers and its disk."""
+    """Return one replica of the group 1-3. The test acts as its peers and its disk."""
     context = CoreContext(
         node=node,
         group="g",
@@ -77,7 +77,7 @@ def read(cluster: Cluster, number: int, key: bytes = KEY) -> Any:
 # -- rounds
 
 
-def test_a_proposer_that_wrote_a_key_last_writes_it_again_in_one_round_trip() -> None:
+def test_repeated_write_by_same_proposer_takes_one_round_trip() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     for number in range(2, 6):
@@ -92,12 +92,13 @@ def test_any_replica_takes_over_a_key_with_one_more_round_trip() -> None:
     ask(cluster, 1, "SET", "1")
     cluster.run(20 * MS)
     assert ask(cluster, 2, "INCR") == 2
-    assert ask(cluster, 1, "INCR") == 3  # the cached promise of 1 was overtaken: one conflict, nothing lost
+    # Node 1's cached promise was superseded: one conflict, no lost update.
+    assert ask(cluster, 1, "INCR") == 3
     assert read(cluster, 3) == "3"
     assert cluster[2].report.counts.get("conflicts", 0) == 0
 
 
-def test_operations_that_wait_for_one_key_run_in_one_round_in_their_order() -> None:
+def test_queued_operations_on_one_key_are_batched_in_order() -> None:
     cluster = Cluster(1)
     outcomes: list[Outcome] = []
     for _ in range(50):
@@ -119,7 +120,7 @@ def test_all_keys_of_a_turn_go_in_one_message_to_each_peer() -> None:
     assert effects.send[0].message is effects.send[1].message
 
 
-def test_a_message_grows_no_larger_than_the_options_say() -> None:
+def test_message_size_is_limited_by_max_message_items() -> None:
     core = alone(max_message_items=8)
     for number in range(20):
         do(core, number, "INCR", key=b"%d" % number)
@@ -127,7 +128,7 @@ def test_a_message_grows_no_larger_than_the_options_say() -> None:
     assert sizes == [8, 8, 4]
 
 
-def test_too_many_waiting_operations_are_refused() -> None:
+def test_operations_above_waiting_limit_are_rejected() -> None:
     core = alone(max_waiting=4, max_round_operations=4)
     for request in range(6):
         do(core, request, "INCR")
@@ -136,7 +137,7 @@ def test_too_many_waiting_operations_are_refused() -> None:
     assert all(isinstance(o, Refused) and o.reason == "overloaded" for o in outcomes.values())
 
 
-def test_duelling_proposers_both_get_through() -> None:
+def test_duelling_proposers_all_complete() -> None:
     for seed in range(10):
         duel(Cluster(seed))
 
@@ -163,7 +164,7 @@ def test_back_off_is_random_grows_and_is_bounded() -> None:
 # -- durability
 
 
-def test_a_promise_leaves_only_when_it_is_durable() -> None:
+def test_promise_is_sent_only_once_durable() -> None:
     core = alone()
     core.receive(0, 2, Asks(1, 0, [Prepare(KEY, 5)]))
     effects = core.take(0)
@@ -176,12 +177,12 @@ def test_an_own_acceptance_counts_only_when_it_is_durable() -> None:
     do(core, 1, "SET", "x")
     prepare = core.take(0).send[0].message.items[0]
     core.receive(0, 2, Answers(1, 0, [Promised(KEY, prepare.counter, (0, 0), None)]))
-    assert not core.take(0).send  # its own promise is on its way to the disk
+    assert not core.take(0).send  # Its own promise is not durable yet.
     core.persisted(0, 2)
     assert isinstance(core.take(0).send[0].message.items[0], Accept)
 
 
-def test_ballots_are_durable_before_they_leave_and_never_drawn_twice() -> None:
+def test_ballots_are_reserved_durably_and_never_reused() -> None:
     disk = MemoryCells()
     context_core = PaxosCore(
         CoreContext(
@@ -206,7 +207,7 @@ def test_ballots_are_durable_before_they_leave_and_never_drawn_twice() -> None:
     assert again.take(0).send[0].message.items[0].counter > first + 1_000
 
 
-def test_bookkeeping_that_cannot_be_read_stops_the_replica() -> None:
+def test_unreadable_metadata_raises() -> None:
     disk = MemoryCells()
     disk.put(b"b", b"\xc1")
     with pytest.raises(UnusableRecord, match="cannot be read"):
@@ -217,7 +218,7 @@ def test_bookkeeping_that_cannot_be_read_stops_the_replica() -> None:
 
 
 def chosen_by_half(core: PaxosCore) -> Accept:
-    """Bring request 1 (an INCR) to its accept, and let nobody answer."""
+    """Advance request 1 (an INCR) to the accept phase and leave the Accept unanswered."""
     do(core, 1, "INCR")
     prepare = core.take(0).send[0].message.items[0]
     for peer in (2, 3):
@@ -228,7 +229,7 @@ def chosen_by_half(core: PaxosCore) -> Accept:
 
 
 def lose(core: PaxosCore, counter: int, *, clean: bool) -> Prepare:
-    """Both peers refuse; after its back-off the core prepares anew."""
+    """Have both peers reject the ballot; return the Prepare that the core sends after its backoff."""
     for peer in (2, 3):
         core.receive(0, peer, Answers(1, 0, [Conflict(KEY, counter, (counter + 50, 2), clean)]))
     core.take(0)
@@ -238,8 +239,8 @@ def lose(core: PaxosCore, counter: int, *, clean: bool) -> Prepare:
     return prepare
 
 
-def test_a_refused_ballot_is_given_up_although_an_acceptor_is_silent() -> None:
-    """One refuses, the third never answers: waiting for it would last until the request's deadline."""
+def test_rejected_ballot_is_retried_without_waiting_for_silent_acceptor() -> None:
+    """One peer rejects and the other never replies; waiting for it would last until the request deadline."""
     core = alone()
     accept = chosen_by_half(core)
     core.receive(0, 2, Answers(1, 0, [Conflict(KEY, accept.counter, (accept.counter + 50, 2), False)]))
@@ -276,7 +277,7 @@ def test_an_increment_that_others_built_on_is_not_applied_again() -> None:
     core.persisted(0, core.disk.written)
 
 
-def test_an_increment_that_is_not_in_the_register_is_applied_to_what_is() -> None:
+def test_increment_missing_from_register_is_applied_to_current_value() -> None:
     core = alone()
     accept = chosen_by_half(core)
     prepare = lose(core, accept.counter, clean=False)
@@ -288,15 +289,15 @@ def test_an_increment_that_is_not_in_the_register_is_applied_to_what_is() -> Non
     assert msgspec.msgpack.decode(again.value)[0] == b"8"
 
 
-def test_an_increment_is_looked_up_through_several_lost_rounds() -> None:
+def test_increment_is_deduplicated_across_several_lost_rounds() -> None:
     core = alone()
     first = chosen_by_half(core)
     prepare = lose(core, first.counter, clean=False)
-    for peer in (2, 3):  # nobody in this quorum has the first one
+    for peer in (2, 3):  # No acceptor in this quorum has the first value.
         core.receive(0, peer, Answers(1, 0, [Promised(KEY, prepare.counter, (0, 0), None)]))
     second = core.take(0).send[0].message.items[0]
     prepare = lose(core, second.counter, clean=False)
-    for peer in (2, 3):  # and then it is the first one that comes back
+    for peer in (2, 3):  # The next quorum returns the first value after all.
         core.receive(
             0, peer, Answers(1, 0, [Promised(KEY, prepare.counter, (first.counter, 1), first.value)])
         )
@@ -304,24 +305,25 @@ def test_an_increment_is_looked_up_through_several_lost_rounds() -> None:
     assert msgspec.msgpack.decode(third.value)[0] == b"1"
 
 
-def test_abandoned_before_its_accept_left_it_certainly_did_not_happen() -> None:
+def test_request_abandoned_before_accept_fails_definitely() -> None:
     core = alone()
     do(core, 1, "INCR")
     core.take(0)
     assert isinstance(core.abandon(0, 1), Refused)
 
 
-def test_abandoned_after_its_accept_left_nobody_knows() -> None:
+def test_request_abandoned_after_accept_has_unknown_outcome() -> None:
     core = alone()
     chosen_by_half(core)
     assert isinstance(core.abandon(0, 1), Unknown)
 
 
-def test_abandoned_after_every_acceptor_said_it_never_accepted_it_certainly_did_not_happen() -> None:
+def test_request_abandoned_after_clean_rejection_by_all_acceptors_fails_definitely() -> None:
     core = alone()
     do(core, 1, "INCR")
     prepare = core.take(0).send[0].message.items[0]
-    core.receive(0, 3, Asks(1, 0, [Prepare(KEY, prepare.counter + 5)]))  # its own acceptor promises another
+    # Its own acceptor promises a higher ballot.
+    core.receive(0, 3, Asks(1, 0, [Prepare(KEY, prepare.counter + 5)]))
     for peer in (2, 3):
         core.receive(0, peer, Answers(1, 0, [Promised(KEY, prepare.counter, (0, 0), None)]))
     accept = core.take(0).send[0].message.items[0]
@@ -333,7 +335,7 @@ def test_abandoned_after_every_acceptor_said_it_never_accepted_it_certainly_did_
     assert isinstance(core.abandon(0, 1), Refused)
 
 
-def test_a_refusal_that_may_hide_an_acceptance_leaves_the_outcome_unknown() -> None:
+def test_rejection_that_may_hide_acceptance_leaves_outcome_unknown() -> None:
     core = alone()
     accept = chosen_by_half(core)
     for peer in (2, 3):
@@ -343,7 +345,7 @@ def test_a_refusal_that_may_hide_an_acceptance_leaves_the_outcome_unknown() -> N
 
 
 def promised_anew(core: PaxosCore, view: View) -> None:
-    """An INCR is undecided when this view comes, in which two peers have accepted nothing."""
+    """Deliver a view while an INCR is undecided, then have two peers promise with no accepted value."""
     accept = chosen_by_half(core)
     core.view(0, view)
     prepare = core.take(0).send[0].message.items[-1]
@@ -353,13 +355,13 @@ def promised_anew(core: PaxosCore, view: View) -> None:
 
 
 @pytest.mark.parametrize("view", [View(2, (1, 2, 3), outgoing=(1, 2, 3)), View(3, (1, 2, 3))])
-def test_a_change_undecided_when_the_replicas_may_have_changed_is_unknown_not_repeated(view: View) -> None:
+def test_pending_write_is_unknown_if_membership_may_have_changed(view: View) -> None:
     core = alone()
     promised_anew(core, view)
     assert isinstance(replies(core.take(0))[1], Unknown)
 
 
-def test_a_change_undecided_when_the_next_view_has_the_same_replicas_is_decided_there() -> None:
+def test_pending_write_completes_in_next_view_with_same_members() -> None:
     core = alone()
     promised_anew(core, View(2, (1, 2, 3)))
     accept = core.take(0).send[0].message.items[0]
@@ -375,7 +377,7 @@ def test_a_change_undecided_when_the_next_view_has_the_same_replicas_is_decided_
 # -- reads
 
 
-def test_a_read_of_a_quiet_key_is_one_round_trip_and_writes_nothing() -> None:
+def test_read_of_idle_key_writes_nothing() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     cluster.run(50 * MS)
@@ -384,13 +386,13 @@ def test_a_read_of_a_quiet_key_is_one_round_trip_and_writes_nothing() -> None:
     assert [node.disk.written for node in cluster.nodes.values()] == written
 
 
-def test_reading_a_key_that_is_not_there_leaves_nothing_behind() -> None:
+def test_read_of_missing_key_stores_nothing() -> None:
     cluster = Cluster(1)
     assert read(cluster, 2, key=b"nothing") is None
     assert not any(node.disk.client_keys() for node in cluster.nodes.values())
 
 
-def test_a_read_that_sees_different_ballots_makes_one_of_them_chosen() -> None:
+def test_read_that_sees_different_ballots_completes_a_write_round() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     cluster.isolate(3)
@@ -402,7 +404,7 @@ def test_a_read_that_sees_different_ballots_makes_one_of_them_chosen() -> None:
     assert read(cluster, 3) == "2"
 
 
-def test_a_read_that_changes_the_value_does_so_in_a_round() -> None:
+def test_read_that_modifies_value_is_replicated() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     cluster.run(20 * MS)
@@ -410,7 +412,7 @@ def test_a_read_that_changes_the_value_does_so_in_a_round() -> None:
     assert read(cluster, 3) is None
 
 
-def test_reads_of_one_turn_share_one_question() -> None:
+def test_reads_of_one_turn_share_one_query() -> None:
     core = alone()
     for request in range(5):
         do(core, request, "GET", writes=False)
@@ -424,7 +426,7 @@ def holding(cluster: Cluster) -> list[int]:
     return [number for number, node in cluster.nodes.items() if KEY in node.disk.client_keys()]
 
 
-def test_a_removed_key_leaves_nothing_behind() -> None:
+def test_deleted_key_is_garbage_collected_on_all_replicas() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     assert ask(cluster, 2, "DEL") == 1
@@ -436,7 +438,7 @@ def test_a_removed_key_leaves_nothing_behind() -> None:
     assert ask(cluster, 1, "INCR") == 1
 
 
-def test_a_tombstone_waits_for_the_node_that_is_down() -> None:
+def test_tombstone_is_kept_while_a_node_is_down() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     cluster.crash(3, keep=99)
@@ -448,7 +450,7 @@ def test_a_tombstone_waits_for_the_node_that_is_down() -> None:
     assert cluster.run(3_000 * MS, lambda: not holding(cluster))
 
 
-def test_what_is_late_for_a_removed_register_is_refused() -> None:
+def test_late_accept_for_collected_register_is_rejected() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     ask(cluster, 1, "DEL")
@@ -459,7 +461,7 @@ def test_what_is_late_for_a_removed_register_is_refused() -> None:
     assert not holding(cluster)
 
 
-def test_a_register_that_is_used_again_is_not_removed() -> None:
+def test_rewritten_register_is_not_erased() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     ask(cluster, 1, "DEL")
@@ -470,7 +472,7 @@ def test_a_register_that_is_used_again_is_not_removed() -> None:
     assert read(cluster, 2) == "2"
 
 
-def test_tombstones_of_a_proposer_that_crashed_are_found() -> None:
+def test_tombstones_of_crashed_proposer_are_collected() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     ask(cluster, 1, "DEL")
@@ -497,7 +499,9 @@ def test_remembered_tombstones_are_bounded() -> None:
 
 
 def move(cluster: Cluster, nodes: tuple[int, ...]) -> None:
-    """As the control group does it: joint view, settled, view."""
+    """Change the membership as the metadata group does: issue a joint view, wait, then issue the
+    final view.
+    """
     view = cluster.latest
     cluster.spread(View(view.epoch + 1, nodes, outgoing=view.nodes))
     assert cluster.run(3_000 * MS, cluster.has_settled)
@@ -505,7 +509,7 @@ def move(cluster: Cluster, nodes: tuple[int, ...]) -> None:
     cluster.run(20 * MS)
 
 
-def test_keys_move_to_replicas_that_have_nothing_in_common_with_those_before() -> None:
+def test_keys_migrate_to_disjoint_replica_set() -> None:
     cluster = Cluster(1, 6, view=View(1, (1, 2, 3)))
     for number in range(30):
         ask(cluster, 1, "SET", str(number), key=b"%d" % number)
@@ -516,7 +520,7 @@ def test_keys_move_to_replicas_that_have_nothing_in_common_with_those_before() -
         assert read(cluster, 5, key=b"%d" % number) == str(number)
 
 
-def test_keys_move_a_few_at_a_time() -> None:
+def test_key_migration_is_limited_by_move_window() -> None:
     cluster = Cluster(1, 4, view=View(1, (1, 2, 3)))
     for number in range(30):
         ask(cluster, 1, "SET", str(number), key=b"%d" % number)
@@ -534,7 +538,7 @@ def test_keys_move_a_few_at_a_time() -> None:
     assert most == cluster.options.move_window == 4
 
 
-def test_while_keys_move_both_majorities_are_needed() -> None:
+def test_joint_view_requires_both_majorities() -> None:
     cluster = Cluster(1, 5, view=View(1, (1, 2, 3)))
     ask(cluster, 1, "SET", "1")
     cluster.spread(View(2, (3, 4, 5), outgoing=(1, 2, 3)))
@@ -544,7 +548,7 @@ def test_while_keys_move_both_majorities_are_needed() -> None:
     assert not isinstance(cluster.ask(3, KEY, command("SET", "2")), Answered)
 
 
-def test_a_message_of_an_older_view_is_answered_with_the_epoch_and_nothing_else() -> None:
+def test_message_from_older_view_gets_only_stale_reply() -> None:
     core = alone()
     core.view(0, View(5, (1, 2, 3)))
     core.take(0)
@@ -567,13 +571,13 @@ def test_the_epoch_survives_a_crash() -> None:
     cluster = Cluster(1)
     cluster.spread(View(7, (1, 2, 3)))
     cluster.run(20 * MS)
-    cluster.latest = View(0, ())  # the control group cannot be asked
+    cluster.latest = View(0, ())  # The metadata group is unreachable.
     cluster.crash(1)
     cluster.restart(1)
     assert cluster[1].current == View(7, (1, 2, 3))
 
 
-def test_a_replica_that_comes_back_forgets_what_was_removed_without_it() -> None:
+def test_readded_replica_drops_keys_deleted_in_its_absence() -> None:
     cluster = Cluster(1, 4, view=View(1, (1, 2, 3)))
     ask(cluster, 1, "SET", "1")
     cluster.run(20 * MS)
@@ -613,16 +617,16 @@ def test_illegal_messages_are_counted_and_dropped(message: Any) -> None:
 
 
 @pytest.mark.parametrize("sender", [0, 1, 9])
-def test_messages_of_impossible_senders_are_dropped(sender: int) -> None:
+def test_messages_from_invalid_senders_are_dropped(sender: int) -> None:
     core = alone()
     core.receive(0, sender, Asks(1, 0, [Prepare(KEY, 5)]))
     assert sum(core.report.dropped.values()) == 1
 
 
-# -- a cluster of one, and the looks of it
+# -- availability and status
 
 
-def test_one_replica_alone_is_a_keyspace() -> None:
+def test_single_replica_serves_all_operations() -> None:
     cluster = Cluster(1, 1)
     assert ask(cluster, 1, "INCR") == 1
     assert ask(cluster, 1, "INCR") == 2
@@ -631,7 +635,7 @@ def test_one_replica_alone_is_a_keyspace() -> None:
     assert cluster.run(500 * MS, lambda: not holding(cluster))
 
 
-def test_any_one_node_may_die_without_a_gap() -> None:
+def test_crash_of_any_one_node_causes_no_unavailability() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     for number in (1, 2, 3):
@@ -644,7 +648,7 @@ def test_any_one_node_may_die_without_a_gap() -> None:
         cluster.run(20 * MS)
 
 
-def test_the_client_s_value_can_be_told_from_a_cell() -> None:
+def test_client_value_is_decoded_from_stored_record() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     assert cluster[1].client_value(cluster.nodes[1].disk.get(b"k" + KEY) or b"") == b"1"
@@ -652,7 +656,7 @@ def test_the_client_s_value_can_be_told_from_a_cell() -> None:
     assert cluster[1].client_value(cluster.nodes[1].disk.get(b"k" + KEY) or b"") is None
 
 
-def test_status_is_plain() -> None:
+def test_status_is_json_serializable() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     status = msgspec.json.decode(msgspec.json.encode(cluster[1].status()))
@@ -660,7 +664,7 @@ def test_status_is_plain() -> None:
     assert {"rounds", "one_round_trip_share", "conflicts", "backoffs", "tombstones", "waiting"} <= set(status)
 
 
-def test_an_idle_replica_wants_nothing() -> None:
+def test_idle_replica_has_no_pending_work() -> None:
     cluster = Cluster(1)
     ask(cluster, 1, "SET", "1")
     cluster.run(5_000 * MS)
@@ -668,6 +672,6 @@ def test_an_idle_replica_wants_nothing() -> None:
     assert not any(cluster[number].busy for number in (1, 2, 3))
 
 
-def test_the_protocol_is_found() -> None:
+def test_protocol_declares_name_and_semantics() -> None:
     assert PROTOCOL.name == "paxos"
     assert PROTOCOL.semantics == "register"

@@ -5,7 +5,7 @@ import pytest
 from comity.protocols.paxos.key_cache import KeyCache
 
 
-def test_what_was_noted_last_is_known() -> None:
+def test_cache_returns_latest_value_of_each_key() -> None:
     recent: KeyCache[int] = KeyCache(8)
     for known in range(99):
         recent.put(b"%d" % (known % 4), known)
@@ -14,7 +14,7 @@ def test_what_was_noted_last_is_known() -> None:
 
 
 @pytest.mark.parametrize("most", [1, 2, 7, 64])
-def test_no_more_is_known_than_there_is_room_for_and_half_of_that_at_least(most: int) -> None:
+def test_cache_stays_within_capacity_and_keeps_latest_half(most: int) -> None:
     recent: KeyCache[int] = KeyCache(most)
     for number in range(1000):
         recent.put(b"%d" % number, number)
@@ -22,7 +22,7 @@ def test_no_more_is_known_than_there_is_room_for_and_half_of_that_at_least(most:
         assert all(recent.get(b"%d" % last) == last for last in range(max(0, number - most // 2 + 1), number))
 
 
-def test_what_is_taken_out_is_known_no_more_whenever_it_was_noted() -> None:
+def test_pop_removes_key_from_both_generations() -> None:
     recent: KeyCache[int] = KeyCache(4)
     for known in range(3):
         recent.put(b"key", known)

@@ -1,4 +1,4 @@
-"""Single-decree Paxos from its roles alone: no core, no disk, no clock."""
+"""The single-decree Paxos roles, tested without a core, disk or clock."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_an_acceptor_promises_and_reports_what_it_has_accepted() -> None:
     assert promised == Acceptance((2, 2), (1, 1), b"x")
 
 
-def test_an_acceptor_refuses_ballots_below_its_promise() -> None:
+def test_acceptor_rejects_ballots_below_its_promise() -> None:
     held = Acceptance((5, 2))
     assert ACCEPTOR.prepare(held, (5, 1)) is None
     assert ACCEPTOR.accept(held, (4, 9), b"x") is None
@@ -44,7 +44,7 @@ def test_an_accept_may_carry_the_promise_of_the_next_ballot() -> None:
     assert ACCEPTOR.accept(held, (3, 1), b"y") == Acceptance((3, 1), (3, 1), b"y")
 
 
-def test_accepting_twice_is_accepting_once() -> None:
+def test_accept_is_idempotent() -> None:
     held = Acceptance((9, 2), (1, 1), b"x")
     assert ACCEPTOR.accept(held, (1, 1), b"x", (3, 1)) is held
 
@@ -59,20 +59,20 @@ def test_a_proposer_takes_the_value_of_the_highest_ballot() -> None:
     assert decree(proposer.found(), b"own") == b"new"
 
 
-def test_a_proposer_is_free_where_a_quorum_has_accepted_nothing() -> None:
+def test_proposer_uses_own_value_if_quorum_accepted_nothing() -> None:
     proposer = Proposer((7, 1), majority_of(3))
     proposer.promise(1, NONE, None)
     assert proposer.promise(3, NONE, None)
     assert decree(proposer.found(), b"own") == b"own"
 
 
-def test_one_promise_counts_once() -> None:
+def test_duplicate_promise_counts_once() -> None:
     proposer = Proposer((7, 1), majority_of(3))
     assert not proposer.promise(1, NONE, None)
     assert not proposer.promise(1, NONE, None)
 
 
-def test_a_ballot_has_one_value() -> None:
+def test_second_value_for_one_ballot_raises() -> None:
     proposer = Proposer((7, 1), majority_of(3))
     proposer.propose(b"x")
     with pytest.raises(ValueError, match="use a new ballot"):
@@ -90,7 +90,7 @@ def test_the_next_ballot_needs_no_prepare_only_where_a_quorum_promised_it() -> N
     assert proposer.holds_next()
 
 
-def test_a_proposer_gives_up_when_the_rest_is_no_quorum() -> None:
+def test_proposer_detects_when_quorum_is_unreachable() -> None:
     proposer = Proposer((7, 1), majority_of(3))
     proposer.refuse(1)
     assert not proposer.cannot_reach_quorum((1, 2, 3))
@@ -121,7 +121,7 @@ def test_a_learner_forgets_what_an_acceptor_accepted_before() -> None:
 # -- quorums
 
 
-def test_quorums_of_successive_views_meet() -> None:
+def test_quorums_of_successive_views_intersect() -> None:
     nodes = (1, 2, 3, 4, 5)
     views = [View(1, (1, 2, 3)), View(2, (3, 4, 5), outgoing=(1, 2, 3)), View(3, (3, 4, 5))]
     subsets = [tuple(n for n in nodes if bits >> n & 1) for bits in range(1 << 6)]
@@ -132,7 +132,7 @@ def test_quorums_of_successive_views_meet() -> None:
                     assert set(one) & set(other)
 
 
-def test_no_voters_are_no_majority() -> None:
+def test_empty_voter_set_has_no_majority() -> None:
     assert not majority((), ())
 
 
@@ -151,7 +151,7 @@ def test_a_counter_starts_above_everything_that_may_have_been_used() -> None:
     assert after_crash.draw() == 17
 
 
-def test_a_counter_reserves_anew_before_the_block_is_used_up() -> None:
+def test_counter_reserves_next_block_before_current_one_runs_out() -> None:
     counter = Counter(0, 16)
     counter.bound_to_write()
     assert counter.bound_to_write() == 0
@@ -166,8 +166,10 @@ def test_a_counter_reserves_anew_before_the_block_is_used_up() -> None:
 
 @dataclass
 class Decree:
-    """Proposers that duel for one value, over a network that loses, repeats and reorders; acceptors that
-    crash and come back with what they held; a proposer that crashes comes back with a higher ballot."""
+    """Proposers competing for one decree over a network that loses, duplicates and reorders messages.
+
+    Acceptors keep their state across crashes. A crashed proposer returns with a higher ballot.
+    """
 
     stream: SeededRng
     acceptors: dict[int, Acceptance] = field(default_factory=lambda: {n: Acceptance() for n in range(1, 6)})
@@ -244,7 +246,7 @@ class Decree:
         self.check()
 
     def check(self) -> None:
-        """Agreement and validity, of what proposers and learners know, now and before."""
+        """Check agreement and validity over every decision of the proposers and learners so far."""
         for learner in self.learners:
             if learner.chosen is not None:
                 value = self.values[learner.chosen]
@@ -254,7 +256,7 @@ class Decree:
         assert all(value in {b"of 1", b"of 2", b"of 3"} for value in self.decided)
 
 
-def test_duelling_proposers_decide_one_value_that_somebody_proposed_and_it_never_changes() -> None:
+def test_duelling_proposers_satisfy_agreement_and_validity() -> None:
     undecided = 0
     for seed in range(60):
         run = Decree(SeededRng(seed, "decree"))
@@ -266,7 +268,7 @@ def test_duelling_proposers_decide_one_value_that_somebody_proposed_and_it_never
         run.down = {}
         run.network = []
         run.counters = {node: max(run.counters.values()) + 1 for node in (1, 2, 3)}
-        run.begin(3)  # nobody disturbs: it decides, and what was decided before
+        run.begin(3)  # An uncontested proposer must decide, and must choose any earlier decision.
         while run.network:
             run.deliver(faults=False)
             run.check()

@@ -1,4 +1,4 @@
-"""Reads below linearizable: what tokens promise, and that moving sessions find it kept."""
+"""Paxos reads below linearizable: session tokens and the session guarantees."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from comity.protocols.paxos.tokens import MANY, ballot_seen, token_after
 from comity.replica import Answered, Refused, View
 
 
-def test_sessions_that_move_keep_their_four_guarantees() -> None:
-    assert sum(run_sessions(seed) for seed in range(10)) > 100  # and many of their reads asked nobody
+def test_session_guarantees_hold_across_nodes() -> None:
+    assert sum(run_sessions(seed) for seed in range(10)) > 100  # The sum counts reads served locally.
 
 
-def test_a_token_of_one_key_says_how_new_it_must_be() -> None:
+def test_single_key_token_keeps_highest_ballot() -> None:
     token = token_after(b"", b"a", (3, 1))
     assert ballot_seen(token, b"a") == (3, 1)
     assert ballot_seen(token_after(token, b"a", (2, 2)), b"a") == (3, 1)
@@ -32,7 +32,7 @@ def test_a_session_that_has_seen_two_keys_reads_through_quorums() -> None:
     assert token_after(token, b"a", (9, 1)) == MANY
 
 
-def test_a_token_that_is_none_is_taken_for_one_that_has_seen_everything() -> None:
+def test_malformed_token_forces_quorum_reads() -> None:
     assert ballot_seen(b"\xc1 nonsense", b"a") is None
     assert token_after(b"\xc1 nonsense", b"a", (1, 1)) == MANY
 
@@ -50,7 +50,7 @@ def test_a_session_reads_its_own_write_here_and_at_a_node_that_lags() -> None:
     before = len(cluster.trace)
     again = ask(cluster, 1, "GET", writes=False, level="session", token=token)
     assert result(again.reply) == "5"
-    assert len(cluster.trace) == before  # nobody was asked
+    assert len(cluster.trace) == before  # No message was sent.
     cluster.isolate(3)
     token = ask(cluster, 1, "SET", "6", token=token).token
     cluster.run(10 * MS)
@@ -70,7 +70,7 @@ def test_eventual_reads_are_answered_in_a_minority() -> None:
 
 
 @pytest.mark.parametrize("level", ["sequential", "causal"])
-def test_levels_between_are_served_as_linearizable(level: str) -> None:
+def test_sequential_and_causal_are_served_as_linearizable(level: str) -> None:
     cluster = Cluster(1)
     cluster.isolate(3)
     ask(cluster, 1, "SET", "5")
@@ -78,14 +78,14 @@ def test_levels_between_are_served_as_linearizable(level: str) -> None:
     assert result(ask(cluster, 3, "GET", writes=False, level=level).reply) == "5"
 
 
-def test_an_unknown_level_is_refused_with_the_alternatives() -> None:
+def test_unknown_level_is_rejected_with_alternatives() -> None:
     outcome = Cluster(1).ask(1, b"a", command("GET"), writes=False, level="snapshot")
     assert isinstance(outcome, Refused)
     assert outcome.reason == "invalid"
     assert "linearizable, sequential, causal, session, eventual" in outcome.detail
 
 
-def test_a_node_outside_the_view_says_who_is_in_it() -> None:
+def test_non_member_rejects_request_with_member_hint() -> None:
     cluster = Cluster(1, 4, view=View(1, (2, 1, 3)))
     outcome = cluster.ask(4, b"a", command("GET"), writes=False, level="eventual")
     assert isinstance(outcome, Refused)

@@ -1,4 +1,4 @@
-"""Any schedule of faults leaves a linearizable keyspace that recovers."""
+"""Under random faults a Paxos keyspace stays linearizable and recovers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ PLANS = ("any", "bounces", "views", "returns", "removals")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plan", PLANS)
-def test_whatever_happens_registers_are_linearizable_and_everybody_recovers(plan: str) -> None:
+def test_paxos_is_linearizable_and_recovers_under_random_faults(plan: str) -> None:
     answered = 0
     for seed in range(12):
         answered += run_storm(seed, plan=plan).outcomes["ok"]
@@ -19,6 +19,6 @@ def test_whatever_happens_registers_are_linearizable_and_everybody_recovers(plan
 
 @pytest.mark.soak
 @pytest.mark.parametrize("plan", PLANS)
-def test_many_storms(plan: str) -> None:
+def test_paxos_survives_random_faults_over_many_seeds(plan: str) -> None:
     for seed in range(1_000, 2_000):
         run_storm(seed, plan=plan)

@@ -1,4 +1,4 @@
-"""Waiting follows the round trips observed."""
+"""Paxos timeouts adapt to measured round-trip times."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from comity.protocols.paxos.rtt import MAX_SAMPLE_NS, RttEstimate, RttTable, unt
 from comity.replica import Answered, Outcome
 
 
-def test_the_estimate_is_that_of_tcp() -> None:
+def test_rtt_estimate_follows_tcp_algorithm() -> None:
     trip = RttEstimate(80 * MS)
     assert (trip.smoothed_ns, trip.timeout_ns) == (80 * MS, 240 * MS)
     trip.add(160 * MS)
@@ -22,20 +22,20 @@ def test_the_estimate_is_that_of_tcp() -> None:
     assert 100 * MS < trip.timeout_ns < 102 * MS
 
 
-def test_impossible_times_are_no_observations() -> None:
+def test_out_of_range_rtt_samples_are_ignored() -> None:
     trips = RttTable()
     trips.add(2, -1)
     trips.add(2, MAX_SAMPLE_NS + 1)
     assert trips.timeout_ns(2) == 0
 
 
-def test_a_quorum_takes_as_long_as_its_furthest_member_needs() -> None:
+def test_quorum_latency_is_that_of_slowest_required_member() -> None:
     trips = {2: 30, 3: 10, 4: 20, 5: 40}
     assert until_quorum(1, trips, trips.__getitem__, lambda nodes: len(nodes) >= 3) == 20
     assert until_quorum(1, (), trips.__getitem__, lambda nodes: len(nodes) >= 1) == 0
 
 
-def test_a_watcher_adds_up_what_was_named_at_different_times() -> None:
+def test_polling_learner_combines_reports_from_different_times() -> None:
     watcher = PollingLearner(lambda nodes: len(nodes) >= 2)
     assert not watcher.learn(1, (5, 1))
     assert not watcher.learn(1, (7, 1))
@@ -43,7 +43,7 @@ def test_a_watcher_adds_up_what_was_named_at_different_times() -> None:
     assert watcher.chosen == (5, 1)
 
 
-def test_far_apart_several_proposers_of_one_key_all_get_through() -> None:
+def test_contending_proposers_complete_over_high_latency_links() -> None:
     cluster = Cluster(1, options=PaxosOptions(), faults=Faults(delay=(140 * MS, 160 * MS)))
     outcomes: list[Outcome] = []
     for _ in range(10):

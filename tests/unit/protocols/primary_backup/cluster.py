@@ -1,4 +1,4 @@
-"""Groups of primary-backup, and a stand-in for the control group that keeps its rule."""
+"""A primary-backup test cluster with a stand-in for the metadata group."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from comity.replica import View
 
 
 class Group(logs.Cluster[PrimaryBackupCore]):
-    """The nodes of the next view are members of the last one, or were declared caught up in it."""
+    """A group in which each view's members were members of the previous view or were declared caught up in
+    it.
+    """
 
     codec, make, usual = CODEC, PrimaryBackupCore, PrimaryBackupOptions()
 
@@ -32,12 +34,12 @@ class Group(logs.Cluster[PrimaryBackupCore]):
             self.declared.update(node.core.caught_up)
 
     def leads(self, node: Node) -> bool:
-        """Whether it is the primary of the view in force."""
+        """Return whether the node is the primary of the latest view."""
         core: PrimaryBackupCore = node.core
         return node.alive and core.role is PRIMARY and core.view_state.view.epoch == self.latest.epoch
 
     def primary(self) -> int:
-        """The node that leads the current view, 0 where it does not yet."""
+        """Return the primary of the latest view, or 0 if it has not taken over yet."""
         number = self.latest.nodes[0]
         return number if self.leads(self.nodes[number]) else 0
 
@@ -48,8 +50,7 @@ class Group(logs.Cluster[PrimaryBackupCore]):
         spread_ns: int = 20 * MS,
         late: tuple[int, ...] = (),
     ) -> None:
-        """The control group gives out the next view; those in `late` do not hear of it before they are told
-        again."""
+        """Issue the next view. Nodes in `late` do not receive it until it is sent again."""
         assert set(nodes) <= {*self.latest.nodes, *self.declared}, "not what a control group may do"
         self.declared = set()
         self.spread(View(self.latest.epoch + 1, nodes, joining), spread_ns, late)

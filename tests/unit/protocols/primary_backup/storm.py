@@ -1,4 +1,4 @@
-"""Random runs: faults, clients and view changes drawn from a seed, then peace, in which all must recover."""
+"""Seeded random faults, clients and view changes for primary-backup, followed by a recovery check."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ KEYS = (b"a", b"b", b"c")
 
 
 def options_of(stream: SeededRng, mode: str = "sync", reads: str = "") -> PrimaryBackupOptions:
-    """Small windows and short times, so that every path is taken."""
+    """Return random options with small windows and short timeouts, to reach every code path."""
     bounded = mode == "async"
     heartbeat_ns = stream.pick([10, 10, 50]) * MS
     return PrimaryBackupOptions(
@@ -42,7 +42,7 @@ def options_of(stream: SeededRng, mode: str = "sync", reads: str = "") -> Primar
 
 
 class Storm:
-    """One run. `events` shows what it did."""
+    """One randomized run of a primary-backup group."""
 
     def __init__(self, seed: int, mode: str = "sync", reads: str = "") -> None:
         self.stream = stream = SeededRng(seed, "storm")
@@ -67,9 +67,9 @@ class Storm:
         self.failovers = 0
         self.lost: list[bytes] = []
         self.quiet_ns = 0
-        """Until when the control group says nothing: the deposed primary is not to learn of it."""
+        """The time until which no view is sent, so that a deposed primary does not learn of its removal."""
 
-    # -- what happens again and again
+    # -- recurring actions
 
     def again(self, every_ns: int, action: Callable[[], None]) -> None:
         def act() -> None:
@@ -84,7 +84,7 @@ class Storm:
         return self.stream.pick(up) if up else 0
 
     def likely_primary(self) -> int:
-        """Mostly one that believes to lead, deposed ones too."""
+        """Return a running node, usually one that believes it is the primary, even if deposed."""
         world = self.world
         leads = [number for number, node in world.nodes.items() if node.alive and node.core.leader == number]
         return self.stream.pick(leads) if leads and self.stream.chance(0.85) else self.any_up()
@@ -106,12 +106,13 @@ class Storm:
             number = self.likely_primary() if stream.chance(0.5) else self.any_up()
             if number:
                 world.crash(number, stream.below(5))
-                if stream.chance(0.4):  # back at once
+                if stream.chance(0.4):  # Restart immediately.
                     world.restart(number)
 
     def fell_heir(self) -> None:
-        """A member crashes in the middle of a write, is back at once, and is made primary: whatever it had
-        acknowledged must be there."""
+        """Crash a backup during a write, restart it and make it primary. It must still have all it
+        acknowledged.
+        """
         world = self.world
         members = [number for number in world.latest.nodes[1:] if world.nodes[number].alive]
         busy = [number for number in members if world.nodes[number].disk.unsynced]
@@ -143,7 +144,7 @@ class Storm:
                 }
 
     def depose(self) -> None:
-        """The primary is cut off, and the rest go on without it at once, while it is asked on."""
+        """Partition the primary and fail over at once, while clients keep reading from the old primary."""
         world = self.world
         first = world.primary()
         rest = [number for number in (*world.latest.nodes[1:], *sorted(world.declared)) if number != first]
@@ -165,7 +166,7 @@ class Storm:
             self.world.flush(number)
 
     def tell(self) -> None:
-        """The control group repeats itself, to somebody."""
+        """Resend the latest view to a random node."""
         if (number := self.any_up()) and self.world.now_ns >= self.quiet_ns:
             self.world.give_view(number, self.world.latest)
 
@@ -178,14 +179,14 @@ class Storm:
         nodes = stream.shuffled(candidates)[: stream.between(1, len(candidates))]
         best = self.bounded and world.options.loss_counts == "best"
         if self.bounded:
-            # The bound is for one failure at a time: not before it holds again in the view in force.
+            # The loss bound covers one failure at a time, so wait until it holds in the current view.
             first = world.primary()
             if not first or (
                 len(candidates) > 1 and world[first].losses.exceeds_limit(world[first].losses.secured)
             ):
                 return
         if best:
-            # Whoever is ahead leads, and those left out are behind those that stay.
+            # Promote the most up-to-date node, and remove only nodes that are behind those that stay.
             settled = [
                 world.nodes[number].alive
                 and world[number].view_state.view.epoch == world.latest.epoch
@@ -207,11 +208,11 @@ class Storm:
         )
         world.change(tuple(nodes), joining, spread_ns=stream.pick([0, 20, 200]) * MS)
         if best:
-            # The successor is the last to turn from the primary before: until then it gets what others get.
+            # The successor leaves the old primary last, so that it receives whatever the others receive.
             for number in candidates:
                 if number not in {nodes[0], before}:
                     world.give_view(number, world.latest)
-        for _ in range(6):  # when it matters who is believed
+        for _ in range(6):  # Send requests to both the old and the new primary during the change.
             world.after(stream.below(60 * MS), partial(self.ask, world.write, before))
             world.after(stream.below(60 * MS), partial(self.ask, world.read, before))
             world.after(stream.below(60 * MS), partial(self.ask, world.write, nodes[0]))
@@ -240,7 +241,7 @@ class Storm:
                 node.core.deep_check()
 
     def recover(self) -> None:
-        """The storm is over: everybody must become a member, hold the same, and answer."""
+        """End all faults and assert that every node rejoins, converges and serves reads."""
         self.storming = False
         world = self.world
         world.partition()
@@ -265,7 +266,7 @@ class Storm:
         assert value in world.acknowledged, f"the last write was not committed: {world[primary].status()}"
         for node in world.nodes.values():
             if self.bounded:
-                node.disk.reads.clear()  # they wait for an index of a history that was lost
+                node.disk.reads.clear()  # These reads wait for an index in a history that was lost.
         for number in everybody:
             request = world.read(number, b"a")
             world.run(300 * MS)
@@ -286,10 +287,10 @@ class Storm:
 def left_out(
     seed: int, *, cut: bool = False, writes: bool = False, drift_ppm: int = 0, **options: Any
 ) -> None:
-    """The primary is left out of the view and is not told; its clients go on.
+    """Remove the primary from the view without notifying it, while its clients keep reading.
 
-    cut: it hears nothing else either. writes: its clients write too. drift_ppm: how slow its clock is, and
-    how fast the others are.
+    With `cut` the primary is also partitioned, and with `writes` its clients also write. Its clock runs slow
+    by `drift_ppm`, and the other clocks run fast by as much.
     """
     group = Group(seed, 3, PrimaryBackupOptions(clock_drift_ppm=drift_ppm, **options))
     for node in group.nodes.values():
@@ -308,7 +309,7 @@ def left_out(
 
 
 def heir(seed: int, number: int) -> None:
-    """A node crashes in the middle of writes and is all that is left: what was acknowledged must be there."""
+    """Crash a node during writes and make it the only member. It must have every acknowledged write."""
     group = Group(seed, 3, faults=Faults(sync=(MS, 40 * MS)))
     for at_ms in range(100, 400, 2):
         group.after(at_ms * MS, partial(group.write, 1, b"a"))

@@ -1,4 +1,4 @@
-"""Each rule of the protocol by itself: views, fencing, commitment, reads, joining, loss, snapshots."""
+"""The primary-backup core, one rule per test: views, fencing, commits, reads, joining, loss and snapshots."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ ONE = make_term(1, 1)
 
 
 def world(**options: Any) -> Group:
-    """Three members and a spare, at rest."""
+    """Return an idle group with three members and one spare node."""
     view = options.pop("view", View(1, (1, 2, 3)))
     alone = options.pop("alone", 0)
     made = Group(1, 4, PrimaryBackupOptions(**options), view)
@@ -61,13 +61,13 @@ def world(**options: Any) -> Group:
 
 
 def wrote(made: Group, number: int, wait_ns: int = 50 * MS) -> bool:
-    """Whether a write proposed there is acknowledged in time."""
+    """Write through this node and return whether the write is acknowledged within `wait_ns`."""
     value = made.write(number, b"a")
     return made.run(wait_ns, lambda: value in made.acknowledged)
 
 
 def outcome_of(made: Group, number: int, payload: bytes = b"a=1") -> Any:
-    """What a proposal is answered at once."""
+    """Propose a command and return the immediate outcome."""
     core = made[number]
     core.propose(made.clock(made.nodes[number]), 10_000, payload)
     replies = [reply.outcome for reply in core.effects.reply if reply.request == 10_000]
@@ -78,7 +78,7 @@ def outcome_of(made: Group, number: int, payload: bytes = b"a=1") -> Any:
 # -- views and roles
 
 
-def test_the_first_node_leads_the_others_follow_and_the_rest_serve_nothing() -> None:
+def test_view_assigns_primary_backup_and_outside_roles() -> None:
     made = world()
     assert [made[number].role for number in made.nodes] == [PRIMARY, BACKUP, BACKUP, OUTSIDE]
     assert made[2].leader == 1
@@ -97,7 +97,7 @@ def test_older_views_are_ignored_and_views_may_be_skipped() -> None:
     assert made[2].role is PRIMARY
 
 
-def test_nothing_is_said_under_a_view_before_it_is_durable() -> None:
+def test_no_message_is_sent_until_view_is_durable() -> None:
     core = PrimaryBackupCore(world().nodes[1].core.context, PrimaryBackupOptions(), Recovered())
     core.start(0)
     effects = core.take(0)
@@ -108,7 +108,7 @@ def test_nothing_is_said_under_a_view_before_it_is_durable() -> None:
     assert core.take(0).send
 
 
-def test_a_primary_that_comes_back_in_its_epoch_starts_another_reign() -> None:
+def test_primary_restarted_in_same_epoch_starts_new_term() -> None:
     made = world()
     made.crash(1)
     made.restart(1)
@@ -122,7 +122,7 @@ def test_a_primary_that_comes_back_in_its_epoch_starts_another_reign() -> None:
 # -- fencing
 
 
-def test_an_older_epoch_is_refused_and_told_so() -> None:
+def test_append_from_older_epoch_is_fenced() -> None:
     made = world()
     made.give_view(2, View(2, (2, 3)))
     made.receive(2, 1, Append(ONE, 1, ONE, 1, [Entry(ONE, 0, b"a=9")]))
@@ -132,7 +132,7 @@ def test_an_older_epoch_is_refused_and_told_so() -> None:
     assert made[2].log.last == 2, "its own first entry, and nothing of the old primary"
 
 
-def test_a_primary_that_hears_of_a_later_epoch_serves_nothing_until_it_is_given_a_view() -> None:
+def test_fenced_primary_serves_nothing_until_next_view() -> None:
     made = world()
     made.give_view(2, View(3, (2, 3)))
     made.run(5_000 * MS)
@@ -158,7 +158,7 @@ NUMBERS: tuple[Any, ...] = (
 
 
 @pytest.mark.parametrize("message", NUMBERS, ids=lambda message: type(message).__name__)
-def test_no_number_of_a_backup_keeps_a_group_from_committing(message: Any) -> None:
+def test_huge_field_value_from_backup_does_not_block_commits(message: Any) -> None:
     numbers = [name for name in message.__struct_fields__ if type(getattr(message, name)) is int]
     for name in numbers:
         for number in (make_term(2, 1), make_term(MAX_EPOCH, 1), (1 << 63) - 1):
@@ -171,7 +171,7 @@ def test_no_number_of_a_backup_keeps_a_group_from_committing(message: Any) -> No
 
 
 @pytest.mark.parametrize("epoch", [2, MAX_EPOCH])
-def test_a_later_epoch_that_is_none_silences_a_primary_for_a_moment(epoch: int) -> None:
+def test_bogus_later_epoch_pauses_primary_only_briefly(epoch: int) -> None:
     made = world()
     made.receive(1, 4, Fenced(make_term(epoch, 1)))
     assert made[1].leader == 1, "who is not in the view is not believed"
@@ -185,7 +185,7 @@ def test_a_later_epoch_that_is_none_silences_a_primary_for_a_moment(epoch: int) 
 # -- commitment
 
 
-def test_sync_commits_what_every_member_has_on_disk_and_no_sooner() -> None:
+def test_sync_mode_commits_only_once_durable_on_every_member() -> None:
     made = world()
     assert wrote(made, 1)
     made.isolate(3)
@@ -206,7 +206,7 @@ def test_a_backup_is_promoted_with_everything_that_was_committed() -> None:
     assert made.nodes[3].disk.state.commands == made.acknowledged
 
 
-def test_an_uncommitted_suffix_of_the_old_primary_goes_when_it_follows_again() -> None:
+def test_old_primary_truncates_uncommitted_suffix_on_rejoining() -> None:
     made = world()
     made.isolate(1)
     assert not wrote(made, 1)
@@ -219,7 +219,7 @@ def test_an_uncommitted_suffix_of_the_old_primary_goes_when_it_follows_again() -
     assert made.nodes[1].disk.state.commands == made.nodes[2].disk.state.commands
 
 
-def test_a_sync_replica_gives_up_no_committed_entries() -> None:
+def test_sync_replica_raises_instead_of_dropping_committed_entries() -> None:
     made = world()
     assert wrote(made, 1)
     made.run(200 * MS)
@@ -232,7 +232,7 @@ def test_a_sync_replica_gives_up_no_committed_entries() -> None:
 # -- reads
 
 
-def test_reads_are_confirmed_by_every_member_in_one_round_for_all() -> None:
+def test_read_batch_is_confirmed_by_every_member_in_one_round() -> None:
     made = world()
     assert wrote(made, 1)
     made.run(50 * MS)
@@ -254,7 +254,7 @@ def test_reads_are_confirmed_by_every_member_in_one_round_for_all() -> None:
     assert request in made.nodes[1].waiting, "a member that is silent may have adopted a later view"
 
 
-def test_a_backup_reads_through_its_primary_and_gives_up_in_the_end() -> None:
+def test_backup_read_goes_through_primary_and_times_out() -> None:
     made = world(read_expiry_ns=300 * MS)
     assert wrote(made, 1)
     request = made.read(2, b"a")
@@ -266,7 +266,7 @@ def test_a_backup_reads_through_its_primary_and_gives_up_in_the_end() -> None:
     assert request not in made.nodes[2].waiting
 
 
-def test_a_view_of_one_reads_without_a_round() -> None:
+def test_single_member_view_reads_without_heartbeat_round() -> None:
     made = world(view=View(1, (1,)))
     rounds = made[1].rounds.round
     request = made.read(1, b"a")
@@ -274,7 +274,7 @@ def test_a_view_of_one_reads_without_a_round() -> None:
     assert made[1].rounds.round == rounds
 
 
-def test_with_a_lease_reads_take_no_round_while_it_lasts() -> None:
+def test_lease_reads_need_no_round_until_lease_expires() -> None:
     made = world(reads="lease", lease_ns=300 * MS)
     made.run(200 * MS)
     request = made.read(1, b"a")
@@ -286,7 +286,7 @@ def test_with_a_lease_reads_take_no_round_while_it_lasts() -> None:
     assert request in made.nodes[1].waiting, "the lease of a silent member ran out"
 
 
-def test_a_new_primary_commits_nothing_before_the_lease_of_one_left_out_ran_out() -> None:
+def test_new_primary_commits_only_after_old_lease_expires() -> None:
     made = world(reads="lease", lease_ns=400 * MS)
     made.run(200 * MS)
     made.isolate(1)
@@ -297,7 +297,7 @@ def test_a_new_primary_commits_nothing_before_the_lease_of_one_left_out_ran_out(
     assert wrote(made, 2, 400 * MS)
 
 
-def test_a_lease_is_kept_across_a_restart_and_a_view_that_was_skipped() -> None:
+def test_lease_wait_survives_restart_and_skipped_view() -> None:
     made = world(reads="lease", lease_ns=400 * MS)
     made.run(200 * MS)
     made.isolate(1)
@@ -315,7 +315,7 @@ def test_a_lease_is_kept_across_a_restart_and_a_view_that_was_skipped() -> None:
 # -- joining
 
 
-def test_a_joining_node_is_declared_when_it_lacks_nothing_and_then_it_counts() -> None:
+def test_joining_node_counts_for_commits_once_caught_up() -> None:
     made = world(view=View(1, (1, 2), (3,)), alone=3)
     for _ in range(5):
         assert wrote(made, 1)
@@ -327,7 +327,7 @@ def test_a_joining_node_is_declared_when_it_lacks_nothing_and_then_it_counts() -
     assert not wrote(made, 1, 200 * MS), "it counts"
 
 
-def test_that_a_joining_node_counts_survives_the_primary_s_crash() -> None:
+def test_counted_joiner_survives_primary_crash() -> None:
     made = world(view=View(1, (1,), (2,)))
     assert made.run(500 * MS, lambda: made[1].caught_up == (2,))
     made.isolate(2)
@@ -339,7 +339,7 @@ def test_that_a_joining_node_counts_survives_the_primary_s_crash() -> None:
     assert wrote(made, 2)
 
 
-def test_a_node_that_lacks_compacted_entries_is_brought_up_by_a_snapshot() -> None:
+def test_node_behind_compacted_log_catches_up_by_snapshot() -> None:
     made = world(view=View(1, (1, 2), (4,)), alone=4, keep_log_bytes=1, max_log_bytes=1, silent_ns=200 * MS)
     for _ in range(12):
         assert wrote(made, 1)
@@ -356,7 +356,7 @@ def test_a_node_that_lacks_compacted_entries_is_brought_up_by_a_snapshot() -> No
 # -- async
 
 
-def test_async_commits_alone_and_refuses_beyond_its_bound() -> None:
+def test_async_mode_commits_alone_and_rejects_beyond_loss_bound() -> None:
     made = world(mode="async", loss_entries=3)
     assert wrote(made, 1)
     made.run(200 * MS)
@@ -372,7 +372,7 @@ def test_async_commits_alone_and_refuses_beyond_its_bound() -> None:
     assert wrote(made, 1)
 
 
-def test_the_bound_in_bytes_counts_payloads_and_refuses_one_that_is_larger_alone() -> None:
+def test_byte_loss_bound_counts_payloads_and_rejects_oversized_write() -> None:
     made = world(mode="async", loss_bytes=10)
     made.run(200 * MS)
     assert outcome_of(made, 1, b"a=" + b"1" * 9).reason == REASON_OVERLOADED
@@ -382,7 +382,7 @@ def test_the_bound_in_bytes_counts_payloads_and_refuses_one_that_is_larger_alone
     assert outcome_of(made, 1, b"a=123456").reason == REASON_OVERLOADED
 
 
-def test_with_every_backup_counted_one_that_is_down_stops_writes_at_the_bound() -> None:
+def test_one_down_backup_stops_writes_only_if_every_backup_counts() -> None:
     for counts, goes_on in (("best", True), ("every", False)):
         made = world(mode="async", loss_entries=2, loss_counts=counts)
         made.run(200 * MS)
@@ -393,7 +393,7 @@ def test_with_every_backup_counted_one_that_is_down_stops_writes_at_the_bound() 
         assert isinstance(outcome_of(made, 1), Refused) is not goes_on
 
 
-def test_a_deposed_async_primary_gives_up_what_it_applied_alone_and_takes_the_new_state() -> None:
+def test_deposed_async_primary_replaces_its_divergent_state() -> None:
     made = world(mode="async")
     assert wrote(made, 1)
     made.run(200 * MS)
@@ -431,14 +431,14 @@ def durable_log(*terms: int) -> list[Record]:
     return [head, *(entry_record(index, Entry(term, 0, b"x")) for index, term in enumerate(terms, 1))]
 
 
-def test_a_log_is_read_back_with_its_view_and_what_counts_in_it() -> None:
+def test_recovery_restores_log_view_and_counted_joiners() -> None:
     records = [*durable_log(5, 5, 6), hard_state_record(make_term(9, 2), View(9, (1, 2), (3,)), (3,))]
     found = recover(Recovered(records=records, applied=1, applied_term=5))
     assert (found.reign, found.view, found.counted) == (make_term(9, 2), View(9, (1, 2), (3,)), (3,))
     assert (found.replay.log.base, found.replay.log.last, found.replay.log.last_term) == (0, 3, 6)
 
 
-def test_a_state_machine_behind_the_log_is_refused_unless_it_was_being_replaced() -> None:
+def test_state_machine_behind_log_base_raises_unless_being_replaced() -> None:
     records = [*durable_log(5, 5, 5, 5), base_record(3, 5)]
     with pytest.raises(UnusableRecord, match="the entries in between are missing"):
         recover(Recovered(records=records, applied=2, applied_term=5))
@@ -452,7 +452,7 @@ def test_a_state_machine_behind_the_log_is_refused_unless_it_was_being_replaced(
     assert (found.replay.log.base, found.replay.log.last, found.replay.log.last_term) == (2, 3, 8)
 
 
-def test_records_of_another_kind_are_refused() -> None:
+def test_foreign_records_raise() -> None:
     with pytest.raises(UnusableRecord, match="record 0 is not one of primary-backup's"):
         recover(Recovered(records=[Record(0, b"\xff")]))
 
@@ -479,7 +479,7 @@ def test_records_of_another_kind_are_refused() -> None:
     ],
     ids=str,
 )
-def test_no_message_raises_and_none_from_a_stranger_is_obeyed(message: Any) -> None:
+def test_illegal_message_neither_raises_nor_advances_commit(message: Any) -> None:
     made = world()
     for number in made.nodes:
         before = made[number].log.commit
@@ -492,7 +492,7 @@ def test_no_message_raises_and_none_from_a_stranger_is_obeyed(message: Any) -> N
 # -- options
 
 
-def test_a_read_at_a_primary_is_answered_at_its_commit_index() -> None:
+def test_primary_reads_at_its_commit_index() -> None:
     made = world(view=View(1, (1,)))
     made[1].read(made.now_ns, 30_000)
     assert [reply.outcome for reply in made[1].effects.reply] == [ReadAt(made[1].log.commit)]

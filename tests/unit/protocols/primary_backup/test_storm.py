@@ -1,4 +1,4 @@
-"""Random runs of the whole protocol: safe in the storm, whole after it, the same for the same seed."""
+"""Under random faults primary-backup keeps its guarantees and recovers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ BATCH = 5
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
-def test_a_sync_group_is_linearizable_in_any_storm_loses_nothing_and_recovers(first: int) -> None:
+def test_sync_group_is_linearizable_and_lossless_under_random_faults(first: int) -> None:
     for seed in range(first, first + BATCH):
         storm = run(seed, "sync")
         storm.world.judge()
@@ -20,7 +20,7 @@ def test_a_sync_group_is_linearizable_in_any_storm_loses_nothing_and_recovers(fi
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
-def test_leases_are_never_served_beyond_a_later_view(first: int) -> None:
+def test_lease_reads_are_linearizable_under_random_faults(first: int) -> None:
     for seed in range(first, first + BATCH):
         run(seed, "sync", reads="lease")
 
@@ -35,12 +35,12 @@ def test_an_async_group_loses_at_most_its_bound_at_each_failover_and_converges(f
 @pytest.mark.soak
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("first", range(100, 1100, 100))
-def test_a_thousand_storms(first: int, mode: str) -> None:
+def test_group_survives_random_faults_over_many_seeds(first: int, mode: str) -> None:
     for seed in range(first, first + 100):
         run(seed, mode)
 
 
-def test_async_storms_do_lose_and_do_replace_what_was_applied() -> None:
+def test_async_fault_runs_exercise_write_loss_and_rollback() -> None:
     storms = [run(seed, "async") for seed in range(6)]
     assert sum(len(storm.lost) for storm in storms) > 0, "otherwise the bound was not tried"
     assert sum(storm.world.lowered for storm in storms) > 0

@@ -1,4 +1,4 @@
-"""Quorum cores over an unreliable network, and what must be true of all that they say."""
+"""A quorum test cluster with an unreliable network and invariant checks on the messages sent."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["EPOCH_MS", "MS", "SECOND", "Cluster", "Faults"]
 
 
 class Cluster(registers.Cluster[QuorumCore]):
-    """It restarts and audits in its own way."""
+    """A cluster that delivers views late after a restart and checks every outgoing `Turn` message."""
 
     codec, make = CODEC, QuorumCore
     semantics, usual = Register(), QuorumOptions()
@@ -28,7 +28,7 @@ class Cluster(registers.Cluster[QuorumCore]):
         super().__init__(*arguments, **named)
 
     def restart(self, number: int) -> None:
-        """It begins with the first view, and hears of the latest after a while."""
+        """Restart a node and redeliver its last view after a random delay."""
         node = self.nodes[number]
         if not node.alive:
             super().restart(number)
@@ -37,7 +37,7 @@ class Cluster(registers.Cluster[QuorumCore]):
                 self.after(self.random.between(0, 300 * MS), lambda: self.give_view(number, view))
 
     def do(self, number: int, payload: bytes, **fields: Any) -> Any:
-        """Execute and run until it is answered."""
+        """Run one operation to completion and return its outcome."""
         fields = {"key": b"x", "level": "linearizable"} | fields
         operation = KeyOperation(payload=payload, writes=not payload.startswith(b"GET"), **fields)
         return self.answered(lambda answer: self.submit(number, operation, answer))
@@ -48,7 +48,7 @@ class Cluster(registers.Cluster[QuorumCore]):
         super().transmit(sender, peer, message)
 
     def audit(self, sender: int, turn: Turn) -> None:
-        """A tag is never given to two values, nor a number to two phases, over restarts too."""
+        """Assert that no tag is used for two values and no phase ID for two phases, even across restarts."""
         for store in turn.stores:
             for node, stamp, values in decode_copy(store.cell).entries:
                 for value in values:

@@ -1,4 +1,4 @@
-"""Which random runs show what."""
+"""Configurations of randomized quorum runs, with the consistency models that each must satisfy."""
 
 from __future__ import annotations
 
@@ -34,14 +34,17 @@ HINTED: dict[str, Any] = {
 
 @dataclass(frozen=True)
 class Claim:
-    """Runs of a plan satisfy these models, and converge. Those without sessions lose nothing that was
-    acknowledged, whether or not anti-entropy has made all copies the same."""
+    """The claim that runs of a plan satisfy `models` and converge.
+
+    For plans without sessions, the check is that no acknowledged write is lost, whether or not anti-entropy
+    has made the replicas identical.
+    """
 
     plan: Plan
     models: tuple[str, ...] = LINEARIZABLE_MODEL
 
     def check(self, seed: int) -> None:
-        """Judge a seed's run."""
+        """Run one seed and assert the claim."""
         run = Run(seed, self.plan)
         run.audit()
         if self.plan.sessions:

@@ -1,4 +1,4 @@
-"""Random histories of a quorum cluster: clients, faults, a healing, and the audits at the end."""
+"""Randomized runs of a quorum cluster: clients, faults, healing and final checks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FAST = {
     "hint_expiry_ns": 3 * SECOND,
     "tombstone_grace_ns": 3 * SECOND,
 }
-"""Options with which much happens in a few seconds."""
+"""Short intervals and small batches, so that a few seconds exercise all background work."""
 
 SESSION_MODELS = ("read-your-writes", "monotonic-reads", "monotonic-writes", "writes-follow-reads")
 
@@ -33,10 +33,11 @@ def fast(**changes: Any) -> QuorumOptions:
 
 @dataclass(frozen=True)
 class Plan:
-    """What a run is made of.
+    """The parameters of a randomized run.
 
-    removals: the share of writes that are DEL. moves: changes of view. laggard: a node that does not hear of
-    them. sessions: clients bring back their tokens. reset_clocks: a clock begins anew with each restart.
+    `removals` is the share of writes that are DEL. `moves` enables view changes, which node `laggard`
+    receives very late. With `sessions`, clients send their tokens. With `reset_clocks`, each restart sets the
+    node's clock back.
     """
 
     level: str = LINEARIZABLE
@@ -71,7 +72,7 @@ FORGETTING_ROUNDS = 3
 
 
 class Run:
-    """One seed's run: `history` of its clients, and the cluster as it was left."""
+    """One seed's run, with the client `history` and the final state of the cluster."""
 
     def __init__(self, seed: int, plan: Plan) -> None:
         self.plan = plan
@@ -189,7 +190,9 @@ class Run:
             cluster.nodes[number].clock_ms = random.between(-500, 500)
 
     def move(self) -> None:
-        """As the control group: to other nodes, through a view with both; nodes hear of it in their time."""
+        """Act as the metadata group: migrate through a joint view, delivering each view after a
+        random delay.
+        """
         cluster, random = self.cluster, self.random
         if not self.faulty and not self.view.outgoing:
             return
@@ -210,7 +213,7 @@ class Run:
             )
 
     def heal(self) -> None:
-        """Faults off; everybody learns of the view; all copies become the same."""
+        """End all faults, wait for convergence, and read every key from every member."""
         cluster = self.cluster
         cluster.partition()
         cluster.faults = Faults()
@@ -233,8 +236,11 @@ class Run:
                 self.recorder.ok(process, None if reply == b"nil" else int(reply[1:]))
 
     def diverging(self) -> list[tuple[bytes, dict[int, Any]]]:
-        """Keys that the nodes which are to hold them hold differently. Nodes forget a removal one after the
-        other: who is about to has a moment for it."""
+        """Return the keys whose replicas differ.
+
+        Nodes collect a tombstone at different times, so a difference is rechecked after a few collection
+        rounds.
+        """
         found = self._differing()
         for _ in range(FORGETTING_ROUNDS):
             if found:
@@ -255,8 +261,10 @@ class Run:
         return found
 
     def lost(self) -> list[bytes]:
-        """Keys of which a node that is to hold them holds less than was acknowledged to somebody. Only of
-        plans without sessions: a token tells of other keys too."""
+        """Return the keys for which some replica holds a version older than the last acknowledged write.
+
+        This works only for plans without sessions, because a session token also covers other keys.
+        """
         assert not self.plan.sessions
         return [
             key
@@ -272,7 +280,7 @@ class Run:
 
 
 def violated(history: History, models: tuple[str, ...]) -> list[str]:
-    """Of these models, those that the history of registers violates."""
+    """Return those of `models` that the register history violates."""
     analysis = analyse(history, "register", models=models)
     assert all(analysis.models[model].value != "unknown" for model in models)
     return [model for model in models if analysis.models[model].value == "violation"]

@@ -1,4 +1,4 @@
-"""A register of plain bytes for tests: what a client's payload means."""
+"""Simple byte-register semantics for tests."""
 
 from __future__ import annotations
 

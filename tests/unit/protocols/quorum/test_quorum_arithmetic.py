@@ -1,4 +1,4 @@
-"""Quorum arithmetic against sets that are really formed, and the words it comes with."""
+"""Quorum arithmetic checked by enumerating sets, its explanations, and replica placement."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from comity.replica import View
 @pytest.mark.parametrize(
     ("n", "r", "w"), [(n, r, w) for n in range(1, 6) for r, w in product(range(1, n + 1), repeat=2)]
 )
-def test_quorums_meet_exactly_where_no_two_sets_are_disjoint(n: int, r: int, w: int) -> None:
+def test_overlap_is_true_exactly_when_all_read_and_write_sets_intersect(n: int, r: int, w: int) -> None:
     disjoint = any(
         not set(read) & set(write)
         for read in combinations(range(n), r)
@@ -25,7 +25,7 @@ def test_quorums_meet_exactly_where_no_two_sets_are_disjoint(n: int, r: int, w: 
     assert Quorums(n, Quorums(n, r, w).min_overlapping_read, w).overlap
 
 
-def test_fewer_nodes_than_n_keep_what_n_promised() -> None:
+def test_overlap_is_preserved_with_fewer_nodes_than_n() -> None:
     for n, nodes in product(range(1, 8), repeat=2):
         for r, w in product(range(n + 1), repeat=2):
             if quorums_of(n, n, r, w).overlap:
@@ -45,7 +45,7 @@ def test_fewer_nodes_than_n_keep_what_n_promised() -> None:
         (1, 1, True, "siblings", "eventual", "2W = 2 <= N = 3"),
     ],
 )
-def test_the_promise_and_its_reasons(
+def test_guarantee_states_level_and_reasons(
     r: int, w: int, sloppy: bool, conflicts: str, level: str, word: str
 ) -> None:
     promise = quorum_promise(3, r, w, sloppy, conflicts)
@@ -54,12 +54,12 @@ def test_the_promise_and_its_reasons(
 
 
 @pytest.mark.parametrize(("n", "r", "w"), [(0, 0, 0), (3, 4, 0), (3, 0, 4), (3, -1, 1)])
-def test_numbers_that_make_no_sense_are_refused(n: int, r: int, w: int) -> None:
+def test_invalid_quorum_sizes_raise(n: int, r: int, w: int) -> None:
     with pytest.raises(ValueError, match=r"n must be|r \("):
         quorum_promise(n, r, w, False, "last-writer-wins")
 
 
-def test_a_request_may_raise_its_quorums_and_not_go_below_what_its_level_counts_on() -> None:
+def test_request_may_raise_quorums_but_not_lower_them_below_its_level() -> None:
     quorums = Quorums(5, 3, 3)
     for level in ("linearizable", "session"):
         assert override_error(quorums, level, 0, 0) == ""
@@ -89,7 +89,7 @@ def test_keys_are_spread_evenly() -> None:
     assert all(2800 < count < 3200 for count in counts.values())
 
 
-def test_while_nodes_leave_a_key_has_two_lists() -> None:
+def test_joint_view_gives_key_two_preference_lists() -> None:
     placement = Placement(View(2, (3, 4, 5), outgoing=(1, 2, 3)), 2, 0, 0)
     for number in range(50):
         key = b"%d" % number

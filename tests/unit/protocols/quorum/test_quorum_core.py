@@ -1,4 +1,4 @@
-"""Rules of the core, one by one, over a few replicas whose network and disks behave."""
+"""The quorum core, one rule per test, on a reliable network and disks."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def reply(outcome: Any) -> bytes:
 
 
 @pytest.mark.parametrize("level", ["linearizable", "session", "eventual"])
-def test_what_one_node_wrote_another_reads(level: str) -> None:
+def test_write_on_one_node_is_readable_on_another(level: str) -> None:
     cluster = Cluster(1, FIVE, fast(n=3))
     for number in FIVE:
         written = cluster.do(number, b"SET %d" % number, level=level)
@@ -47,7 +47,7 @@ def test_what_one_node_wrote_another_reads(level: str) -> None:
         assert reply(cluster.do(other, b"GET", level=level, token=written.token)) == b"=%d" % number
 
 
-def test_a_removal_answers_what_was_there_and_leaves_a_tombstone() -> None:
+def test_delete_reports_existence_and_leaves_tombstone() -> None:
     cluster = Cluster(1)
     assert reply(cluster.do(1, b"DEL")) == b"0"
     cluster.do(1, b"SET a")
@@ -63,7 +63,7 @@ def test_a_removal_answers_what_was_there_and_leaves_a_tombstone() -> None:
 
 
 @pytest.mark.parametrize("level", ["linearizable", "session", "eventual"])
-def test_read_modify_write_is_refused_and_changes_nothing(level: str) -> None:
+def test_read_modify_write_is_rejected_without_effect(level: str) -> None:
     cluster = Cluster(1)
     cluster.do(1, b"SET 1")
     assert "raft, paxos, chain or primary-backup" in refusal(cluster.do(1, b"INCR", level=level))
@@ -71,7 +71,7 @@ def test_read_modify_write_is_refused_and_changes_nothing(level: str) -> None:
     assert reply(cluster.do(3, b"GET")) == b"=1"
 
 
-def test_levels_that_cannot_be_kept_are_refused_with_alternatives() -> None:
+def test_unsupported_levels_are_rejected_with_alternatives() -> None:
     cluster = Cluster(1)
     for level in ("causal", "sequential"):
         assert "request linearizable (stronger)" in refusal(cluster.do(1, b"GET", level=level))
@@ -82,7 +82,7 @@ def test_levels_that_cannot_be_kept_are_refused_with_alternatives() -> None:
     assert reply(sloppy.do(1, b"GET", level="eventual")) == b"nil"
 
 
-def test_a_request_that_lowers_its_quorums_below_its_level_is_refused() -> None:
+def test_quorum_override_below_level_requirement_is_rejected() -> None:
     cluster = Cluster(1)
     assert "use a read quorum of 2" in refusal(cluster.do(1, b"GET", read_quorum=1))
     assert "require 2" in refusal(cluster.do(1, b"SET a", write_quorum=1))
@@ -92,11 +92,11 @@ def test_a_request_that_lowers_its_quorums_below_its_level_is_refused() -> None:
 
 
 @pytest.mark.parametrize("token", [b"x", b"\xff" * 8, (1 << 61).to_bytes(8, "big")])
-def test_a_token_that_is_none_is_refused(token: bytes) -> None:
+def test_malformed_token_is_rejected(token: bytes) -> None:
     assert "oken" in refusal(Cluster(1).do(1, b"SET a", level="session", token=token))
 
 
-def test_operations_beyond_the_limit_are_refused_as_overloaded() -> None:
+def test_operations_above_pending_limit_are_rejected_as_overloaded() -> None:
     cluster = Cluster(1, options=fast(max_pending=2))
     found: list[Any] = []
     for _ in range(3):
@@ -106,12 +106,12 @@ def test_operations_beyond_the_limit_are_refused_as_overloaded() -> None:
     assert "2 requests are already pending" in refusal(found[0], REASON_OVERLOADED)
 
 
-def test_without_a_view_nothing_is_begun() -> None:
+def test_requests_are_rejected_before_first_view() -> None:
     cluster = Cluster(1, (1,), view=View(0, ()))
     assert "not known yet" in refusal(cluster.do(1, b"GET"), REASON_BUSY)
 
 
-def test_without_a_quorum_a_read_is_refused_and_a_write_unknown_once_it_was_sent() -> None:
+def test_without_quorum_read_is_rejected_and_sent_write_is_unknown() -> None:
     cluster = Cluster(1)
     cluster.partition((1,), (2, 3))
     assert "1 of 2 answers" in refusal(cluster.do(1, b"GET"), REASON_BUSY)
@@ -121,7 +121,7 @@ def test_without_a_quorum_a_read_is_refused_and_a_write_unknown_once_it_was_sent
     assert "1 of 2 acknowledgements" in outcome.reason
 
 
-def test_a_read_writes_back_what_only_some_hold_before_it_answers() -> None:
+def test_read_writes_back_minority_value_before_replying() -> None:
     cluster = Cluster(1)
     copy = Copy(((9, EPOCH_MS * MS, (b"v",)),))
     cluster.nodes[2].core.copies.merge_in(cluster.now_ns, b"x", copy)
@@ -140,7 +140,7 @@ def test_stale_replicas_are_repaired_after_an_eventual_read() -> None:
     assert set(cluster.values().values()) == {b"v"}
 
 
-def test_a_sloppy_write_is_held_for_a_node_that_is_away_and_handed_over() -> None:
+def test_sloppy_write_stores_hint_and_hands_it_off() -> None:
     options = fast(n=3, w=3, sloppy=True, read_repair=False, anti_entropy_ns=1000 * SECOND)
     cluster = Cluster(1, FIVE, options)
     holders = preference(b"x", FIVE)[:3]
@@ -190,7 +190,7 @@ def test_anti_entropy_brings_a_replica_that_missed_everything_up_to_date() -> No
     assert cluster.nodes[3].core.status()["staleness_ns"] < 2 * SECOND
 
 
-def test_a_quiet_cluster_compares_roots_only() -> None:
+def test_idle_anti_entropy_compares_only_merkle_roots() -> None:
     cluster = Cluster(1, options=fast())
     for number in range(20):
         cluster.do(1, b"SET v", key=b"k%d" % number)
@@ -202,7 +202,7 @@ def test_a_quiet_cluster_compares_roots_only() -> None:
     assert not [message for message in messages if isinstance(message, (Listing, Push, Turn))]
 
 
-def test_tombstones_go_after_their_grace_once_everybody_has_them() -> None:
+def test_tombstones_are_collected_after_grace_once_all_replicas_have_them() -> None:
     cluster = Cluster(1, options=fast(tombstone_grace_ns=SECOND, hint_expiry_ns=SECOND))
     cluster.do(1, b"SET a")
     cluster.run(200 * MS)
@@ -219,7 +219,7 @@ def test_tombstones_go_after_their_grace_once_everybody_has_them() -> None:
     assert reply(cluster.do(3, b"GET")) == b"nil"
 
 
-def test_a_late_end_of_a_round_vouches_for_no_other() -> None:
+def test_late_agreement_does_not_confirm_newer_anti_entropy_round() -> None:
     cluster = Cluster(1, options=fast(anti_entropy_ns=1000 * SECOND))
     replica = cluster.nodes[1].core
     began = cluster.now_ns
@@ -248,7 +248,7 @@ def test_siblings_are_kept_until_a_write_has_seen_them() -> None:
     assert all(node.core.siblings(b"x")[0] == (b"c",) for node in cluster.nodes.values())
 
 
-def test_a_view_moves_keys_and_settles_when_they_are_there() -> None:
+def test_view_change_migrates_keys_and_then_settles() -> None:
     cluster = Cluster(1, (1, 2, 3, 4, 5, 6), fast(), view=View(1, (1, 2, 3)))
     for number in range(30):
         cluster.do(4, b"SET %d" % number, key=b"k%d" % number)
@@ -270,7 +270,7 @@ def test_a_view_moves_keys_and_settles_when_they_are_there() -> None:
     assert not [key for _, key, _ in cluster.nodes[1].disk.walk() if key[:1] == b"k"]
 
 
-def test_messages_of_another_view_are_refused_and_an_adopted_view_survives_a_crash() -> None:
+def test_adopted_view_survives_crash_and_older_views_are_dropped() -> None:
     cluster = Cluster(1)
     cluster.give_view(1, View(4, (1, 2, 3)))
     cluster.run(20 * MS)
@@ -285,12 +285,12 @@ def test_messages_of_another_view_are_refused_and_an_adopted_view_survives_a_cra
 
 
 def answers(cluster: Cluster) -> list[tuple[int, Answer]]:
-    """What node 1 has answered, with the view."""
+    """Return the (epoch, answer) pairs that node 1 has sent."""
     sent = [CODEC.decode(data) for _, sender, _, data in cluster.trace if sender == 1]
     return [(turn.epoch, answer) for turn in sent if isinstance(turn, Turn) for answer in turn.answers]
 
 
-def test_what_is_asked_in_a_view_before_it_has_come_here_is_answered_once_it_has() -> None:
+def test_request_from_future_view_is_answered_once_view_arrives() -> None:
     cluster = Cluster(1)
     cluster.receive(1, 2, Turn(9, [Ask(5, b"x", True)]))
     cluster.run(20 * MS)
@@ -331,7 +331,7 @@ def test_illegal_messages_are_counted_and_dropped(message: Any) -> None:
     assert core.copies.get(b"x") == Copy()
 
 
-def test_answers_to_nothing_and_from_nobody_are_harmless() -> None:
+def test_unsolicited_replies_and_invalid_senders_are_harmless() -> None:
     cluster = Cluster(1)
     core = cluster.nodes[1].core
     core.receive(cluster.now_ns, 2, Turn(1, [], [], [Answer(123, b"garbage")], [123]))
@@ -351,7 +351,7 @@ def test_a_broken_invariant_stops_the_replica() -> None:
         core.check()
 
 
-def test_one_turn_is_one_message_a_peer() -> None:
+def test_turn_sends_one_message_per_peer() -> None:
     cluster = Cluster(1)
     cluster.run(50 * MS)
     node = cluster.nodes[1]

@@ -1,4 +1,4 @@
-"""What the protocol promises, over random faults, and no more."""
+"""The quorum protocol meets its guarantees under random faults, and does not meet stronger ones."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ MANY_SEEDS = 200
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CLAIMS)
-def test_histories_keep_the_level_and_replicas_converge_after_healing(name: str) -> None:
+def test_histories_satisfy_level_and_replicas_converge_after_healing(name: str) -> None:
     for seed in range(FEW_SEEDS):
         CLAIMS[name].check(seed)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", CLAIMS)
-def test_many_histories_keep_the_level(name: str) -> None:
+def test_histories_satisfy_level_over_many_seeds(name: str) -> None:
     for seed in range(FEW_SEEDS, MANY_SEEDS):
         CLAIMS[name].check(seed)
 
@@ -47,6 +47,6 @@ def first_violation(claim: Claim) -> tuple[int, list[str]]:
     ],
     ids=["R+W<=N: no session", "R+W<=N", "session", "eventual over majorities", "sloppy"],
 )
-def test_one_level_above_the_promise_some_history_fails(plan: Plan, models: tuple[str, ...]) -> None:
+def test_some_history_violates_next_stronger_level(plan: Plan, models: tuple[str, ...]) -> None:
     _, bad = first_violation(Claim(plan, models))
     assert bad

@@ -1,4 +1,4 @@
-"""Copies: merging, siblings, what is not accepted; the hash trees over them."""
+"""Versioned values: merging, siblings, validation, timestamps and Merkle trees."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from comity.replica import SeededRng
 
 
 def some_copies(resolver: Resolver, seed: int, count: int) -> list[Copy]:
-    """Copies as replicas come to hold them: written upon others, merged with others."""
+    """Return the versions that three replicas hold over a random sequence of writes and merges."""
     random = SeededRng(seed, "copies")
     held = dict.fromkeys((1, 2, 3), NOTHING)
     copies = []
@@ -49,7 +49,7 @@ def test_merging_is_commutative_associative_and_idempotent(resolver: Resolver) -
                     assert resolver.merge(resolver.merge(a, b), c) == resolver.merge(a, resolver.merge(b, c))
 
 
-def test_replicas_that_drop_siblings_converge_whatever_the_order_of_merging() -> None:
+def test_trimmed_siblings_converge_in_any_merge_order() -> None:
     random = SeededRng(3, "orders")
     for seed in range(20):
         siblings = Siblings(2)
@@ -67,7 +67,7 @@ def test_replicas_that_drop_siblings_converge_whatever_the_order_of_merging() ->
         assert len(replicas[0].values) <= 2
 
 
-def test_a_write_supersedes_what_its_author_saw_and_nothing_else() -> None:
+def test_write_supersedes_only_versions_it_has_seen() -> None:
     siblings = Siblings(16)
     first = siblings.write(NOTHING, 1, 10, b"a")
     second = siblings.write(NOTHING, 2, 20, b"b")
@@ -80,7 +80,7 @@ def test_a_write_supersedes_what_its_author_saw_and_nothing_else() -> None:
     assert siblings.merge(both, after_first).values == (b"d", b"b")
 
 
-def test_of_too_many_siblings_the_oldest_go_and_stay_gone() -> None:
+def test_oldest_siblings_are_trimmed_and_do_not_return() -> None:
     siblings = Siblings(2)
     copy = NOTHING
     written = [siblings.write(NOTHING, node, node * 10, b"%d" % node) for node in (1, 2, 3)]
@@ -91,7 +91,7 @@ def test_of_too_many_siblings_the_oldest_go_and_stay_gone() -> None:
     assert siblings.trimmed == 1
 
 
-def test_a_tombstone_is_a_value_that_hides_older_ones() -> None:
+def test_tombstone_hides_older_values() -> None:
     lww = LastWriterWins()
     value, removal = lww.write(NOTHING, 1, 5, b"a"), lww.write(NOTHING, 1, 6, None)
     assert lww.merge(value, removal).value is None
@@ -109,12 +109,12 @@ def test_a_tombstone_is_a_value_that_hides_older_ones() -> None:
         ((1, 5, (b"a", b"b")),),
     ],
 )
-def test_copies_that_cannot_be_are_not_read(entries: tuple[tuple[int, int, tuple[bytes, ...]], ...]) -> None:
+def test_invalid_copies_fail_to_decode(entries: tuple[tuple[int, int, tuple[bytes, ...]], ...]) -> None:
     with pytest.raises(msgspec.DecodeError):
         decode_copy(encode_copy(Copy(entries)))
 
 
-def test_times_rise_over_restarts_whatever_the_clock_does() -> None:
+def test_timestamps_increase_across_restarts_and_clock_jumps() -> None:
     cluster = Cluster(1)
     node = cluster.nodes[1]
     ceiling = node.core.stamps.ceiling
@@ -129,7 +129,7 @@ def test_times_rise_over_restarts_whatever_the_clock_does() -> None:
     assert given == sorted(set(given))
 
 
-def test_a_tree_after_puts_in_any_order_is_that_of_what_is_held() -> None:
+def test_merkle_tree_is_independent_of_update_order() -> None:
     random = SeededRng(1, "tree")
     keys = [(random.word(), random.word()) for _ in range(300)]
     one, other = MerkleTree(6), MerkleTree(6)
@@ -145,7 +145,7 @@ def test_a_tree_after_puts_in_any_order_is_that_of_what_is_held() -> None:
     assert one.nodes == {}
 
 
-def test_a_difference_is_found_from_the_root_down() -> None:
+def test_merkle_descent_finds_differing_leaf() -> None:
     forest = Forest(8)
     forest.toggle((1, 2), 5 << 56, 1)
     forest.toggle((1, 3), 6 << 56, 2)
