@@ -13,7 +13,7 @@ from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from tests.support.browsers import NEEDED, running
-from tests.support.diagrams import ABD, BUGS, kept
+from tests.support.diagrams import ABD, BUGS, saved_case
 
 from comity.cli.simulate_files import write_diagram
 from comity.simulator.diagrams.recording import record
@@ -36,7 +36,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chro
 def test_diagram_labels_do_not_overlap_or_overflow(
     bug: str, browser: webdriver.Chrome, tmp_path: Path
 ) -> None:
-    case = kept(bug) if bug else case_of(1, duration_ms=1_500, per_second=15)
+    case = saved_case(bug) if bug else case_of(1, duration_ms=1_500, per_second=15)
     browser.get(write_diagram(record(case), tmp_path / "run.svg").as_uri())
     boxes = browser.execute_script(BOXES)
     assert len(boxes) > 30
@@ -46,7 +46,7 @@ def test_diagram_labels_do_not_overlap_or_overflow(
 
 
 def test_the_page_steps_filters_and_shows_fields(browser: webdriver.Chrome, tmp_path: Path) -> None:
-    case, hostile = kept(ABD), "</script><img src=x>"
+    case, hostile = saved_case(ABD), "</script><img src=x>"
     case = replace(case, operations=tuple(replace(each, value=hostile) for each in case.operations))
     browser.get(write_diagram(record(case), tmp_path / "run.html", title=hostile).as_uri())
 

@@ -46,7 +46,7 @@ def plain(voters: int = 3) -> Cluster:
     return Cluster(voters, options=PLAIN)
 
 
-def led(voters: int = 3, options: RaftOptions | None = None) -> Cluster:
+def cluster_with_leader(voters: int = 3, options: RaftOptions | None = None) -> Cluster:
     cluster = Cluster(voters, options=options)
     cluster.elect(1)
     return cluster
@@ -62,7 +62,7 @@ def test_5_1_server_adopts_higher_term() -> None:
     cluster[1].check()
 
 
-def test_5_1_a_candidate_or_leader_with_a_stale_term_becomes_follower() -> None:
+def test_5_1_candidate_or_leader_with_a_stale_term_becomes_follower() -> None:
     for kind in ("candidate", "leader"):
         cluster = plain()
         if kind == "leader":
@@ -161,7 +161,7 @@ def test_5_2_candidate_requests_votes_once_own_vote_is_durable() -> None:
         (4, [2, 3], [], LEADER),
     ],
 )
-def test_5_2_a_majority_of_votes_wins(voters: int, granted: list[int], refused: list[int], role: int) -> None:
+def test_5_2_majority_of_votes_wins(voters: int, granted: list[int], refused: list[int], role: int) -> None:
     cluster = plain(voters)
     if voters > 1:
         cluster.campaign(1)
@@ -174,7 +174,7 @@ def test_5_2_a_majority_of_votes_wins(voters: int, granted: list[int], refused: 
     cluster.check()
 
 
-def test_5_2_the_own_vote_counts_only_once_it_is_durable() -> None:
+def test_5_2_own_vote_counts_only_once_it_is_durable() -> None:
     cluster = plain(3)
     cluster.campaign(1)
     cluster.receive(1, 2, VoteReply(1, True))
@@ -184,7 +184,7 @@ def test_5_2_the_own_vote_counts_only_once_it_is_durable() -> None:
     cluster.check()
 
 
-def test_5_2_the_same_vote_counts_once() -> None:
+def test_5_2_same_vote_counts_once() -> None:
     cluster = plain(5)
     cluster.campaign(1)
     cluster.sync(1)
@@ -196,15 +196,15 @@ def test_5_2_the_same_vote_counts_once() -> None:
 
 def test_5_2_server_grants_one_vote_per_term_to_first_candidate() -> None:
     cluster = plain()
-    for candidate, asked_again in ((1, 3), (3, 1)):
+    for candidate, rival in ((1, 3), (3, 1)):
         term = cluster[2].elections.term + 1
         cluster.network.clear()
         cluster.receive(2, candidate, RequestVote(term, 0, 0))
-        cluster.receive(2, asked_again, RequestVote(term, 0, 0))
+        cluster.receive(2, rival, RequestVote(term, 0, 0))
         cluster.receive(2, candidate, RequestVote(term, 0, 0))
         cluster.sync(2)
         replies = [(packet.receiver, packet.message.granted) for packet in cluster.network]
-        assert replies == [(candidate, True), (asked_again, False), (candidate, True)]
+        assert replies == [(candidate, True), (rival, False), (candidate, True)]
     cluster.check()
 
 
@@ -226,7 +226,7 @@ def test_5_2_vote_is_sent_only_once_durable_and_survives_crash() -> None:
     cluster.check()
 
 
-def test_5_2_a_candidate_follows_a_leader_of_its_term() -> None:
+def test_5_2_candidate_follows_a_leader_of_its_term() -> None:
     for message in (Heartbeat(1, 0, 1), Append(1, 0, 0, 0, [])):
         cluster = plain()
         cluster.campaign(1)
@@ -243,7 +243,7 @@ def test_5_2_candidate_rejects_leader_of_earlier_term() -> None:
     cluster.check()
 
 
-def test_5_2_a_candidate_that_times_out_starts_a_new_election_in_a_new_term() -> None:
+def test_5_2_candidate_that_times_out_starts_a_new_election_in_a_new_term() -> None:
     cluster = plain()
     cluster.campaign(1)
     cluster.now_ns = cluster[1].deadline_ns
@@ -269,14 +269,14 @@ def test_5_2_split_votes_are_rare_and_resolved_quickly() -> None:
         for number in (2, 3):  # Two simultaneous candidates among four voters split the vote.
             cluster.campaign(number)
         started_ns = cluster.now_ns
-        assert cluster.run_until_led(3000 * MS)
+        assert cluster.run_until_leader(3000 * MS)
         split += cluster.now_ns - started_ns > 300 * MS
         cluster.check()
     assert split <= 5, f"{split} of 100 split votes took more than 300 ms"
 
 
-def test_5_2_a_leader_sends_heartbeats_while_idle() -> None:
-    cluster = led()
+def test_5_2_leader_sends_heartbeats_while_idle() -> None:
+    cluster = cluster_with_leader()
     cluster.run(50 * MS)
     beats = 0
     for _ in range(10):
@@ -289,7 +289,7 @@ def test_5_2_a_leader_sends_heartbeats_while_idle() -> None:
 
 
 def test_figure_3_second_leader_in_one_term_is_ignored() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     core = cluster[2]
     cluster.receive(2, 3, Append(core.elections.term, 0, 0, 0, [Entry(core.elections.term, 0, b"forged")]))
     assert (core.leader, core.dropped) == (1, {"a second leader in one term": 1})
@@ -299,7 +299,7 @@ def test_figure_3_second_leader_in_one_term_is_ignored() -> None:
 
 
 def test_figure_4_illegal_role_transitions_raise() -> None:
-    core = led()[1]
+    core = cluster_with_leader()[1]
     for change in (
         core.elections.become_candidate,
         core.elections.become_pre_candidate,
@@ -318,8 +318,8 @@ def test_figure_4_illegal_role_transitions_raise() -> None:
 # -- 5.3: log replication
 
 
-def test_5_3_a_leader_appends_then_replicates_then_commits_then_applies() -> None:
-    cluster = led()
+def test_5_3_leader_appends_then_replicates_then_commits_then_applies() -> None:
+    cluster = cluster_with_leader()
     request = cluster.propose(1, b"a")
     assert cluster.outcome(1, request) == Accepted(2)
     assert [message.entries[-1].payload for message in sent(cluster, Append)] == [b"a", b"a"]
@@ -330,7 +330,7 @@ def test_5_3_a_leader_appends_then_replicates_then_commits_then_applies() -> Non
 
 
 def test_5_3_follower_rejects_proposal_with_leader_hint() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     request = cluster.propose(2, b"a")
     outcome = cluster.outcome(2, request)
     assert isinstance(outcome, Refused)
@@ -353,10 +353,10 @@ def test_5_3_follower_rejects_proposal_with_leader_hint() -> None:
         (5, [2, 3, 4, 5], True),
     ],
 )
-def test_5_3_an_entry_is_committed_once_a_majority_holds_it(
+def test_5_3_entry_is_committed_once_a_majority_holds_it(
     voters: int, acknowledging: list[int], committed: bool
 ) -> None:
-    cluster = led(voters)
+    cluster = cluster_with_leader(voters)
     cluster.propose(1, b"a")
     cluster.network.clear()
     cluster.sync(1)
@@ -366,8 +366,8 @@ def test_5_3_an_entry_is_committed_once_a_majority_holds_it(
     cluster.check()
 
 
-def test_5_3_a_leader_counts_itself_only_when_its_own_disk_has_the_entry() -> None:
-    cluster = led()
+def test_5_3_leader_counts_itself_only_when_its_own_disk_has_the_entry() -> None:
+    cluster = cluster_with_leader()
     cluster.propose(1, b"a")
     cluster.receive(1, 2, AppendReply(cluster[1].elections.term, 2))
     assert cluster[1].log.commit == 1
@@ -377,7 +377,7 @@ def test_5_3_a_leader_counts_itself_only_when_its_own_disk_has_the_entry() -> No
 
 
 def test_5_3_followers_learn_the_commit_index_from_the_leader() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.receive(2, 1, Append(1, 1, 1, 1, [Entry(1, 0, b"a")]))
     assert cluster[2].log.commit == 1
     cluster.receive(2, 1, Append(1, 2, 1, 2, []))
@@ -388,7 +388,7 @@ def test_5_3_followers_learn_the_commit_index_from_the_leader() -> None:
 def test_5_3_follower_commits_only_up_to_matched_index() -> None:
     cluster = with_logs({1: [1, 1, 1], 2: [1, 2, 2], 3: [1]}, 2)
     cluster.receive(2, 1, Append(3, 1, 1, 3, []))
-    assert cluster[2].log.commit == 1, "entries 2 and 3 may be others than the leader's"
+    assert cluster[2].log.commit == 1, "entries 2 and 3 may differ from the leader's"
     cluster.receive(2, 1, Heartbeat(3, 3, 0))
     assert cluster[2].log.commit == 1
     cluster.check()
@@ -406,7 +406,7 @@ def test_5_3_append_is_rejected_when_previous_entry_is_missing_or_differs() -> N
     cluster.check()
 
 
-def test_5_3_a_conflicting_entry_and_all_after_it_are_dropped() -> None:
+def test_5_3_conflicting_entry_and_all_after_it_are_dropped() -> None:
     cluster = with_logs({1: [], 2: [1, 1, 2, 2], 3: []}, 2)
     cluster.receive(2, 1, Append(3, 2, 1, 0, [Entry(3, 0, b"new")]))
     assert terms_of(cluster, 2) == [1, 1, 3]
@@ -418,7 +418,7 @@ def test_5_3_a_conflicting_entry_and_all_after_it_are_dropped() -> None:
 
 
 def test_5_3_stale_append_does_not_truncate_log() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     for payload in (b"a", b"b", b"c"):
         cluster.propose(1, payload)
         cluster.settle()
@@ -429,7 +429,7 @@ def test_5_3_stale_append_does_not_truncate_log() -> None:
 
 
 def test_5_3_append_is_acknowledged_only_once_durable() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.propose(1, b"a")
     packets, cluster.network = cluster.network, []
     for packet in packets:
@@ -484,7 +484,7 @@ def test_5_3_backtracking_takes_at_most_one_rejection_per_conflicting_term(follo
 
 
 def test_5_3_unreachable_follower_is_retried_indefinitely() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.partition([1, 2], [3])
     cluster.propose(1, b"a")
     cluster.run(5_000 * MS)
@@ -495,7 +495,7 @@ def test_5_3_unreachable_follower_is_retried_indefinitely() -> None:
 
 
 def test_5_3_slow_follower_does_not_block_commit() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.cut = {(1, 3)}
     cluster.propose(1, b"a")
     cluster.settle()
@@ -518,7 +518,7 @@ def test_5_3_slow_follower_does_not_block_commit() -> None:
         ([], (0, 0), True),
     ],
 )
-def test_5_4_1_a_vote_goes_only_to_a_log_at_least_as_up_to_date(
+def test_5_4_1_vote_goes_only_to_a_log_at_least_as_up_to_date(
     own: list[int], candidate: tuple[int, int], granted: bool
 ) -> None:
     cluster = with_logs({1: [], 2: own, 3: []}, 2)
@@ -529,7 +529,7 @@ def test_5_4_1_a_vote_goes_only_to_a_log_at_least_as_up_to_date(
     cluster.check()
 
 
-def test_5_4_2_figure_8_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
+def test_5_4_2_figure_8_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     options = RaftOptions(pre_vote=False, check_quorum=False, max_append_bytes=1, max_inflight_bytes=1)
     cluster = with_logs({1: [1, 2], 2: [1, 2], 3: [1], 4: [1], 5: [1, 3]}, 3, options=options)
     cluster.partition([1, 2, 3, 4], [5])
@@ -564,14 +564,14 @@ def test_5_4_2_figure_8_case_d_overwrites_uncommitted_entry_held_by_majority() -
 
 def test_5_4_3_leader_completeness_committed_entries_are_in_every_later_leader() -> None:
     for successor in (2, 3):
-        cluster = led()
+        cluster = cluster_with_leader()
         cluster.cut = {(1, 5 - successor), (5 - successor, 1)}
         cluster.propose(1, b"a")
         cluster.settle()
         cluster.heal()
         cluster.crash(1)
-        assert cluster.run_until_led(5_000 * MS)
-        assert cluster.leader() == successor, "only the one that holds the entry can win"
+        assert cluster.run_until_leader(5_000 * MS)
+        assert cluster.leader() == successor, "only the node that has the entry can win"
         cluster.restart(1)
         cluster.run(2_000 * MS)
         assert all(cluster.nodes[number].disk.state.commands == [b"a"] for number in (1, 2, 3))
@@ -579,7 +579,7 @@ def test_5_4_3_leader_completeness_committed_entries_are_in_every_later_leader()
 
 
 def test_5_5_requests_are_idempotent() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     append = Append(1, 1, 1, 1, [Entry(1, 0, b"a")])
     for _ in range(3):
         cluster.receive(2, 1, append)
@@ -593,7 +593,7 @@ def test_5_6_new_leader_is_elected_within_a_few_timeouts() -> None:
         cluster.run(100 * MS)
         cluster.crash(cluster.leader())
         before_ns = cluster.now_ns
-        assert cluster.run_until_led(5_000 * MS)
+        assert cluster.run_until_leader(5_000 * MS)
         assert cluster.now_ns - before_ns <= 1_200 * MS
         cluster.check()
 
@@ -601,7 +601,7 @@ def test_5_6_new_leader_is_elected_within_a_few_timeouts() -> None:
 # -- 6: cluster membership changes
 
 
-def test_6_a_joint_configuration_needs_both_majorities() -> None:
+def test_6_joint_configuration_needs_both_majorities() -> None:
     members = members_of([1, 2, 3])
     joint = type(members)(voters=(3, 4, 5), outgoing=(1, 2, 3))
     assert not joint.quorum({1, 2})
@@ -610,9 +610,9 @@ def test_6_a_joint_configuration_needs_both_majorities() -> None:
     assert joint.quorum({2, 1, 4, 5})
 
 
-def replaced() -> tuple[Cluster, int]:
+def replacement_in_progress() -> tuple[Cluster, int]:
     """Start replacing voters 1, 2, 3 with 3, 4, 5, after nodes 4 and 5 have caught up as learners."""
-    cluster = led()
+    cluster = cluster_with_leader()
     core = cluster[1]
     target = members_of([1, 2, 3], [4, 5])
     for node in (4, 5):
@@ -624,9 +624,9 @@ def replaced() -> tuple[Cluster, int]:
     return cluster, request
 
 
-def test_6_a_configuration_is_used_as_soon_as_it_is_in_the_log() -> None:
-    cluster, _ = replaced()
-    assert cluster[1].members.joint, "the leader's own, before anybody has it"
+def test_6_configuration_is_used_as_soon_as_it_is_in_the_log() -> None:
+    cluster, _ = replacement_in_progress()
+    assert cluster[1].members.joint, "the leader uses it before any follower has it"
     for packet in [packet for packet in cluster.network if packet.receiver == 3]:
         cluster.deliver(packet)
     assert cluster[3].members.joint
@@ -635,7 +635,7 @@ def test_6_a_configuration_is_used_as_soon_as_it_is_in_the_log() -> None:
 
 
 def test_6_while_joint_nothing_is_committed_without_both_majorities() -> None:
-    cluster, request = replaced()
+    cluster, request = replacement_in_progress()
     cluster.partition([1, 2, 3], [4, 5])
     cluster.settle()
     joint_at = cluster[1].log.last
@@ -646,8 +646,8 @@ def test_6_while_joint_nothing_is_committed_without_both_majorities() -> None:
     cluster.check()
 
 
-def test_6_the_leader_leaves_the_joint_configuration_by_itself() -> None:
-    cluster, request = replaced()
+def test_6_leader_leaves_the_joint_configuration_by_itself() -> None:
+    cluster, request = replacement_in_progress()
     cluster.settle()
     assert isinstance(cluster.outcome(1, request), Done)
     for node in (3, 4, 5):
@@ -656,24 +656,24 @@ def test_6_the_leader_leaves_the_joint_configuration_by_itself() -> None:
     cluster.check()
 
 
-def test_6_a_leader_outside_the_new_configuration_steps_down_when_it_is_committed() -> None:
-    cluster, _ = replaced()
+def test_6_leader_outside_the_new_configuration_steps_down_when_it_is_committed() -> None:
+    cluster, _ = replacement_in_progress()
     cluster.settle()
     assert cluster[1].elections.role is FOLLOWER
-    assert cluster.run_until_led(2_000 * MS)
+    assert cluster.run_until_leader(2_000 * MS)
     assert cluster.leader() in {3, 4, 5}
     cluster.check()
 
 
 def test_6_new_servers_catch_up_before_they_vote() -> None:
-    cluster, _ = replaced()
+    cluster, _ = replacement_in_progress()
     assert cluster.nodes[4].disk.state.index == cluster[1].log.commit
     cluster.settle()
     cluster.check()
 
 
 def test_6_removed_servers_do_not_disrupt_the_group() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.cut = {(1, 3), (2, 3)}  # Node 3 never learns that it was removed.
     cluster.administer(1, RemoveMember(3))
     cluster.settle()
@@ -689,7 +689,7 @@ def test_6_removed_servers_do_not_disrupt_the_group() -> None:
 
 def test_7_follower_behind_compacted_log_receives_snapshot() -> None:
     options = RaftOptions(keep_log_bytes=1, max_log_bytes=1)
-    cluster = led(3, options)
+    cluster = cluster_with_leader(3, options)
     cluster.partition([1, 2], [3])
     for position in range(10):
         cluster.propose(1, f"{position}".encode())
@@ -718,7 +718,7 @@ def test_7_snapshot_discards_conflicting_log_and_keeps_matching_suffix() -> None
 
 
 def test_7_snapshot_of_committed_entries_is_ignored() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.propose(1, b"a")
     cluster.settle()
     cluster.receive(2, 1, InstallSnapshot(1, 1, 1, b"", b"", b"", b"\x90"))
@@ -729,7 +729,7 @@ def test_7_snapshot_of_committed_entries_is_ignored() -> None:
 
 def test_7_servers_compact_independently() -> None:
     options = RaftOptions(keep_log_bytes=1, max_log_bytes=1)
-    cluster = led(3, options)
+    cluster = cluster_with_leader(3, options)
     for position in range(10):
         cluster.propose(1, f"{position}".encode())
     cluster.settle()
@@ -742,8 +742,8 @@ def test_7_servers_compact_independently() -> None:
 # -- 8: client interaction
 
 
-def test_8_a_leader_begins_its_term_with_an_empty_entry() -> None:
-    cluster = led()
+def test_8_leader_begins_its_term_with_an_empty_entry() -> None:
+    cluster = cluster_with_leader()
     assert cluster.committed[1] == (1, int(EntryKind.NOOP), b"")
     cluster.check()
 
@@ -761,8 +761,8 @@ def test_8_no_read_before_an_entry_of_the_term_is_committed() -> None:
     cluster.check()
 
 
-def test_8_a_deposed_leader_serves_no_read() -> None:
-    cluster = led()
+def test_8_deposed_leader_serves_no_read() -> None:
+    cluster = cluster_with_leader()
     cluster.partition([1], [2, 3])
     cluster.elect(2)
     cluster.propose(2, b"new")

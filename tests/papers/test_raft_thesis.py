@@ -45,13 +45,13 @@ from comity.replica.logged import REPLICATE
 LEASED = RaftOptions(lease_reads=True, clock_drift=0.05)
 
 
-def led(voters: int = 3, options: RaftOptions | None = None) -> Cluster:
+def cluster_with_leader(voters: int = 3, options: RaftOptions | None = None) -> Cluster:
     cluster = Cluster(voters, options=options)
     cluster.elect(1)
     return cluster
 
 
-def refusal(cluster: Cluster, number: int, request: int) -> str:
+def rejection_reason(cluster: Cluster, number: int, request: int) -> str:
     outcome = cluster.outcome(number, request)
     assert isinstance(outcome, Refused), outcome
     return outcome.reason
@@ -63,7 +63,7 @@ def fourth() -> Member:
 
 def with_learner() -> Cluster:
     """Return a three-node cluster with leader 1 and node 4 as a caught-up learner."""
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.add(4, members=Members(voters=()))
     request = cluster.administer(1, AddMember(fourth()))
     cluster.settle()
@@ -76,7 +76,7 @@ def with_learner() -> Cluster:
 
 
 def test_3_10_leadership_goes_to_the_named_voter_without_a_timeout() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     before_ns = cluster.now_ns
     request = cluster.administer(1, TransferLeadership(3))
     cluster.settle()
@@ -87,15 +87,15 @@ def test_3_10_leadership_goes_to_the_named_voter_without_a_timeout() -> None:
 
 
 def test_3_10_leader_rejects_proposals_during_transfer() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.cut = {(1, 3)}
     cluster.administer(1, TransferLeadership(3))
-    assert refusal(cluster, 1, cluster.propose(1)) == REASON_BUSY
+    assert rejection_reason(cluster, 1, cluster.propose(1)) == REASON_BUSY
     cluster.check()
 
 
 def test_3_10_transfer_target_catches_up_before_timeout_now() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.propose(1, b"a")
     cluster.network.clear()
     cluster.administer(1, TransferLeadership(3))
@@ -106,12 +106,12 @@ def test_3_10_transfer_target_catches_up_before_timeout_now() -> None:
 
 
 def test_3_10_transfer_is_aborted_after_election_timeout() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.cut = {(1, 3)}
     cluster.propose(1, b"a")
     request = cluster.administer(1, TransferLeadership(3))
     cluster.run(600 * MS)
-    assert refusal(cluster, 1, request) == REASON_BUSY
+    assert rejection_reason(cluster, 1, request) == REASON_BUSY
     cluster.heal()
     assert cluster.leader() == 1
     request = cluster.propose(1, b"b")
@@ -121,7 +121,7 @@ def test_3_10_transfer_is_aborted_after_election_timeout() -> None:
 
 
 def test_3_10_transfer_with_unconfirmed_result_reports_unknown() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     request = cluster.administer(1, TransferLeadership(3))
     assert sent(cluster, TimeoutNow)
     cluster.cut = {(1, 3), (3, 1)}
@@ -131,7 +131,7 @@ def test_3_10_transfer_with_unconfirmed_result_reports_unknown() -> None:
 
 
 def test_3_10_transfer_without_target_picks_most_caught_up_voter() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.cut = {(1, 2)}
     cluster.propose(1, b"a")
     cluster.settle()
@@ -144,12 +144,12 @@ def test_3_10_transfer_without_target_picks_most_caught_up_voter() -> None:
 @pytest.mark.parametrize("node", [4, 9])
 def test_3_10_transfer_to_non_voter_is_rejected(node: int) -> None:
     cluster = with_learner()
-    assert refusal(cluster, 1, cluster.administer(1, TransferLeadership(node))) == REASON_INVALID
+    assert rejection_reason(cluster, 1, cluster.administer(1, TransferLeadership(node))) == REASON_INVALID
     cluster.check()
 
 
 def test_3_10_timeout_now_is_accepted_only_from_current_leader() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.receive(2, 3, TimeoutNow(1))
     cluster.receive(2, 1, TimeoutNow(0))
     assert cluster[2].elections.role is FOLLOWER
@@ -159,14 +159,14 @@ def test_3_10_timeout_now_is_accepted_only_from_current_leader() -> None:
 # -- 4.1, 4.3: membership changes
 
 
-def test_4_1_a_leader_outside_the_configuration_is_followed() -> None:
-    cluster = led()
+def test_4_1_leader_outside_the_configuration_is_followed() -> None:
+    cluster = cluster_with_leader()
     cluster.receive(2, 9, Heartbeat(7, 0, 1))
     assert cluster[2].leader == 9
     cluster.check()
 
 
-def test_4_1_a_vote_is_given_to_a_candidate_outside_the_configuration() -> None:
+def test_4_1_vote_is_given_to_a_candidate_outside_the_configuration() -> None:
     cluster = Cluster(3)
     cluster.receive(2, 9, RequestVote(1, 0, 0))
     cluster.sync(2)
@@ -175,9 +175,9 @@ def test_4_1_a_vote_is_given_to_a_candidate_outside_the_configuration() -> None:
 
 
 def test_4_1_concurrent_membership_change_is_rejected() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.administer(1, RemoveMember(3))
-    assert refusal(cluster, 1, cluster.administer(1, RemoveMember(2))) == REASON_BUSY
+    assert rejection_reason(cluster, 1, cluster.administer(1, RemoveMember(2))) == REASON_BUSY
     cluster.settle()
     assert cluster[1].members.voters == (1, 2)
     cluster.check()
@@ -191,7 +191,7 @@ def test_4_1_no_change_before_an_entry_of_the_term_is_committed() -> None:
     cluster.sync(1)
     cluster.receive(1, 2, VoteReply(2, True))
     assert cluster[1].elections.role is LEADER
-    assert refusal(cluster, 1, cluster.administer(1, RemoveMember(3))) == REASON_BUSY
+    assert rejection_reason(cluster, 1, cluster.administer(1, RemoveMember(3))) == REASON_BUSY
     cluster.settle()
     cluster.administer(1, RemoveMember(3))
     cluster.settle()
@@ -200,7 +200,7 @@ def test_4_1_no_change_before_an_entry_of_the_term_is_committed() -> None:
 
 
 def test_4_1_truncating_configuration_entry_reverts_membership() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.partition([1], [2, 3])
     cluster.administer(1, RemoveMember(3))
     cluster.settle()
@@ -213,7 +213,7 @@ def test_4_1_truncating_configuration_entry_reverts_membership() -> None:
     cluster.check()
 
 
-def test_4_1_the_configuration_is_recovered_from_log_and_state() -> None:
+def test_4_1_configuration_is_recovered_from_log_and_state() -> None:
     for flushed in (False, True):
         cluster = with_learner()
         if flushed:
@@ -227,12 +227,12 @@ def test_4_1_the_configuration_is_recovered_from_log_and_state() -> None:
         cluster.check()
 
 
-def test_4_2_1_a_new_server_is_a_learner_until_it_has_caught_up() -> None:
-    cluster = led(3, RaftOptions(promote_lag=0))
+def test_4_2_1_new_server_is_a_learner_until_it_has_caught_up() -> None:
+    cluster = cluster_with_leader(3, RaftOptions(promote_lag=0))
     cluster.administer(1, AddMember(fourth()))
     cluster.settle()
     assert cluster[1].members.learners == (4,)
-    assert refusal(cluster, 1, cluster.administer(1, PromoteMember(4))) == REASON_BUSY
+    assert rejection_reason(cluster, 1, cluster.administer(1, PromoteMember(4))) == REASON_BUSY
     cluster.add(4, members=Members(voters=()))
     cluster.run(1_000 * MS)
     request = cluster.administer(1, PromoteMember(4))
@@ -242,7 +242,7 @@ def test_4_2_1_a_new_server_is_a_learner_until_it_has_caught_up() -> None:
     cluster.check()
 
 
-def test_4_2_1_a_learner_neither_votes_nor_counts_nor_campaigns() -> None:
+def test_4_2_1_learner_neither_votes_nor_counts_nor_campaigns() -> None:
     cluster = with_learner()
     cluster.partition([1, 4], [2, 3])
     commit = cluster[1].log.commit
@@ -257,8 +257,8 @@ def test_4_2_1_a_learner_neither_votes_nor_counts_nor_campaigns() -> None:
     cluster.check()
 
 
-def test_4_2_2_a_removed_leader_leads_until_the_change_is_committed_then_steps_down() -> None:
-    cluster = led()
+def test_4_2_2_removed_leader_leads_until_the_change_is_committed_then_steps_down() -> None:
+    cluster = cluster_with_leader()
     cluster.cut = {(2, 1), (3, 1)}
     request = cluster.administer(1, RemoveMember(1))
     cluster.settle()
@@ -273,7 +273,7 @@ def test_4_2_2_a_removed_leader_leads_until_the_change_is_committed_then_steps_d
 
 
 def test_4_2_2_server_removed_by_uncommitted_configuration_still_takes_part_in_elections() -> None:
-    cluster = led(2)
+    cluster = cluster_with_leader(2)
     cluster.administer(1, RemoveMember(1))
     cluster.settle(disks=[])
     core = cluster[1]
@@ -298,7 +298,7 @@ def test_4_2_2_server_removed_by_uncommitted_configuration_still_takes_part_in_e
 
 
 def test_4_2_3_server_with_live_leader_ignores_vote_requests() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.run(100 * MS)
     term = cluster[2].elections.term
     cluster.receive(2, 3, RequestVote(term + 5, 99, term + 4))
@@ -307,7 +307,7 @@ def test_4_2_3_server_with_live_leader_ignores_vote_requests() -> None:
     cluster.receive(1, 3, RequestVote(term + 5, 99, term + 4))
     assert cluster[1].elections.role is LEADER
     cluster.receive(2, 3, RequestVote(term + 1, 99, term, transfer=True))
-    assert cluster[2].elections.vote == 3, "but for one the leader itself asked for"
+    assert cluster[2].elections.vote == 3, "a leadership transfer bypasses leader stickiness"
     cluster.check()
 
 
@@ -335,7 +335,7 @@ def test_4_3_joint_change_enters_and_leaves_joint_configuration() -> None:
     ],
 )
 def test_4_3_invalid_membership_change_is_rejected_with_reason(change: object, words: str) -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     request = cluster.administer(1, change)
     outcome = cluster.outcome(1, request)
     assert isinstance(outcome, Refused)
@@ -345,16 +345,16 @@ def test_4_3_invalid_membership_change_is_rejected_with_reason(change: object, w
 
 
 def test_4_3_membership_change_is_rejected_unless_sent_to_leader() -> None:
-    cluster = led()
-    assert refusal(cluster, 2, cluster.administer(2, RemoveMember(3))) == REASON_NOT_LEADER
+    cluster = cluster_with_leader()
+    assert rejection_reason(cluster, 2, cluster.administer(2, RemoveMember(3))) == REASON_NOT_LEADER
     alone = Cluster(3)
-    assert refusal(alone, 2, alone.administer(2, RemoveMember(3))) == REASON_NO_LEADER
-    assert refusal(cluster, 1, cluster.administer(1, "nonsense")) == REASON_INVALID
+    assert rejection_reason(alone, 2, alone.administer(2, RemoveMember(3))) == REASON_NO_LEADER
+    assert rejection_reason(cluster, 1, cluster.administer(1, "nonsense")) == REASON_INVALID
     cluster.check()
 
 
 def test_4_3_next_leader_completes_pending_membership_change() -> None:
-    cluster = led(4)
+    cluster = cluster_with_leader(4)
     cluster.administer(1, RemoveMember(4))
     for packet in [packet for packet in cluster.network if packet.receiver == 2]:
         cluster.deliver(packet)
@@ -375,7 +375,7 @@ def test_4_3_next_leader_completes_pending_membership_change() -> None:
 
 
 def test_6_2_leader_without_quorum_contact_steps_down() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.partition([1], [2, 3])
     cluster.run(2200 * MS)
     assert cluster[1].elections.role is FOLLOWER
@@ -383,8 +383,8 @@ def test_6_2_leader_without_quorum_contact_steps_down() -> None:
     cluster.check()
 
 
-def test_6_4_a_read_waits_for_a_quorum_to_confirm_the_leader() -> None:
-    cluster = led()
+def test_6_4_read_waits_for_a_quorum_to_confirm_the_leader() -> None:
+    cluster = cluster_with_leader()
     request = cluster.read(1)
     (beat, _) = sent(cluster, Heartbeat, 1)
     assert cluster.outcome(1, request) is None
@@ -394,7 +394,7 @@ def test_6_4_a_read_waits_for_a_quorum_to_confirm_the_leader() -> None:
 
 
 def test_6_4_reply_to_earlier_heartbeat_round_does_not_confirm_read() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.now_ns = cluster[1].deadline_ns
     cluster.wake(1)
     earlier = cluster[1].rounds.round
@@ -408,7 +408,7 @@ def test_6_4_reply_to_earlier_heartbeat_round_does_not_confirm_read() -> None:
 
 
 def test_6_4_one_round_serves_a_batch_and_later_reads_wait_for_the_next() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     core = cluster[1]
     for request in range(100, 164):
         cluster.read_floors[(1, request)] = 1
@@ -428,7 +428,7 @@ def test_6_4_one_round_serves_a_batch_and_later_reads_wait_for_the_next() -> Non
 
 
 def test_6_4_follower_sends_one_read_index_request_per_batch() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     core = cluster[2]
     for request in range(100, 164):
         cluster.read_floors[(2, request)] = 1
@@ -443,7 +443,7 @@ def test_6_4_follower_sends_one_read_index_request_per_batch() -> None:
 
 
 def test_6_4_lost_read_index_request_is_retried_then_rejected() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.cut = {(2, 1)}
     request = cluster.read(2)
     cluster.run(150 * MS)
@@ -454,23 +454,23 @@ def test_6_4_lost_read_index_request_is_retried_then_rejected() -> None:
     cluster.cut = {(2, 1)}
     request = cluster.read(2)
     cluster.run(800 * MS)
-    assert refusal(cluster, 2, request) == REASON_NO_LEADER
+    assert rejection_reason(cluster, 2, request) == REASON_NO_LEADER
     cluster.check()
 
 
 def test_6_4_read_index_reply_for_other_batch_is_ignored() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     request = cluster.read(2)
-    (asked,) = sent(cluster, ReadIndex, 2, 1)
-    cluster.receive(2, 1, ReadIndexReply(1, asked.number - 1, 0))
+    (query,) = sent(cluster, ReadIndex, 2, 1)
+    cluster.receive(2, 1, ReadIndexReply(1, query.number - 1, 0))
     assert cluster.outcome(2, request) is None
-    cluster.receive(2, 1, ReadIndexReply(1, asked.number, 1))
+    cluster.receive(2, 1, ReadIndexReply(1, query.number, 1))
     assert cluster.outcome(2, request) == ReadAt(1)
     cluster.check()
 
 
 def test_6_4_read_index_request_ids_differ_across_restarts() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     before = cluster[2].read_index.number
     cluster.crash(2)
     cluster.restart(2)
@@ -480,19 +480,19 @@ def test_6_4_read_index_request_ids_differ_across_restarts() -> None:
 
 def test_6_4_reads_are_rejected_without_leader_and_on_leader_change() -> None:
     cluster = Cluster(3)
-    assert refusal(cluster, 2, cluster.read(2)) == REASON_NO_LEADER
+    assert rejection_reason(cluster, 2, cluster.read(2)) == REASON_NO_LEADER
     cluster.elect(1)
     pending = cluster.read(2)
     cluster.receive(2, 3, Heartbeat(9, 0, 1))
-    assert refusal(cluster, 2, pending) == REASON_NO_LEADER
+    assert rejection_reason(cluster, 2, pending) == REASON_NO_LEADER
     pending = cluster.read(1)
     cluster.receive(1, 3, Heartbeat(9, 0, 1))
-    assert refusal(cluster, 1, pending) == REASON_NO_LEADER
+    assert rejection_reason(cluster, 1, pending) == REASON_NO_LEADER
     cluster.check()
 
 
 def test_6_4_deposed_leader_rejects_pending_follower_reads() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     pending = cluster.read(2)
     packets = list(cluster.network)
     cluster.network.clear()
@@ -501,7 +501,7 @@ def test_6_4_deposed_leader_rejects_pending_follower_reads() -> None:
     cluster.receive(1, 3, AppendReply(9, 0))
     assert sent(cluster, ReadIndexReply, 1, 2)[0].refused
     cluster.settle()
-    assert refusal(cluster, 2, pending) == REASON_NO_LEADER
+    assert rejection_reason(cluster, 2, pending) == REASON_NO_LEADER
     cluster.check()
 
 
@@ -509,7 +509,7 @@ def test_6_4_deposed_leader_rejects_pending_follower_reads() -> None:
 
 
 def test_6_4_1_lease_read_sends_no_messages() -> None:
-    cluster = led(3, LEASED)
+    cluster = cluster_with_leader(3, LEASED)
     cluster.run(150 * MS)
     cluster.network.clear()
     request = cluster.read(1)
@@ -519,7 +519,7 @@ def test_6_4_1_lease_read_sends_no_messages() -> None:
 
 
 def test_6_4_1_lease_starts_at_heartbeat_send_time_and_allows_for_drift() -> None:
-    cluster = led(3, LEASED)
+    cluster = cluster_with_leader(3, LEASED)
     core = cluster[1]
     cluster.now_ns = core.deadline_ns
     cluster.wake(1)
@@ -534,7 +534,7 @@ def test_6_4_1_lease_starts_at_heartbeat_send_time_and_allows_for_drift() -> Non
 
 
 def test_6_4_1_lease_read_waits_for_commit_in_current_term() -> None:
-    cluster = led(3, LEASED)
+    cluster = cluster_with_leader(3, LEASED)
     cluster.run(150 * MS)
     core = cluster[1]
     core.first_index = core.log.last  # as if the entry of this term were still to be committed
@@ -548,12 +548,12 @@ def test_6_4_1_lease_read_waits_for_commit_in_current_term() -> None:
 
 
 def test_6_4_1_votes_are_denied_for_election_timeout_after_leader_contact() -> None:
-    cluster = led(3, LEASED)
+    cluster = cluster_with_leader(3, LEASED)
     cluster.run(100 * MS)
     cluster.network.clear()
-    heard_ns = cluster[2].elections.leader_contact_ns
+    contact_ns = cluster[2].elections.leader_contact_ns
     for after_ns, granted in ((499 * MS, False), (500 * MS, True)):
-        cluster.now_ns = heard_ns + after_ns
+        cluster.now_ns = contact_ns + after_ns
         cluster.network.clear()
         cluster.receive(2, 3, RequestPreVote(2, 1, 1))
         assert [reply.granted for reply in sent(cluster, PreVoteReply, 2, 3)] == [granted]
@@ -564,7 +564,7 @@ def test_6_4_1_votes_are_denied_for_election_timeout_after_leader_contact() -> N
 
 
 def test_6_4_1_after_a_restart_a_vote_waits_for_an_election_timeout() -> None:
-    cluster = led(3, LEASED)
+    cluster = cluster_with_leader(3, LEASED)
     cluster.crash(2)
     cluster.restart(2)
     started_ns = cluster.now_ns
@@ -575,24 +575,24 @@ def test_6_4_1_after_a_restart_a_vote_waits_for_an_election_timeout() -> None:
     cluster.check()
 
 
-def test_6_4_1_a_transfer_ends_the_lease_for_the_rest_of_the_term() -> None:
-    cluster = led(3, LEASED)
+def test_6_4_1_transfer_ends_the_lease_for_the_rest_of_the_term() -> None:
+    cluster = cluster_with_leader(3, LEASED)
     cluster.run(150 * MS)
     assert cluster[1].has_lease(cluster.now_ns)
     cluster.administer(1, TransferLeadership(3))
     assert not cluster[1].has_lease(cluster.now_ns)
     cluster.cut = {(1, 3), (3, 1)}
     cluster.run(1_000 * MS)
-    assert cluster[1].elections.role is LEADER, "the transfer was given up"
+    assert cluster[1].elections.role is LEADER, "the transfer was aborted"
     assert not cluster[1].has_lease(cluster.now_ns)
     request = cluster.read(1)
     cluster.settle()
-    assert isinstance(cluster.outcome(1, request), ReadAt), "reads go on, with a round each"
+    assert isinstance(cluster.outcome(1, request), ReadAt), "reads fall back to heartbeat rounds"
     cluster.check()
 
 
 def test_6_4_1_peer_lost_hint_does_not_cut_lease_short() -> None:
-    cluster = led(3, LEASED)
+    cluster = cluster_with_leader(3, LEASED)
     cluster.run(150 * MS)
     deadline_ns = cluster[2].deadline_ns
     cluster[2].peer_lost(cluster.now_ns, 1)
@@ -604,16 +604,16 @@ def test_6_4_1_peer_lost_hint_does_not_cut_lease_short() -> None:
 def test_6_4_1_lease_expires_before_next_election_under_maximum_drift() -> None:
     drift = 0.2
     options = RaftOptions(lease_reads=True, clock_drift=drift)
-    least_refusal_ns = options.election_ns / (1 + drift)  # On the follower with the fastest clock.
+    min_vote_denial_ns = options.election_ns / (1 + drift)  # On the follower with the fastest clock.
     longest_lease_ns = options.lease_duration_ns / (1 - drift)  # On a leader with the slowest clock.
-    assert longest_lease_ns <= least_refusal_ns + 2
+    assert longest_lease_ns <= min_vote_denial_ns + 2
 
 
 # -- 9.6: pre-vote
 
 
-def test_9_6_a_pre_candidate_changes_nothing_durable() -> None:
-    cluster = led()
+def test_9_6_pre_candidate_changes_nothing_durable() -> None:
+    cluster = cluster_with_leader()
     cluster.cut = {(1, 3), (2, 3), (3, 1), (3, 2)}
     term = cluster[3].elections.term
     written = cluster.nodes[3].disk.written
@@ -625,7 +625,7 @@ def test_9_6_a_pre_candidate_changes_nothing_durable() -> None:
 
 
 def test_9_6_server_rejoining_after_partition_does_not_depose_leader() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.partition([1, 2], [3])
     cluster.run(10_000 * MS)
     cluster.heal()
@@ -670,12 +670,12 @@ def test_9_6_simultaneous_pre_candidates_elect_leader_quickly() -> None:
         before_ns = cluster.now_ns
         for number in (2, 3):
             cluster.campaign(number)
-        assert cluster.run_until_led(3_000 * MS)
+        assert cluster.run_until_leader(3_000 * MS)
         assert cluster.now_ns - before_ns <= 150 * MS
         cluster.check()
 
 
-def test_9_6_a_lost_leader_is_replaced_in_a_fraction_of_the_timeout() -> None:
+def test_9_6_lost_leader_is_replaced_in_a_fraction_of_the_timeout() -> None:
     for seed in range(50):
         cluster = Cluster(3, seed=seed)
         cluster.elect(1)
@@ -685,13 +685,13 @@ def test_9_6_a_lost_leader_is_replaced_in_a_fraction_of_the_timeout() -> None:
         for number in (2, 3):
             cluster[number].peer_lost(cluster.now_ns, 1)
             cluster.turn(number)
-        assert cluster.run_until_led(3_000 * MS)
+        assert cluster.run_until_leader(3_000 * MS)
         assert cluster.now_ns - before_ns <= 200 * MS
         cluster.check()
 
 
 def test_9_6_false_peer_lost_hint_does_not_depose_leader() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     cluster.run(150 * MS)
     cluster[2].peer_lost(cluster.now_ns, 1)
     cluster.turn(2)
@@ -704,16 +704,16 @@ def test_9_6_false_peer_lost_hint_does_not_depose_leader() -> None:
 # -- 10.2.1: the leader's disk, batches, pipelines
 
 
-def test_10_2_1_the_leader_sends_before_its_own_disk_has_the_entry() -> None:
-    cluster = led()
+def test_10_2_1_leader_sends_before_its_own_disk_has_the_entry() -> None:
+    cluster = cluster_with_leader()
     cluster.propose(1, b"a")
     assert cluster.nodes[1].disk.unsynced
     assert len(sent(cluster, Append, 1)) == 2
     cluster.check()
 
 
-def test_10_2_1_an_entry_may_be_committed_before_the_leaders_disk_has_it() -> None:
-    cluster = led()
+def test_10_2_1_entry_may_be_committed_before_the_leaders_disk_has_it() -> None:
+    cluster = cluster_with_leader()
     cluster.propose(1, b"a")
     cluster.settle(disks=[2, 3])
     assert cluster[1].log.commit == 2
@@ -722,7 +722,7 @@ def test_10_2_1_an_entry_may_be_committed_before_the_leaders_disk_has_it() -> No
 
 
 def test_10_2_1_proposals_of_one_turn_share_one_append_message() -> None:
-    cluster = led()
+    cluster = cluster_with_leader()
     core = cluster[1]
     for request in range(5):
         core.propose(cluster.now_ns, request, f"{request}".encode())
@@ -735,7 +735,7 @@ def test_10_2_1_proposals_of_one_turn_share_one_append_message() -> None:
 
 def test_10_2_1_appends_are_pipelined_within_the_window() -> None:
     options = RaftOptions(max_inflight_messages=3, max_append_bytes=100)
-    cluster = led(3, options)
+    cluster = cluster_with_leader(3, options)
     assert cluster[1].followers.progress[2].state is REPLICATE
     for position in range(6):
         cluster.propose(1, b"%d" % position)
@@ -747,15 +747,15 @@ def test_10_2_1_appends_are_pipelined_within_the_window() -> None:
 
 def test_10_2_1_inflight_bytes_are_bounded() -> None:
     options = RaftOptions(max_inflight_bytes=3_000, max_append_bytes=1_000)
-    cluster = led(3, options)
+    cluster = cluster_with_leader(3, options)
     for _ in range(10):
         cluster.propose(1, b"x" * 900)
     assert 3 <= len(sent(cluster, Append, 1, 2)) <= 4
     cluster.check()
 
 
-def test_10_2_1_a_lost_append_is_sent_again() -> None:
-    cluster = led()
+def test_10_2_1_lost_append_is_sent_again() -> None:
+    cluster = cluster_with_leader()
     for position in range(3):
         cluster.propose(1, b"%d" % position)
     cluster.network = [packet for packet in cluster.network if packet.receiver != 3]

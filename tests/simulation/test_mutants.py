@@ -70,7 +70,7 @@ SLOW = sorted({mutant.name for mutant in MUTANTS} - QUICK)
 
 def check(name: str) -> None:
     hunted = hunt(name, seeds=300, healthy=1)
-    assert not hunted.healthy, "the faults break a promise although the bug is not there"
+    assert not hunted.healthy, "the faults cause a violation without the mutant"
     assert hunted.seed is not None, f"survived {hunted.seeds} seeds"
 
 

@@ -73,10 +73,10 @@ def test_protocol_that_cannot_start_is_reported_with_its_cause(example, fault, c
     parts, cause = FAULTS[fault]
     line = write_protocol(example, **parts)
     assert simulate("--nodes 1 --seeds 1000 --start-seed 5") == exit_codes.UNUSABLE
-    said = capsys.readouterr()
-    assert said.err.startswith(f"comity simulate: own.py: protocol {example} cannot be started (seed 5): ")
-    assert cause.replace("LINE", str(line)) in said.err
-    assert (said.out, Path("results").exists()) == ("", False)
+    output = capsys.readouterr()
+    assert output.err.startswith(f"comity simulate: own.py: protocol {example} cannot be started (seed 5): ")
+    assert cause.replace("LINE", str(line)) in output.err
+    assert (output.out, Path("results").exists()) == ("", False)
 
 
 def test_protocol_that_rejects_its_first_write_is_reported_with_its_own_error(capsys):
@@ -89,8 +89,8 @@ def test_protocol_that_rejects_its_first_write_is_reported_with_its_own_error(ca
 def test_startup_failure_is_reported_as_json_in_every_mode(words, capsys):
     write_protocol("abd", "def __init__(self, *given): raise KeyError('peers')")
     assert simulate(f"{words} --json") == exit_codes.UNUSABLE
-    said = json.loads(capsys.readouterr().out)
-    assert (said["status"], "cannot be started" in said["reason"]) == ("unusable", True)
+    output = json.loads(capsys.readouterr().out)
+    assert (output["status"], "cannot be started" in output["reason"]) == ("unusable", True)
 
 
 def test_broken_invariant_during_startup_is_still_a_violation(capsys):

@@ -20,7 +20,7 @@ MUTANT = "commits-alone"
 
 
 @pytest.mark.slow
-def test_a_failure_is_caught_shrunk_saved_and_replayed(tmp_path: Path) -> None:
+def test_failure_is_caught_shrunk_saved_and_replayed(tmp_path: Path) -> None:
     hunted = hunt(MUTANT, seeds=20, healthy=1)
     assert hunted.seed is not None
     assert hunted.violation is not None
@@ -42,7 +42,7 @@ def test_a_failure_is_caught_shrunk_saved_and_replayed(tmp_path: Path) -> None:
     assert again == small, "shrinking is deterministic"
 
 
-def test_a_case_that_passes_cannot_be_shrunk() -> None:
+def test_case_that_passes_cannot_be_shrunk() -> None:
     with pytest.raises(NotFailing, match="seed 1 does not fail"):
         shrink(Plan(nodes=3, duration_ms=500).case(1), runs=3)
 

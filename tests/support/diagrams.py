@@ -13,6 +13,6 @@ CASES = ROOT / "examples" / "protocols" / "cases"
 ABD, VIEWSTAMPED = BUGS = ("abd-no-write-back", "viewstamped-keeps-own-log")
 
 
-def kept(bug: str) -> Case:
+def saved_case(bug: str) -> Case:
     case = decode_case((CASES / f"{bug}.json").read_bytes())
     return replace(case, source=str(ROOT / case.source))

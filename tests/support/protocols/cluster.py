@@ -43,9 +43,9 @@ class Node:
     view: View
     """The latest view delivered to this node."""
     core: Any = None
-    life: int = 0
+    incarnation: int = 0
     alive: bool = False
-    turning: bool = False
+    turn_scheduled: bool = False
     """Whether the end of this node's turn is already scheduled."""
     ahead_ns: int = 0
     rate_ppm: int = 0
@@ -63,7 +63,7 @@ class Cluster(Generic[C]):
     codec: ClassVar[Codec]
     make: ClassVar[Callable[..., Any]]
     """The core's constructor."""
-    usual: ClassVar[Any]
+    default_options: ClassVar[Any]
     """The options used when a test passes none."""
     faults = Faults()
 
@@ -78,7 +78,7 @@ class Cluster(Generic[C]):
         numbers = tuple(range(1, nodes + 1) if isinstance(nodes, int) else nodes)
         self.seed = seed
         self.random = SeededRng(seed, "cluster")
-        self.options = options or self.usual
+        self.options = options or self.default_options
         self.faults = faults or self.faults
         self.now_ns = SECOND
         self.events: list[tuple[int, int, Callable[[], object]]] = []
@@ -106,22 +106,22 @@ class Cluster(Generic[C]):
     def add(self, number: int) -> None:
         """Add and start a node with an empty disk."""
         node = self.nodes[number] = Node(number, self.empty_disk(), self.latest)
-        self.wind(node)
+        self.set_clocks(node)
         self.restart(number)
 
-    def wind(self, node: Node) -> None:
+    def set_clocks(self, node: Node) -> None:
         """Set the node's clock offset and drift; subclasses override this."""
 
     def restart(self, number: int) -> None:
         node = self.nodes[number]
         if node.alive:
             return
-        life = node.life
+        incarnation = node.incarnation
         context = CoreContext(
             node=number,
             group="test",
             members=Members(voters=(), known=tuple(Member(node, f"host{node}:1") for node in range(1, 10))),
-            stream=lambda label: SeededRng(self.seed, f"{number} {life} {label}"),
+            stream=lambda label: SeededRng(self.seed, f"{number} {incarnation} {label}"),
             note=lambda *_, **__: None,
             view=self.view_at_start(number),
             wall_ms=lambda: EPOCH_MS + self.now_ns // MS + node.clock_ms,
@@ -139,10 +139,10 @@ class Cluster(Generic[C]):
         """Crash a node. The first `keep` unsynced writes still reach its disk."""
         node = self.nodes[number]
         if node.alive:
-            node.alive = node.turning = False
-            node.life += 1
+            node.alive = node.turn_scheduled = False
+            node.incarnation += 1
             node.gated.clear()
-            node.disk = node.disk.left(keep)
+            node.disk = node.disk.after_crash(keep)
 
     def clock(self, node: Node) -> int:
         return self.now_ns + node.ahead_ns + (self.now_ns - SECOND) * node.rate_ppm // MILLION
@@ -157,14 +157,14 @@ class Cluster(Generic[C]):
 
     # -- views
 
-    def give(self, view: View, but: tuple[int, ...] = ()) -> None:
+    def issue_view(self, view: View, but: tuple[int, ...] = ()) -> None:
         """Deliver a new view at once to every running node except those in `but`."""
         self.latest = view
         for number in self.nodes:
             if number not in but:
-                self.give_view(number, view)
+                self.deliver_view(number, view)
 
-    def spread(self, view: View, slowest_ns: int = 0, but: tuple[int, ...] = ()) -> None:
+    def issue_view_with_delays(self, view: View, slowest_ns: int = 0, but: tuple[int, ...] = ()) -> None:
         """Deliver a new view to each node after a random delay of up to `slowest_ns`."""
         self.latest = view
         for number in self.nodes:
@@ -172,12 +172,12 @@ class Cluster(Generic[C]):
             if self.random.chance(0.5):
                 delay_ns //= 20
             if number not in but:
-                self.after(delay_ns, partial(self.give_view, number, view))
+                self.after(delay_ns, partial(self.deliver_view, number, view))
 
-    def give_view(self, number: int, view: View) -> None:
+    def deliver_view(self, number: int, view: View) -> None:
         node = self.nodes[number]
         node.view = max(node.view, view, key=lambda view: view.epoch)
-        self.tell(node, node.life, lambda core, now_ns: core.view(now_ns, view))
+        self.notify(node, node.incarnation, lambda core, now_ns: core.view(now_ns, view))
 
     # -- turns
 
@@ -188,16 +188,16 @@ class Cluster(Generic[C]):
         self.requests += 1
         request, node = self.requests, self.nodes[number]
         node.waiting[request] = answer
-        self.tell(node, node.life, lambda core, now_ns: question(core, now_ns, request))
+        self.notify(node, node.incarnation, lambda core, now_ns: question(core, now_ns, request))
         return request
 
-    def tell(self, node: Node, life: int, act: Callable[[Any, int], None]) -> None:
+    def notify(self, node: Node, incarnation: int, act: Callable[[Any, int], None]) -> None:
         """Call `act` on the node's core, unless the node has crashed since the given incarnation."""
-        if node.alive and node.life == life:
+        if node.alive and node.incarnation == incarnation:
             act(node.core, self.clock(node))
-            self.touched(node)
+            self.on_input(node)
 
-    def touched(self, node: Node) -> None:
+    def on_input(self, node: Node) -> None:
         """End the node's turn after an input event."""
         self.end_turn(node)
 
@@ -206,7 +206,8 @@ class Cluster(Generic[C]):
         effects = core.take(self.clock(node))
         if disk.write(effects):
             self.after(
-                self.random.between(*self.faults.sync), partial(self.sync, node, node.life, disk.written)
+                self.random.between(*self.faults.sync),
+                partial(self.sync, node, node.incarnation, disk.written),
             )
         for send in effects.send:
             self.transmit(node.number, send.peer, send.message)
@@ -215,26 +216,26 @@ class Cluster(Generic[C]):
                 self.transmit(node.number, send.peer, send.message)
             else:
                 node.gated.append((disk.written, send.peer, send.message))
-        self.carry_out(node, effects)
+        self.execute_effects(node, effects)
         for reply in effects.reply:
             answer = node.waiting.pop(reply.request, None)
             if answer is not None:
                 answer(reply.outcome)
         core.check()
 
-    def carry_out(self, node: Node, effects: Effects) -> None:
+    def execute_effects(self, node: Node, effects: Effects) -> None:
         """Execute protocol-specific effects; subclasses override this."""
 
-    def sync(self, node: Node, life: int, written: int) -> None:
+    def sync(self, node: Node, incarnation: int, written: int) -> None:
         disk = node.disk
-        if node.life != life or disk.synced >= written:
+        if node.incarnation != incarnation or disk.synced >= written:
             return
         disk.sync(written)
         ready = [gated for gated in node.gated if gated[0] <= written]
         node.gated = [gated for gated in node.gated if gated[0] > written]
         for _, peer, message in ready:
             self.transmit(node.number, peer, message)
-        self.tell(node, life, lambda core, now_ns: core.persisted(now_ns, written))
+        self.notify(node, incarnation, lambda core, now_ns: core.persisted(now_ns, written))
 
     # -- network
 
@@ -257,7 +258,7 @@ class Cluster(Generic[C]):
 
     def receive(self, number: int, sender: int, message: Any) -> None:
         node = self.nodes[number]
-        self.tell(node, node.life, lambda core, now_ns: core.receive(now_ns, sender, message))
+        self.notify(node, node.incarnation, lambda core, now_ns: core.receive(now_ns, sender, message))
 
     def partition(self, *sides: Iterable[int]) -> None:
         """Allow messages only within each side. With no arguments, heal the partition."""

@@ -90,7 +90,7 @@ class Store:
         del self.unsynced[:count]
         self.synced = written
 
-    def left(self, keep: int) -> Store:
+    def after_crash(self, keep: int) -> Store:
         """Return the store after a crash in which the first `keep` unsynced records reached the disk."""
         return Store([*self.records, *self.unsynced[:keep]], self.saved)
 
@@ -155,13 +155,13 @@ class Cluster(cluster.Cluster[C]):
         super().__init__(*arguments, **named)
 
     @property
-    def certain(self) -> bool:
+    def commits_are_final(self) -> bool:
         """Whether committed entries are guaranteed never to be rolled back."""
         return True
 
     # -- nodes
 
-    def wind(self, node: Node) -> None:
+    def set_clocks(self, node: Node) -> None:
         node.ahead_ns = self.random.below(1000) * SECOND
         if self.drift:
             node.rate_ppm = self.random.pick([-1, -1, 0, 1, 1]) * self.options.clock_drift_ppm
@@ -172,13 +172,13 @@ class Cluster(cluster.Cluster[C]):
 
     def view_at_start(self, number: int) -> View:
         """Return an empty view after a restart: the core must recover its view from disk."""
-        return View(0, ()) if self.nodes[number].life else self.latest
+        return View(0, ()) if self.nodes[number].incarnation else self.latest
 
     def restart(self, number: int) -> None:
         super().restart(number)
         node = self.nodes[number]
-        if node.life:
-            self.after(self.random.below(200 * MS), partial(self.give_view, number, node.view))
+        if node.incarnation:
+            self.after(self.random.below(200 * MS), partial(self.deliver_view, number, node.view))
 
     def flush(self, number: int) -> None:
         """Make the state machine durable and let the core compact its log."""
@@ -186,22 +186,24 @@ class Cluster(cluster.Cluster[C]):
         if node.alive and not node.core.incoming.installing:
             store: Store = node.disk
             store.saved = store.state.copy()
-            self.tell(node, node.life, lambda core, now_ns: core.compact(now_ns, store.saved.index))
+            self.notify(node, node.incarnation, lambda core, now_ns: core.compact(now_ns, store.saved.index))
 
     # -- effects
 
-    def carry_out(self, node: Node, effects: Effects) -> None:
+    def execute_effects(self, node: Node, effects: Effects) -> None:
         for entry in effects.apply:
             self.apply(node, entry)
         for request in effects.snapshot:
-            self.after(MS, partial(self.tell, node, node.life, partial(self.serve, node, request)))
+            self.after(MS, partial(self.notify, node, node.incarnation, partial(self.serve, node, request)))
 
     def apply(self, node: Node, entry: Committed) -> None:
         store: Store = node.disk
         store.state.apply(entry)
         facts = (entry.term, entry.kind, entry.payload)
         same = self.committed.setdefault(entry.index, facts)
-        assert same == facts or not self.certain, f"node {node.number} applied another entry {entry.index}"
+        assert same == facts or not self.commits_are_final, (
+            f"node {node.number} applied another entry {entry.index}"
+        )
         process = store.writes.pop(entry.payload, None)
         if process is not None:
             self.acknowledged.append(entry.payload)
@@ -272,12 +274,12 @@ class Cluster(cluster.Cluster[C]):
         node = self.nodes[number]
         process = self.recorder.process_of(("read", self.requests))
         self.recorder.invoke(process, "read", key.decode())
-        floor = max(self.committed, default=0) if self.certain else 0
+        floor = max(self.committed, default=0) if self.commits_are_final else 0
 
         def answer(outcome: Outcome) -> None:
             if isinstance(outcome, ReadAt):
                 assert outcome.index >= floor, (
-                    f"node {number} reads at {outcome.index}, when it was asked {floor} was applied"
+                    f"node {number} reads at {outcome.index}, but {floor} was applied before the read"
                 )
                 node.disk.reads.append((outcome.index, process, key))
                 self.answer_reads(node)
@@ -292,7 +294,7 @@ class Cluster(cluster.Cluster[C]):
             store.reads.remove(waiting)
             self.recorder.ok(waiting[1], store.state.values.get(waiting[2]))
 
-    def judge(self) -> None:
+    def verify(self) -> None:
         """Assert that the client history is linearizable."""
         report = check_history(self.recorder.history(), "register")
         assert report.valid, report.verdicts[0].explanation

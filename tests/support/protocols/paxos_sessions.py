@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from tests.unit.protocols.paxos.fault_run import LIMITS, FaultRun
 from tests.unit.protocols.paxos.semantics import command, result
-from tests.unit.protocols.paxos.storm import LIMITS, Storm
 
 from comity.checkers import HistoryBuilder, Status, analyse
 from comity.checkers.history import Event, EventType
@@ -14,7 +14,7 @@ from comity.replica import Answered, Outcome, Refused
 GUARANTEES = ("read-your-writes", "monotonic-reads", "monotonic-writes", "writes-follow-reads")
 
 
-class Sessions(Storm):
+class Sessions(FaultRun):
     """A fault run whose clients read at session level and carry their tokens from node to node."""
 
     def __init__(self, seed: int) -> None:
@@ -53,7 +53,7 @@ class Sessions(Storm):
         payload = command("SET", value) if writes else command("GET")
         self.cluster.execute(number, key.encode(), payload, end, writes=writes, level="session", token=token)
 
-    def judge(self) -> None:
+    def verify(self) -> None:
         builder = HistoryBuilder()
         for event in self.events:
             builder.add(event)
@@ -67,7 +67,7 @@ class Sessions(Storm):
 
 def run_sessions(seed: int) -> int:
     """Run and verify a session workload; return the number of reads served locally."""
-    storm = Sessions(seed)
-    storm.rage()
-    storm.judge()
-    return storm.local_reads()
+    fault_run = Sessions(seed)
+    fault_run.run_workload()
+    fault_run.verify()
+    return fault_run.local_reads()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from tests.unit.protocols.primary_backup.storm import Storm
+from tests.unit.protocols.primary_backup.fault_run import FaultRun
 
 
-def run(seed: int, mode: str, reads: str = "") -> Storm:
-    storm = Storm(seed, mode, reads)
-    storm.run()
+def run(seed: int, mode: str, reads: str = "") -> FaultRun:
+    fault_run = FaultRun(seed, mode, reads)
+    fault_run.run()
     if mode == "sync":
-        storm.world.judge()
-    storm.recover()
-    return storm
+        fault_run.cluster.verify()
+    fault_run.recover()
+    return fault_run

@@ -55,7 +55,7 @@ class Node:
     """The number of fully staged snapshots waiting to be installed."""
     outcomes: dict[int, list[Outcome]] = field(default_factory=dict)
     up: bool = True
-    lives: int = 0
+    restarts: int = 0
 
 
 def members_of(voters: Iterable[int], learners: Iterable[int] = ()) -> Members:
@@ -111,9 +111,9 @@ class Cluster:
             self.start(number)
         return node
 
-    def _build(self, number: int, disk: Store, lives: int, members: Members | None = None) -> RaftCore:
+    def _build(self, number: int, disk: Store, restarts: int, members: Members | None = None) -> RaftCore:
         def stream(label: str) -> SeededRng:
-            return SeededRng(self.seed, f"{number}/{lives}/{label}")
+            return SeededRng(self.seed, f"{number}/{restarts}/{label}")
 
         def note(event: str, **fields: Any) -> None:
             self.notes.append((number, event, fields))
@@ -136,13 +136,13 @@ class Cluster:
         """Crash a node, dropping all unsynced records except the first `keep`."""
         node = self.nodes[number]
         node.up = False
-        node.disk = node.disk.left(keep)
+        node.disk = node.disk.after_crash(keep)
         node.gated, node.reads, node.installs = [], [], 0
 
     def restart(self, number: int) -> None:
         node = self.nodes[number]
-        node.lives += 1
-        node.core = self._build(number, node.disk, node.lives)
+        node.restarts += 1
+        node.core = self._build(number, node.disk, node.restarts)
         node.up = True
         self.start(number)
 
@@ -176,7 +176,7 @@ class Cluster:
             if isinstance(reply.outcome, ReadAt):
                 floor = self.read_floors[(number, reply.request)]
                 assert reply.outcome.index >= floor, (
-                    f"linearizable reads: node {number} reads at {reply.outcome.index}, when it was asked "
+                    f"linearizable reads: node {number} reads at {reply.outcome.index}, but before the read "
                     f"{floor} had been applied"
                 )
         for request in effects.snapshot:
@@ -263,7 +263,7 @@ class Cluster:
                     self.serve_snapshots(number)
             if not progress:
                 return
-        raise AssertionError("the cores never came to rest")
+        raise AssertionError("the cores never became idle")
 
     def run(self, duration_ns: int, until: Callable[[], bool] = lambda: False) -> bool:
         """Advance time with a reliable network and disks; return whether `until` became true."""
@@ -281,7 +281,7 @@ class Cluster:
             self.settle()
         return True
 
-    def run_until_led(self, duration_ns: int) -> bool:
+    def run_until_leader(self, duration_ns: int) -> bool:
         """Advance time until a leader is elected; return whether one was."""
         return self.run(duration_ns, lambda: self.leader() != 0)
 

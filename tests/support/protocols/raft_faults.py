@@ -34,7 +34,7 @@ def options_of(stream: SeededRng) -> RaftOptions:
     )
 
 
-class Storm:
+class FaultRun:
     """A randomized run in which the seed chooses each next action."""
 
     def __init__(self, seed: int) -> None:
@@ -69,8 +69,8 @@ class Storm:
         ]
         self.spares = [size + 1, size + 2] if self.changing else []
         for spare in self.spares:
-            told = stream.pick([Members(voters=()), self.cluster.members])
-            self.cluster.add(spare, members=told)
+            initial_members = stream.pick([Members(voters=()), self.cluster.members])
+            self.cluster.add(spare, members=initial_members)
 
     def any_node(self) -> int:
         return self.stream.pick(sorted(self.cluster.nodes))
@@ -192,7 +192,7 @@ class Storm:
         for number, node in sorted(cluster.nodes.items()):
             if not node.up:
                 cluster.restart(number)
-        assert cluster.run_until_led(20_000 * MS), "nobody was elected"
+        assert cluster.run_until_leader(20_000 * MS), "no leader was elected"
         cluster.run(5_000 * MS)
         leader = cluster.leader()
         assert leader, "the leader was lost again without cause"
@@ -213,8 +213,8 @@ class Storm:
 
 def random_faults(seed: int) -> None:
     """Run random actions for one seed, then check safety and recovery."""
-    storm = Storm(seed)
+    fault_run = FaultRun(seed)
     for _ in range(STEPS):
-        storm.step()
-    storm.cluster.check()
-    storm.recover()
+        fault_run.step()
+    fault_run.cluster.check()
+    fault_run.recover()

@@ -72,7 +72,7 @@ class MemoryCells:
                     self.durable[key] = value
             self.synced += 1
 
-    def left(self, keep: int) -> MemoryCells:
+    def after_crash(self, keep: int) -> MemoryCells:
         """Return the storage after a crash in which the first `keep` unsynced turns reached the disk."""
         self.sync(min(self.synced + keep, self.written))
         return MemoryCells(self.durable)
@@ -109,13 +109,13 @@ class Cluster(cluster.Cluster[C]):
         if not node.alive:
             answer(Refused("the node is down"))
             return
-        request, life = self.requests + 1, node.life
+        request, incarnation = self.requests + 1, node.incarnation
 
         def expire() -> None:
-            if node.life == life and request in node.waiting:
+            if node.incarnation == incarnation and request in node.waiting:
                 outcome = node.core.abandon(self.clock(node), request)
                 node.waiting.pop(request)(outcome)
-                self.touched(node)
+                self.on_input(node)
 
         self.after(timeout_ns, expire)
         self.request(number, lambda core, now_ns, request: core.execute(now_ns, request, operation), answer)

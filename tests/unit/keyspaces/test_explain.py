@@ -48,7 +48,7 @@ def flat(text: str) -> str:
 
 @kinds
 @pytest.mark.parametrize("replicas", [1, 2, 3, 4, 5])
-def test_an_explanation_is_json_and_fits_a_terminal(kind: str, replicas: int) -> None:
+def test_explanation_is_json_and_fits_a_terminal(kind: str, replicas: int) -> None:
     for level in explained(kind, replicas)["levels"]:
         found = explained(kind, replicas, level)
         assert json.loads(json.dumps(found)) == found
@@ -60,7 +60,7 @@ def test_an_explanation_is_json_and_fits_a_terminal(kind: str, replicas: int) ->
 
 @kinds
 @pytest.mark.parametrize("replicas", [1, 3, 5])
-def test_the_text_starts_with_a_summary_of_at_most_ten_lines(kind: str, replicas: int) -> None:
+def test_text_starts_with_a_summary_of_at_most_ten_lines(kind: str, replicas: int) -> None:
     for level in explained(kind, replicas)["levels"]:
         found = {**explained(kind, replicas, level), "ineffective_settings": ["maxmemory has no effect"]}
         summary, separator, _ = as_text(found).partition("\n\ndetails\n")
@@ -84,7 +84,7 @@ def test_the_text_starts_with_a_summary_of_at_most_ten_lines(kind: str, replicas
         ("gossip", None, "not supported"),
     ],
 )
-def test_the_summary_states_the_main_guarantees(kind: str, level: str | None, says: str) -> None:
+def test_summary_states_the_main_guarantees(kind: str, level: str | None, says: str) -> None:
     assert says in flat(as_text(explained(kind, 3, level)).partition("\n\n")[0])
 
 
@@ -207,7 +207,7 @@ def test_quorum_session_writes_can_take_one_round_trip() -> None:
 
 
 def test_chain_fault_tolerance_depends_on_metadata_group_size() -> None:
-    assert explained("chain", 3)["crash_faults"] == 1, "of three voters two must be left"
+    assert explained("chain", 3)["crash_faults"] == 1, "the metadata group needs two of its three voters"
     assert explained("chain", 3, voters=5)["crash_faults"] == 2
     assert "which needs 3 of its 5 voters" in flat(as_text(explained("chain", 3, voters=5)))
     assert explained("raft", 3, voters=5)["crash_faults"] == 1

@@ -30,12 +30,12 @@ def test_generated_tables_are_up_to_date(build: ModuleType) -> None:
     assert build.main(["--check"]) == 0, "run make docs"
 
 
-PROMISING = [name for name, protocol in load().items() if protocol.promise is not None]
+WITH_GUARANTEES = [name for name, protocol in load().items() if protocol.promise is not None]
 
 
 def test_every_protocol_with_guarantees_has_a_row(build: ModuleType) -> None:
     # Its guarantees depend on the backend.
-    assert {name for name, _ in build.KINDS.values()} == set(PROMISING) - {"engine"}
+    assert {name for name, _ in build.KINDS.values()} == set(WITH_GUARANTEES) - {"engine"}
 
 
 @pytest.mark.parametrize("page", ["concepts/replication-modes.md", "concepts/consistency.md"])
@@ -49,6 +49,6 @@ def test_every_link_resolves(page: str) -> None:
 
 def test_every_protocol_has_a_section_linking_to_its_readme() -> None:
     text = (ROOT / "docs" / "concepts" / "consistency.md").read_text(encoding="utf-8")
-    for name in PROMISING:
+    for name in WITH_GUARANTEES:
         assert f"### {name}\n" in text
         assert f"protocols/{name.replace('-', '_')}/README.md" in text

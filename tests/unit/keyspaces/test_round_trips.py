@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.unit.keyspaces.world import World
+from tests.unit.keyspaces.latency_cluster import LatencyCluster
 
 from comity.protocols import load
 from comity.replica import Guarantees, KeyedProtocol
@@ -35,7 +35,7 @@ kinds = pytest.mark.parametrize(
 )
 
 
-def promise(name: str, options: dict[str, Any], replicas: int) -> Guarantees:
+def guarantees_of(name: str, options: dict[str, Any], replicas: int) -> Guarantees:
     protocol = load()[name]
     assert protocol.promise is not None
     return protocol.promise(msgspec.convert(options, protocol.options), replicas)
@@ -47,13 +47,13 @@ def measured(
     """Return the round trips of (reads, writes) at every replica, on keys that every replica writes
     in turn.
     """
-    world = World(name, options, replicas)
+    cluster = LatencyCluster(name, options, replicas)
     reads: list[float] = []
     writes: list[float] = []
     for key in (b"apples", b"pears"):
-        for number in world.replicas:
-            writes += [world.round_trips(number, level, writes=True, key=key) for _ in range(2)]
-        reads += [world.round_trips(number, level, writes=False, key=key) for number in world.replicas]
+        for number in cluster.replicas:
+            writes += [cluster.round_trips(number, level, writes=True, key=key) for _ in range(2)]
+        reads += [cluster.round_trips(number, level, writes=False, key=key) for number in cluster.replicas]
     return reads, writes
 
 
@@ -62,13 +62,13 @@ def measured(
 def test_measured_round_trips_are_within_documented_range(
     name: str, options: dict[str, Any], replicas: int
 ) -> None:
-    made = promise(name, options, replicas)
+    guarantees = guarantees_of(name, options, replicas)
     keyed = isinstance(load()[name], KeyedProtocol)
     # Below linearizable, the node serves reads of a log-replicated group from applied state, without the
     # core.
-    for level in made.levels if keyed else made.levels[:1]:
+    for level in guarantees.levels if keyed else guarantees.levels[:1]:
         reads, writes = measured(name, options, replicas, level)
-        service = made.at(level)
+        service = guarantees.at(level)
         least, most = service.write_round_trips
         assert min(writes) == least, level
         assert max(writes) <= most, level
@@ -80,31 +80,31 @@ def test_measured_round_trips_are_within_documented_range(
 
 
 def test_alternating_paxos_proposers_take_two_round_trips() -> None:
-    world = World("paxos", {}, 3)
+    cluster = LatencyCluster("paxos", {}, 3)
     for _ in range(2):
-        costs = [world.round_trips(number, "linearizable", writes=True) for number in world.replicas]
+        costs = [cluster.round_trips(number, "linearizable", writes=True) for number in cluster.replicas]
     assert costs == [2, 2, 2]
 
 
 def test_paxos_proposer_with_stale_ballot_takes_three_round_trips() -> None:
-    world = World("paxos", {}, 3)
-    world.round_trips(1, "linearizable", writes=True)
-    world.lost = {(2, 1), (3, 1)}
-    world.round_trips(2, "linearizable", writes=True)
-    world.lost = set()
-    assert world.round_trips(1, "linearizable", writes=True) == 3
-    assert promise("paxos", {}, 3).write_round_trips == (1, 3)
+    cluster = LatencyCluster("paxos", {}, 3)
+    cluster.round_trips(1, "linearizable", writes=True)
+    cluster.lost = {(2, 1), (3, 1)}
+    cluster.round_trips(2, "linearizable", writes=True)
+    cluster.lost = set()
+    assert cluster.round_trips(1, "linearizable", writes=True) == 3
+    assert guarantees_of("paxos", {}, 3).write_round_trips == (1, 3)
 
 
 def test_quorum_delete_takes_two_round_trips() -> None:
-    world = World("quorum", {}, 3)
-    world.round_trips(1, "session", writes=True)
-    assert world.round_trips(2, "session", writes=True, command=(b"DEL", b"k")) == 2
-    assert promise("quorum", {}, 3).at("session").write_round_trips == (1, 2)
+    cluster = LatencyCluster("quorum", {}, 3)
+    cluster.round_trips(1, "session", writes=True)
+    assert cluster.round_trips(2, "session", writes=True, command=(b"DEL", b"k")) == 2
+    assert guarantees_of("quorum", {}, 3).at("session").write_round_trips == (1, 2)
 
 
 def test_chain_read_of_dirty_key_takes_one_round_trip() -> None:
-    world = World("chain", {}, 3)
-    world.begin_write(1)
-    assert world.round_trips(2, "linearizable", writes=False) == 1
-    assert promise("chain", {}, 3).read_round_trips == (0, 1)
+    cluster = LatencyCluster("chain", {}, 3)
+    cluster.begin_write(1)
+    assert cluster.round_trips(2, "linearizable", writes=False) == 1
+    assert guarantees_of("chain", {}, 3).read_round_trips == (0, 1)

@@ -34,11 +34,11 @@ def catalogue(**placed: list[tuple[int, ...]]) -> Catalogue:
     return Catalogue(format=1 << 20, keyspaces=keyspaces, shards=shards)
 
 
-def owners(stretches: list[SlotRange]) -> list[int]:
-    assert stretches[0].first == 0
-    assert stretches[-1].last == SLOTS - 1
-    assert all(each.last + 1 == other.first for each, other in itertools.pairwise(stretches))
-    return [stretch.nodes[0] for stretch in stretches]
+def owners(ranges: list[SlotRange]) -> list[int]:
+    assert ranges[0].first == 0
+    assert ranges[-1].last == SLOTS - 1
+    assert all(each.last + 1 == other.first for each, other in itertools.pairwise(ranges))
+    return [slot_range.nodes[0] for slot_range in ranges]
 
 
 def test_without_shards_slots_are_divided_evenly() -> None:
@@ -57,8 +57,8 @@ def test_first_live_replica_owns_slots_of_its_group() -> None:
 
 def test_slots_of_group_without_live_replica_go_to_other_nodes() -> None:
     found = catalogue(default=[(1,), (2,)])
-    stretches = slot_map(found, [1, 2, 3], {2, 3})
-    assert set(owners(stretches)) == {2}
+    ranges = slot_map(found, [1, 2, 3], {2, 3})
+    assert set(owners(ranges)) == {2}
     assert owners(slot_map(found, [1, 2, 3], {3})) == [3]
 
 
@@ -77,8 +77,8 @@ def test_redirects_terminate_when_nodes_disagree_on_liveness() -> None:
             for start in (1, 2, 3):
                 at = start
                 for _ in range(4):
-                    stretches = slot_map(found, [1, 2, 3], seen[at])
-                    to = next(each.nodes[0] for each in stretches if each.first <= slot <= each.last)
+                    ranges = slot_map(found, [1, 2, 3], seen[at])
+                    to = next(each.nodes[0] for each in ranges if each.first <= slot <= each.last)
                     if to == at:
                         break
                     at = to

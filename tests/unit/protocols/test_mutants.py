@@ -11,12 +11,12 @@ from tests.support.protocols.cluster import MS, Cluster
 from tests.support.protocols.paxos_sessions import run_sessions
 from tests.support.protocols.primary_backup_runs import run as run_group
 from tests.support.protocols.raft_faults import random_faults
-from tests.unit.protocols.chain import plans as plays
-from tests.unit.protocols.chain.storm import Storm as ChainStorm
-from tests.unit.protocols.gossip.storm import PLANS as GOSSIP
-from tests.unit.protocols.gossip.storm import Storm as GossipStorm
-from tests.unit.protocols.paxos.storm import run_storm
-from tests.unit.protocols.primary_backup.storm import heir, left_out
+from tests.unit.protocols.chain import scenarios
+from tests.unit.protocols.chain.fault_run import FaultRun as ChainFaultRun
+from tests.unit.protocols.gossip.fault_run import PLANS as GOSSIP
+from tests.unit.protocols.gossip.fault_run import FaultRun as GossipFaultRun
+from tests.unit.protocols.paxos.fault_run import run_with_faults
+from tests.unit.protocols.primary_backup.fault_run import remove_primary, sole_survivor
 from tests.unit.protocols.quorum.plans import CLAIMS, FIVE, WIDE, Claim
 from tests.unit.protocols.quorum.random_runs import Plan, Run, fast
 
@@ -27,31 +27,31 @@ from comity.simulator.mutants import MUTANTS, mutant_named
 from comity.simulator.mutants.mutation import always, replaced
 
 SEEDS = 100
-Storm = Callable[[int], object]
+FaultRun = Callable[[int], object]
 """A function that runs one seed and raises if a guarantee is violated."""
 
 
 def chain(seed: int) -> None:
-    ChainStorm(seed).run()
+    ChainFaultRun(seed).run()
 
 
-def gossip(plan: str) -> Storm:
-    return lambda seed: GossipStorm(seed, **GOSSIP[plan]).judge()
+def gossip(plan: str) -> FaultRun:
+    return lambda seed: GossipFaultRun(seed, **GOSSIP[plan]).verify()
 
 
-def group(reads: str = "", mode: str = "sync") -> Storm:
+def group(reads: str = "", mode: str = "sync") -> FaultRun:
     return lambda seed: run_group(seed, mode, reads)
 
 
-def paxos(plan: str) -> Storm:
-    return partial(run_storm, plan=plan)
+def paxos(plan: str) -> FaultRun:
+    return partial(run_with_faults, plan=plan)
 
 
-def quorum(claim: str = "majorities", **plan: Any) -> Storm:
+def quorum(claim: str = "majorities", **plan: Any) -> FaultRun:
     return Claim(Plan(**plan)).check if plan else CLAIMS[claim].check
 
 
-NOTICED: dict[str, tuple[Storm, int]] = {
+CAUGHT_BY: dict[str, tuple[FaultRun, int]] = {
     "ack-before-fsync": (random_faults, 595),
     "own-ack-before-fsync": (random_faults, 0),
     "read-before-own-term": (random_faults, 1),
@@ -63,32 +63,35 @@ NOTICED: dict[str, tuple[Storm, int]] = {
     "chain-acks-before-fsync": (chain, 0),
     "chain-joiner-not-counted": (chain, 22),
     "chain-joiner-counts-early": (chain, 0),
-    "chain-joiner-counts-unknowing": (plays.unheard, 0),
+    "chain-joiner-counts-unknowing": (scenarios.unknown_commit, 0),
     "chain-dirty-reads": (chain, 1),
     "chain-tail-too-soon": (chain, 0),
-    "chain-serves-when-cut-out": (plays.clocks, 0),
-    "chain-trusts-the-tail-alone": (plays.together, 0),
-    "chain-no-fence": (plays.clocks, 0),
-    "chain-lease-ignores-drift": (plays.clocks, 0),
-    "chain-lease-from-receipt": (plays.late_promises, 0),
-    "chain-forgets-promises": (plays.bounce, 0),
+    "chain-serves-when-cut-out": (scenarios.clock_drift, 0),
+    "chain-trusts-the-tail-alone": (scenarios.two_removed, 0),
+    "chain-no-fence": (scenarios.clock_drift, 0),
+    "chain-lease-ignores-drift": (scenarios.clock_drift, 0),
+    "chain-lease-from-receipt": (scenarios.late_heartbeats, 0),
+    "chain-forgets-promises": (scenarios.bounce, 0),
     "chain-hears-other-epochs": (chain, 0),
     "chain-matches-across-epochs": (chain, 0),
     "chain-truncates-matched": (chain, 0),
     "chain-commit-beyond-match": (chain, 0),
     "chain-forgets-its-view": (chain, 0),
-    "primary-backup-acks-old-epochs": (partial(left_out, writes=True), 1),
+    "primary-backup-acks-old-epochs": (partial(remove_primary, writes=True), 1),
     "primary-backup-confirms-old-epochs": (group("confirm"), 1),
-    "primary-backup-ack-before-fsync": (partial(heir, number=2), 0),
-    "primary-backup-own-ack-before-fsync": (partial(heir, number=1), 0),
+    "primary-backup-ack-before-fsync": (partial(sole_survivor, number=2), 0),
+    "primary-backup-own-ack-before-fsync": (partial(sole_survivor, number=1), 0),
     "primary-backup-commits-alone": (group(), 0),
     "primary-backup-commits-with-majority": (group(), 0),
     "primary-backup-starts-not-numbered": (group(), 11),
     "primary-backup-view-not-persisted": (group(), 11),
     "primary-backup-reads-before-own-entry": (group(), 1),
-    "primary-backup-reads-unconfirmed": (partial(left_out, cut=True), 0),
-    "primary-backup-lease-ignores-drift": (partial(left_out, drift_ppm=200_000, cut=True, reads="lease"), 0),
-    "primary-backup-breaks-its-promise": (partial(left_out, cut=True, reads="lease"), 0),
+    "primary-backup-reads-unconfirmed": (partial(remove_primary, cut=True), 0),
+    "primary-backup-lease-ignores-drift": (
+        partial(remove_primary, drift_ppm=200_000, cut=True, reads="lease"),
+        0,
+    ),
+    "primary-backup-breaks-its-promise": (partial(remove_primary, cut=True, reads="lease"), 0),
     "primary-backup-joiner-not-counted": (group(), 0),
     "primary-backup-joiner-declared-early": (group(), 0),
     "primary-backup-truncates-matched": (group(), 0),
@@ -166,35 +169,35 @@ NOTICED: dict[str, tuple[Storm, int]] = {
 @pytest.mark.parametrize(
     "run",
     [
-        lambda seed: ChainStorm(seed).run(),
-        lambda seed: run_group(seed, "async").world,
-        lambda seed: run_storm(seed, plan="any").cluster,
+        lambda seed: ChainFaultRun(seed).run(),
+        lambda seed: run_group(seed, "async").cluster,
+        lambda seed: run_with_faults(seed, plan="any").cluster,
         lambda seed: Run(seed, CLAIMS["three of four, views change"].plan).cluster,
-        lambda seed: GossipStorm(seed, **GOSSIP["views"]).judge(),
+        lambda seed: GossipFaultRun(seed, **GOSSIP["views"]).verify(),
     ],
     ids=["chain", "primary-backup", "paxos", "quorum", "gossip"],
 )
-def test_the_same_seed_gives_the_same_messages(run: Callable[[int], Cluster[Any]]) -> None:
+def test_same_seed_gives_the_same_messages(run: Callable[[int], Cluster[Any]]) -> None:
     first = run(7).trace
     assert len(first) > 500
     assert first == run(7).trace
     assert first != run(8).trace
 
 
-def notices(storm: Storm, seed: int) -> bool:
+def catches(fault_run: FaultRun, seed: int) -> bool:
     try:
-        storm(seed)
+        fault_run(seed)
     except (AssertionError, ReplicaError, UnsuitableHistory):
         return True
     return False
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", NOTICED)
+@pytest.mark.parametrize("name", CAUGHT_BY)
 def test_fault_run_catches_mutant(name: str) -> None:
-    storm, first = NOTICED[name]
+    fault_run, first = CAUGHT_BY[name]
     with replaced(mutant_named(name).replacements):
-        assert any(notices(storm, seed) for seed in (first, *range(SEEDS)))
+        assert any(catches(fault_run, seed) for seed in (first, *range(SEEDS)))
 
 
 def test_chain_takeover_without_known_lease_grants_must_wait() -> None:
@@ -204,15 +207,15 @@ def test_chain_takeover_without_known_lease_grants_must_wait() -> None:
     heartbeat from that tail reveals the lease grants. This test issues arbitrary views.
     """
     with replaced(((Leases, "knows_all_grants", always(True)),)):
-        assert any(notices(plays.takeover, seed) for seed in range(SEEDS))
+        assert any(catches(scenarios.takeover, seed) for seed in range(SEEDS))
 
 
 def test_every_mutant_has_a_fault_run_or_is_exempt() -> None:
     """Rarely triggered mutants, some Raft mutants, and those needing Byzantine nodes or a backend are left to
     the simulator.
     """
-    stormed = {each.name for each in MUTANTS if each.protocol not in ("raft", "engine") and not each.lies}
-    assert stormed - set(NOTICED) == {
+    expected = {each.name for each in MUTANTS if each.protocol not in ("raft", "engine") and not each.lies}
+    assert expected - set(CAUGHT_BY) == {
         "paxos-skips-prepare",
         "primary-backup-loses-without-bound",
         "quorum-rounds",

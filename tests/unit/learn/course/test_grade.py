@@ -43,7 +43,7 @@ def grade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.Capture
     return graded
 
 
-def soak_but(names: Any, *quick: str) -> list[Any]:
+def soak_except(names: Any, *quick: str) -> list[Any]:
     return [pytest.param(name, marks=[] if name in quick else [pytest.mark.soak]) for name in names]
 
 
@@ -51,14 +51,14 @@ def soak_but(names: Any, *quick: str) -> list[Any]:
 @pytest.mark.parametrize("sheet", SHEETS)
 def test_solution_passes_first_runs_of_every_documented_task(sheet: str) -> None:
     page = (ROOT / f"docs/course/{list(SHEETS).index(sheet) + 1}-{sheet}.md").read_text()
-    with closing(Sandboxes(solution(sheet).encode(), 300)) as seats:
+    with closing(Sandboxes(solution(sheet).encode(), 300)) as sandboxes:
         for task in SHEETS[sheet]:
             assert f"| `{task.name}` |" in page
-            assert grading.grade(task._replace(runs=1 + task.runs // 50), seats).verdict == "passed"
+            assert grading.grade(task._replace(runs=1 + task.runs // 50), sandboxes).verdict == "passed"
 
 
-@pytest.mark.parametrize("sheet", soak_but(SHEETS, "clocks"))
-def test_a_solution_gets_all_points(grade: Grader, sheet: str) -> None:
+@pytest.mark.parametrize("sheet", soak_except(SHEETS, "clocks"))
+def test_solution_gets_all_points(grade: Grader, sheet: str) -> None:
     report = grade(sheet, solution(sheet), "--seed", "1")
     assert (report["verdict"], report["points"]) == ("passed", len(SHEETS[sheet]))
 
@@ -66,7 +66,7 @@ def test_a_solution_gets_all_points(grade: Grader, sheet: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
-    soak_but(
+    soak_except(
         MISTAKES, "no real time", "no write-back", "own value", "only FIFO", "value as clock", "picks again"
     ),
 )
@@ -87,13 +87,13 @@ def test_error_outside_class_is_attributed_to_loading_the_file(
     assert inside["tasks"][0]["why"].startswith("__init__ of node 0 raises")
     Path("paxos.py").write_text("1 / 0")
     comity("grade", "paxos")
-    said = capfd.readouterr().out
-    assert "loading the file raises ZeroDivisionError in line 1" in said
-    assert "run with --task restarts to see the steps" in said
+    output = capfd.readouterr().out
+    assert "loading the file raises ZeroDivisionError in line 1" in output
+    assert "run with --task restarts to see the steps" in output
 
 
-@pytest.mark.parametrize("sheet", soak_but(SHEETS, "abd"))
-def test_a_skeleton_that_does_nothing_gets_no_point(grade: Grader, sheet: str) -> None:
+@pytest.mark.parametrize("sheet", soak_except(SHEETS, "abd"))
+def test_skeleton_that_does_nothing_gets_no_point(grade: Grader, sheet: str) -> None:
     assert comity("new", "exercise", sheet) == 0
     idle = Path(f"{sheet}.py").read_text().replace("raise NotImplementedError", "pass")
     report = grade(sheet, idle)
@@ -115,9 +115,9 @@ def test_new_sheet_is_a_hidden_alias(tmp_path: Path, capfd: pytest.CaptureFixtur
 
 
 def test_failure_report_is_short_and_deterministic(grade: Grader) -> None:
-    asked = "clocks", MISTAKES["clock set back"].source(), "--task", "lamport"
-    report = grade(*asked)
-    assert report == grade(*asked)
+    arguments = "clocks", MISTAKES["clock set back"].source(), "--task", "lamport"
+    report = grade(*arguments)
+    assert report == grade(*arguments)
     assert len(report["tasks"][0]["steps"]) <= 5
 
 
@@ -148,21 +148,21 @@ def test_sandbox_escape_or_resource_abuse_fails(grade: Grader, trick: str, why: 
     assert why in report["tasks"][0]["why"]
 
 
-def test_a_solution_that_sleeps_is_undecided(grade: Grader) -> None:
+def test_solution_that_sleeps_is_undecided(grade: Grader) -> None:
     report = grade("checker", "import sys; sys.modules['signal'].pause()", "--timeout", "1")
     assert (report["verdict"], report["points"]) == ("undecided", 0)
 
 
 def test_state_is_isolated_between_nodes_and_restarts() -> None:
     source = b"import sys\ndef first(value): return vars(sys).setdefault('kept', value)"
-    with closing(Sandboxes(source, 300)) as seats:
+    with closing(Sandboxes(source, 300)) as sandboxes:
 
         def first(node: int, value: str) -> Any:
-            seats.call(node, "__init__", ["", [], False, "null", 0])
-            return seats.call(node, "first", [value]).result
+            sandboxes.call(node, "__init__", ["", [], False, "null", 0])
+            return sandboxes.call(node, "first", [value]).result
 
         assert [first(0, "a"), first(0, "b"), first(1, "c")] == ["a", "a", "c"]
-        seats.kill(0)
+        sandboxes.kill(0)
         assert first(0, "d") == "d"
 
 
@@ -170,8 +170,8 @@ def test_nondeterministic_solution_fails() -> None:
     noisy = "import random\n" + solution("crdts").replace(
         "n self.sums", "n [*self.sums, random.Random().random()]"
     )
-    with closing(Sandboxes(noisy.encode(), 300)) as seats:
-        assert grading.grade(SHEETS["crdts"][0]._replace(runs=1), seats).rule == "determinism"
+    with closing(Sandboxes(noisy.encode(), 300)) as sandboxes:
+        assert grading.grade(SHEETS["crdts"][0]._replace(runs=1), sandboxes).rule == "determinism"
 
 
 @pytest.mark.parametrize("words", [("9",), ("abd", "/dev/zero"), ("abd", __file__, "--task", "none")])

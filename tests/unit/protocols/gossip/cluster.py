@@ -20,7 +20,7 @@ class Cluster(registers.Cluster[GossipCore]):
     """Nodes 1 to `nodes`, with fsyncs of up to `sync_ms` and wall clocks off by up to `skew_ms`."""
 
     codec, make = CODEC, GossipCore
-    semantics, usual = CrdtSemantics(), GossipOptions()
+    semantics, default_options = CrdtSemantics(), GossipOptions()
 
     def __init__(
         self,
@@ -38,18 +38,18 @@ class Cluster(registers.Cluster[GossipCore]):
         )
         super().__init__(seed, nodes, options, faults=faults)
 
-    def wind(self, node: Node) -> None:
+    def set_clocks(self, node: Node) -> None:
         node.clock_ms = self.random.between(-self.skew_ms, self.skew_ms)
 
-    def touched(self, node: Node) -> None:
+    def on_input(self, node: Node) -> None:
         """Schedule the end of the turn, so that inputs arriving until then join it."""
-        if not node.turning:
-            node.turning = True
-            life = node.life
+        if not node.turn_scheduled:
+            node.turn_scheduled = True
+            incarnation = node.incarnation
 
             def end() -> None:
-                if node.life == life:
-                    node.turning = False
+                if node.incarnation == incarnation:
+                    node.turn_scheduled = False
                     self.end_turn(node)
 
             self.after(self.random.below(MS // 2), end)

@@ -33,7 +33,7 @@ class Cluster(registers.Cluster[PaxosCore]):
     """Nodes 1..n of one keyspace."""
 
     codec, make = CODEC, PaxosCore
-    semantics, usual, faults = Commands(), FAST, CALM
+    semantics, default_options, faults = Commands(), FAST, CALM
 
     def has_settled(self) -> bool:
         """Return whether the next view may be issued: all new members and a majority of the old ones have

@@ -38,7 +38,7 @@ from comity.replica import (
 KEY = b"a"
 
 
-def alone(cells: MemoryCells | None = None, node: int = 1, **options: Any) -> PaxosCore:
+def standalone_core(cells: MemoryCells | None = None, node: int = 1, **options: Any) -> PaxosCore:
     """Return one replica of the group 1-3. The test acts as its peers and its disk."""
     context = CoreContext(
         node=node,
@@ -111,7 +111,7 @@ def test_queued_operations_on_one_key_are_batched_in_order() -> None:
 
 
 def test_all_keys_of_a_turn_go_in_one_message_to_each_peer() -> None:
-    core = alone()
+    core = standalone_core()
     for number in range(20):
         do(core, number, "INCR", key=b"%d" % number)
     effects = core.take(0)
@@ -121,7 +121,7 @@ def test_all_keys_of_a_turn_go_in_one_message_to_each_peer() -> None:
 
 
 def test_message_size_is_limited_by_max_message_items() -> None:
-    core = alone(max_message_items=8)
+    core = standalone_core(max_message_items=8)
     for number in range(20):
         do(core, number, "INCR", key=b"%d" % number)
     sizes = [len(send.message.items) for send in core.take(0).send if send.peer == 2]
@@ -129,7 +129,7 @@ def test_message_size_is_limited_by_max_message_items() -> None:
 
 
 def test_operations_above_waiting_limit_are_rejected() -> None:
-    core = alone(max_waiting=4, max_round_operations=4)
+    core = standalone_core(max_waiting=4, max_round_operations=4)
     for request in range(6):
         do(core, request, "INCR")
     outcomes = replies(core.take(0))
@@ -154,7 +154,7 @@ def duel(cluster: Cluster) -> None:
 
 
 def test_back_off_is_random_grows_and_is_bounded() -> None:
-    core = alone(backoff_ns=4 * MS, backoff_max_ns=32 * MS)
+    core = standalone_core(backoff_ns=4 * MS, backoff_max_ns=32 * MS)
     drawn = [core.proposers.backoff_ns(losses) for losses in range(1, 40)]
     assert all(MS <= drawn_ns <= 32 * MS for drawn_ns in drawn)
     assert max(drawn[:1]) <= 4 * MS
@@ -165,15 +165,15 @@ def test_back_off_is_random_grows_and_is_bounded() -> None:
 
 
 def test_promise_is_sent_only_once_durable() -> None:
-    core = alone()
+    core = standalone_core()
     core.receive(0, 2, Asks(1, 0, [Prepare(KEY, 5)]))
     effects = core.take(0)
     assert not effects.send
     assert isinstance(effects.send_durable[0].message.items[0], Promised)
 
 
-def test_an_own_acceptance_counts_only_when_it_is_durable() -> None:
-    core = alone()
+def test_own_acceptance_counts_only_when_it_is_durable() -> None:
+    core = standalone_core()
     do(core, 1, "SET", "x")
     prepare = core.take(0).send[0].message.items[0]
     core.receive(0, 2, Answers(1, 0, [Promised(KEY, prepare.counter, (0, 0), None)]))
@@ -202,7 +202,7 @@ def test_ballots_are_reserved_durably_and_never_reused() -> None:
     effects = context_core.take(0)
     assert not effects.send  # the bound is not durable yet
     first = effects.send_durable[0].message.items[0].counter
-    again = alone(disk)
+    again = standalone_core(disk)
     do(again, 1, "INCR")
     assert again.take(0).send[0].message.items[0].counter > first + 1_000
 
@@ -211,13 +211,13 @@ def test_unreadable_metadata_raises() -> None:
     disk = MemoryCells()
     disk.put(b"b", b"\xc1")
     with pytest.raises(UnusableRecord, match="cannot be read"):
-        alone(disk)
+        standalone_core(disk)
 
 
 # -- exactly once
 
 
-def chosen_by_half(core: PaxosCore) -> Accept:
+def start_accept_phase(core: PaxosCore) -> Accept:
     """Advance request 1 (an INCR) to the accept phase and leave the Accept unanswered."""
     do(core, 1, "INCR")
     prepare = core.take(0).send[0].message.items[0]
@@ -241,8 +241,8 @@ def lose(core: PaxosCore, counter: int, *, clean: bool) -> Prepare:
 
 def test_rejected_ballot_is_retried_without_waiting_for_silent_acceptor() -> None:
     """One peer rejects and the other never replies; waiting for it would last until the request deadline."""
-    core = alone()
-    accept = chosen_by_half(core)
+    core = standalone_core()
+    accept = start_accept_phase(core)
     core.receive(0, 2, Answers(1, 0, [Conflict(KEY, accept.counter, (accept.counter + 50, 2), False)]))
     core.take(0)
     core.wake(core.deadline_ns)
@@ -253,9 +253,9 @@ def test_rejected_ballot_is_retried_without_waiting_for_silent_acceptor() -> Non
     assert prepare.counter > accept.counter + 50
 
 
-def test_an_increment_found_in_the_register_is_not_applied_again() -> None:
-    core = alone()
-    accept = chosen_by_half(core)
+def test_increment_found_in_the_register_is_not_applied_again() -> None:
+    core = standalone_core()
+    accept = start_accept_phase(core)
     prepare = lose(core, accept.counter, clean=False)
     found = Promised(KEY, prepare.counter, (accept.counter, 1), accept.value)
     for peer in (2, 3):
@@ -264,9 +264,9 @@ def test_an_increment_found_in_the_register_is_not_applied_again() -> None:
     assert msgspec.msgpack.decode(again.value)[0] == b"1"
 
 
-def test_an_increment_that_others_built_on_is_not_applied_again() -> None:
-    core = alone()
-    accept = chosen_by_half(core)
+def test_increment_that_others_built_on_is_not_applied_again() -> None:
+    core = standalone_core()
+    accept = start_accept_phase(core)
     prepare = lose(core, accept.counter, clean=False)
     later = encode_register(Register(b"7", ((1, accept.counter), (2, accept.counter + 50))))
     for peer in (2, 3):
@@ -278,8 +278,8 @@ def test_an_increment_that_others_built_on_is_not_applied_again() -> None:
 
 
 def test_increment_missing_from_register_is_applied_to_current_value() -> None:
-    core = alone()
-    accept = chosen_by_half(core)
+    core = standalone_core()
+    accept = start_accept_phase(core)
     prepare = lose(core, accept.counter, clean=False)
     other = encode_register(Register(b"7", ((2, accept.counter + 50),)))
     for peer in (2, 3):
@@ -290,8 +290,8 @@ def test_increment_missing_from_register_is_applied_to_current_value() -> None:
 
 
 def test_increment_is_deduplicated_across_several_lost_rounds() -> None:
-    core = alone()
-    first = chosen_by_half(core)
+    core = standalone_core()
+    first = start_accept_phase(core)
     prepare = lose(core, first.counter, clean=False)
     for peer in (2, 3):  # No acceptor in this quorum has the first value.
         core.receive(0, peer, Answers(1, 0, [Promised(KEY, prepare.counter, (0, 0), None)]))
@@ -306,20 +306,20 @@ def test_increment_is_deduplicated_across_several_lost_rounds() -> None:
 
 
 def test_request_abandoned_before_accept_fails_definitely() -> None:
-    core = alone()
+    core = standalone_core()
     do(core, 1, "INCR")
     core.take(0)
     assert isinstance(core.abandon(0, 1), Refused)
 
 
 def test_request_abandoned_after_accept_has_unknown_outcome() -> None:
-    core = alone()
-    chosen_by_half(core)
+    core = standalone_core()
+    start_accept_phase(core)
     assert isinstance(core.abandon(0, 1), Unknown)
 
 
 def test_request_abandoned_after_clean_rejection_by_all_acceptors_fails_definitely() -> None:
-    core = alone()
+    core = standalone_core()
     do(core, 1, "INCR")
     prepare = core.take(0).send[0].message.items[0]
     # Its own acceptor promises a higher ballot.
@@ -336,17 +336,17 @@ def test_request_abandoned_after_clean_rejection_by_all_acceptors_fails_definite
 
 
 def test_rejection_that_may_hide_acceptance_leaves_outcome_unknown() -> None:
-    core = alone()
-    accept = chosen_by_half(core)
+    core = standalone_core()
+    accept = start_accept_phase(core)
     for peer in (2, 3):
         core.receive(0, peer, Answers(1, 0, [Conflict(KEY, accept.counter, (accept.counter + 50, 2), False)]))
     core.take(0)
     assert isinstance(core.abandon(0, 1), Unknown)
 
 
-def promised_anew(core: PaxosCore, view: View) -> None:
+def change_view_during_accept(core: PaxosCore, view: View) -> None:
     """Deliver a view while an INCR is undecided, then have two peers promise with no accepted value."""
-    accept = chosen_by_half(core)
+    accept = start_accept_phase(core)
     core.view(0, view)
     prepare = core.take(0).send[0].message.items[-1]
     assert prepare.counter > accept.counter
@@ -356,14 +356,14 @@ def promised_anew(core: PaxosCore, view: View) -> None:
 
 @pytest.mark.parametrize("view", [View(2, (1, 2, 3), outgoing=(1, 2, 3)), View(3, (1, 2, 3))])
 def test_pending_write_is_unknown_if_membership_may_have_changed(view: View) -> None:
-    core = alone()
-    promised_anew(core, view)
+    core = standalone_core()
+    change_view_during_accept(core, view)
     assert isinstance(replies(core.take(0))[1], Unknown)
 
 
 def test_pending_write_completes_in_next_view_with_same_members() -> None:
-    core = alone()
-    promised_anew(core, View(2, (1, 2, 3)))
+    core = standalone_core()
+    change_view_during_accept(core, View(2, (1, 2, 3)))
     accept = core.take(0).send[0].message.items[0]
     assert isinstance(accept, Accept)
     core.persisted(0, core.disk.written)
@@ -413,7 +413,7 @@ def test_read_that_modifies_value_is_replicated() -> None:
 
 
 def test_reads_of_one_turn_share_one_query() -> None:
-    core = alone()
+    core = standalone_core()
     for request in range(5):
         do(core, request, "GET", writes=False)
     assert [len(send.message.items) for send in core.take(0).send] == [1, 1]
@@ -503,9 +503,9 @@ def move(cluster: Cluster, nodes: tuple[int, ...]) -> None:
     final view.
     """
     view = cluster.latest
-    cluster.spread(View(view.epoch + 1, nodes, outgoing=view.nodes))
+    cluster.issue_view_with_delays(View(view.epoch + 1, nodes, outgoing=view.nodes))
     assert cluster.run(3_000 * MS, cluster.has_settled)
-    cluster.spread(View(view.epoch + 2, nodes))
+    cluster.issue_view_with_delays(View(view.epoch + 2, nodes))
     cluster.run(20 * MS)
 
 
@@ -524,24 +524,24 @@ def test_key_migration_is_limited_by_move_window() -> None:
     cluster = Cluster(1, 4, view=View(1, (1, 2, 3)))
     for number in range(30):
         ask(cluster, 1, "SET", str(number), key=b"%d" % number)
-    most = 0
+    peak = 0
 
     def settled() -> bool:
-        nonlocal most
+        nonlocal peak
         for number in cluster.up():
             move = cluster[number].reconfigurer.move
-            most = max(most, len(move.inflight) if move is not None else 0)
+            peak = max(peak, len(move.inflight) if move is not None else 0)
         return cluster.has_settled()
 
-    cluster.spread(View(2, (1, 2, 4), outgoing=(1, 2, 3)))
+    cluster.issue_view_with_delays(View(2, (1, 2, 4), outgoing=(1, 2, 3)))
     assert cluster.run(3_000 * MS, settled)
-    assert most == cluster.options.move_window == 4
+    assert peak == cluster.options.move_window == 4
 
 
 def test_joint_view_requires_both_majorities() -> None:
     cluster = Cluster(1, 5, view=View(1, (1, 2, 3)))
     ask(cluster, 1, "SET", "1")
-    cluster.spread(View(2, (3, 4, 5), outgoing=(1, 2, 3)))
+    cluster.issue_view_with_delays(View(2, (3, 4, 5), outgoing=(1, 2, 3)))
     cluster.run(20 * MS)
     for number in (1, 2):
         cluster.crash(number)
@@ -549,7 +549,7 @@ def test_joint_view_requires_both_majorities() -> None:
 
 
 def test_message_from_older_view_gets_only_stale_reply() -> None:
-    core = alone()
+    core = standalone_core()
     core.view(0, View(5, (1, 2, 3)))
     core.take(0)
     core.receive(0, 2, Asks(1, 0, [Prepare(KEY, 5)]))
@@ -559,17 +559,17 @@ def test_message_from_older_view_gets_only_stale_reply() -> None:
     assert not effects.send_durable
 
 
-def test_an_acceptor_outside_the_view_answers_nothing() -> None:
-    core = alone(node=4)
+def test_acceptor_outside_the_view_answers_nothing() -> None:
+    core = standalone_core(node=4)
     core.receive(0, 2, Asks(1, 0, [Prepare(KEY, 5)]))
     effects = core.take(0)
     assert not effects.send
     assert not effects.send_durable
 
 
-def test_the_epoch_survives_a_crash() -> None:
+def test_epoch_survives_a_crash() -> None:
     cluster = Cluster(1)
-    cluster.spread(View(7, (1, 2, 3)))
+    cluster.issue_view_with_delays(View(7, (1, 2, 3)))
     cluster.run(20 * MS)
     cluster.latest = View(0, ())  # The metadata group is unreachable.
     cluster.crash(1)
@@ -590,9 +590,9 @@ def test_readded_replica_drops_keys_deleted_in_its_absence() -> None:
     assert read(cluster, 3) is None
 
 
-def test_an_older_view_is_ignored() -> None:
+def test_older_view_is_ignored() -> None:
     cluster = Cluster(1)
-    cluster.give_view(1, View(0, (9,)))
+    cluster.deliver_view(1, View(0, (9,)))
     assert cluster[1].current.epoch == 1
 
 
@@ -608,7 +608,7 @@ def test_an_older_view_is_ignored() -> None:
     ],
 )
 def test_illegal_messages_are_counted_and_dropped(message: Any) -> None:
-    core = alone()
+    core = standalone_core()
     core.receive(0, 2, message)
     effects = core.take(0)
     assert not effects.send_durable
@@ -618,7 +618,7 @@ def test_illegal_messages_are_counted_and_dropped(message: Any) -> None:
 
 @pytest.mark.parametrize("sender", [0, 1, 9])
 def test_messages_from_invalid_senders_are_dropped(sender: int) -> None:
-    core = alone()
+    core = standalone_core()
     core.receive(0, sender, Asks(1, 0, [Prepare(KEY, 5)]))
     assert sum(core.report.dropped.values()) == 1
 

@@ -23,7 +23,7 @@ def majority_of(nodes: int) -> Quorum:
 # -- the acceptor
 
 
-def test_an_acceptor_promises_and_reports_what_it_has_accepted() -> None:
+def test_acceptor_promises_and_reports_what_it_has_accepted() -> None:
     held = ACCEPTOR.accept(Acceptance(), (1, 1), b"x")
     assert held is not None
     promised = ACCEPTOR.prepare(held, (2, 2))
@@ -37,7 +37,7 @@ def test_acceptor_rejects_ballots_below_its_promise() -> None:
     assert ACCEPTOR.prepare(held, (5, 2)) == held
 
 
-def test_an_accept_may_carry_the_promise_of_the_next_ballot() -> None:
+def test_accept_may_carry_the_promise_of_the_next_ballot() -> None:
     held = ACCEPTOR.accept(Acceptance((1, 1)), (1, 1), b"x", (3, 1))
     assert held == Acceptance((3, 1), (1, 1), b"x")
     assert ACCEPTOR.prepare(held, (2, 2)) is None
@@ -52,7 +52,7 @@ def test_accept_is_idempotent() -> None:
 # -- the proposer
 
 
-def test_a_proposer_takes_the_value_of_the_highest_ballot() -> None:
+def test_proposer_takes_the_value_of_the_highest_ballot() -> None:
     proposer = Proposer((7, 1), majority_of(3))
     assert not proposer.promise(1, (2, 3), b"old")
     assert proposer.promise(2, (5, 2), b"new")
@@ -79,7 +79,7 @@ def test_second_value_for_one_ballot_raises() -> None:
         proposer.propose(b"y")
 
 
-def test_the_next_ballot_needs_no_prepare_only_where_a_quorum_promised_it() -> None:
+def test_next_ballot_needs_no_prepare_only_where_a_quorum_promised_it() -> None:
     proposer = Proposer((7, 1), majority_of(3))
     proposer.propose(b"x", (8, 1))
     assert not proposer.accepted(1, promised=True)
@@ -101,7 +101,7 @@ def test_proposer_detects_when_quorum_is_unreachable() -> None:
 # -- the learner
 
 
-def test_a_learner_knows_a_value_is_chosen_once_a_quorum_accepted_one_ballot() -> None:
+def test_learner_knows_a_value_is_chosen_once_a_quorum_accepted_one_ballot() -> None:
     learner = Learner(majority_of(3))
     assert not learner.learn(1, (4, 1))
     assert not learner.learn(2, (5, 2))
@@ -109,7 +109,7 @@ def test_a_learner_knows_a_value_is_chosen_once_a_quorum_accepted_one_ballot() -
     assert learner.chosen == (4, 1)
 
 
-def test_a_learner_forgets_what_an_acceptor_accepted_before() -> None:
+def test_learner_forgets_what_an_acceptor_accepted_before() -> None:
     learner = Learner(majority_of(3))
     learner.learn(1, (4, 1))
     learner.learn(1, (5, 2))
@@ -139,14 +139,14 @@ def test_empty_voter_set_has_no_majority() -> None:
 # -- counters
 
 
-def test_a_counter_starts_above_everything_that_may_have_been_used() -> None:
+def test_counter_starts_above_everything_that_may_have_been_used() -> None:
     counter = Counter(0, 16)
     assert counter.bound_to_write() == 16
     counter.written(1)
     assert counter.draw() == 1
-    told_too_early = counter.safe
+    safe_before_sync = counter.safe
     counter.persisted(1)
-    assert (told_too_early, counter.safe) == (False, True)
+    assert (safe_before_sync, counter.safe) == (False, True)
     after_crash = Counter(counter.durable, 16)
     assert after_crash.draw() == 17
 

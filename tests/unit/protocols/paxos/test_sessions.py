@@ -25,7 +25,7 @@ def test_single_key_token_keeps_highest_ballot() -> None:
     assert ballot_seen(b"", b"b") == (0, 0)
 
 
-def test_a_session_that_has_seen_two_keys_reads_through_quorums() -> None:
+def test_session_that_has_seen_two_keys_reads_through_quorums() -> None:
     token = token_after(token_after(b"", b"a", (3, 1)), b"b", (1, 1))
     assert token == MANY
     assert ballot_seen(token, b"a") is None
@@ -43,7 +43,7 @@ def ask(cluster: Cluster, number: int, *payload: Any, **how: Any) -> Any:
     return outcome
 
 
-def test_a_session_reads_its_own_write_here_and_at_a_node_that_lags() -> None:
+def test_session_reads_its_own_write_here_and_at_a_node_that_lags() -> None:
     cluster = Cluster(1)
     token = ask(cluster, 1, "SET", "5").token
     cluster.run(10 * MS)

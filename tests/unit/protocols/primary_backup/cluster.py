@@ -18,14 +18,14 @@ class Group(logs.Cluster[PrimaryBackupCore]):
     it.
     """
 
-    codec, make, usual = CODEC, PrimaryBackupCore, PrimaryBackupOptions()
+    codec, make, default_options = CODEC, PrimaryBackupCore, PrimaryBackupOptions()
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         self.declared: set[int] = set()
         super().__init__(*arguments, **named)
 
     @property
-    def certain(self) -> bool:
+    def commits_are_final(self) -> bool:
         return bool(self.options.sync)
 
     def end_turn(self, node: Node) -> None:
@@ -53,4 +53,4 @@ class Group(logs.Cluster[PrimaryBackupCore]):
         """Issue the next view. Nodes in `late` do not receive it until it is sent again."""
         assert set(nodes) <= {*self.latest.nodes, *self.declared}, "not what a control group may do"
         self.declared = set()
-        self.spread(View(self.latest.epoch + 1, nodes, joining), spread_ns, late)
+        self.issue_view_with_delays(View(self.latest.epoch + 1, nodes, joining), spread_ns, late)

@@ -49,27 +49,27 @@ from comity.replica.logged import Entry, base_record, entry_record
 ONE = make_term(1, 1)
 
 
-def world(**options: Any) -> Group:
+def idle_group(**options: Any) -> Group:
     """Return an idle group with three members and one spare node."""
     view = options.pop("view", View(1, (1, 2, 3)))
     alone = options.pop("alone", 0)
-    made = Group(1, 4, PrimaryBackupOptions(**options), view)
+    group = Group(1, 4, PrimaryBackupOptions(**options), view)
     if alone:
-        made.isolate(alone)
-    made.run(20 * MS)
-    return made
+        group.isolate(alone)
+    group.run(20 * MS)
+    return group
 
 
-def wrote(made: Group, number: int, wait_ns: int = 50 * MS) -> bool:
+def write_commits(group: Group, number: int, wait_ns: int = 50 * MS) -> bool:
     """Write through this node and return whether the write is acknowledged within `wait_ns`."""
-    value = made.write(number, b"a")
-    return made.run(wait_ns, lambda: value in made.acknowledged)
+    value = group.write(number, b"a")
+    return group.run(wait_ns, lambda: value in group.acknowledged)
 
 
-def outcome_of(made: Group, number: int, payload: bytes = b"a=1") -> Any:
+def outcome_of(group: Group, number: int, payload: bytes = b"a=1") -> Any:
     """Propose a command and return the immediate outcome."""
-    core = made[number]
-    core.propose(made.clock(made.nodes[number]), 10_000, payload)
+    core = group[number]
+    core.propose(group.clock(group.nodes[number]), 10_000, payload)
     replies = [reply.outcome for reply in core.effects.reply if reply.request == 10_000]
     core.effects.reply = []
     return replies[0]
@@ -79,26 +79,26 @@ def outcome_of(made: Group, number: int, payload: bytes = b"a=1") -> Any:
 
 
 def test_view_assigns_primary_backup_and_outside_roles() -> None:
-    made = world()
-    assert [made[number].role for number in made.nodes] == [PRIMARY, BACKUP, BACKUP, OUTSIDE]
-    assert made[2].leader == 1
-    assert made[2].members.voters == (1, 2, 3)
-    assert outcome_of(made, 2) == Refused(REASON_NOT_LEADER, "not the primary", 1)
-    request = made.read(4, b"a")
-    assert request not in made.nodes[4].waiting, "refused at once"
-    assert made[4].deadline_ns == NEVER, "an outsider costs nothing"
+    group = idle_group()
+    assert [group[number].role for number in group.nodes] == [PRIMARY, BACKUP, BACKUP, OUTSIDE]
+    assert group[2].leader == 1
+    assert group[2].members.voters == (1, 2, 3)
+    assert outcome_of(group, 2) == Refused(REASON_NOT_LEADER, "not the primary", 1)
+    request = group.read(4, b"a")
+    assert request not in group.nodes[4].waiting, "refused at once"
+    assert group[4].deadline_ns == NEVER, "a non-member has no timer"
 
 
 def test_older_views_are_ignored_and_views_may_be_skipped() -> None:
-    made = world()
-    made.give_view(2, View(7, (2, 3)))
-    assert (made[2].role, made[2].view_state.view.epoch) == (PRIMARY, 7)
-    made.give_view(2, View(6, (3, 2)))
-    assert made[2].role is PRIMARY
+    group = idle_group()
+    group.deliver_view(2, View(7, (2, 3)))
+    assert (group[2].role, group[2].view_state.view.epoch) == (PRIMARY, 7)
+    group.deliver_view(2, View(6, (3, 2)))
+    assert group[2].role is PRIMARY
 
 
 def test_no_message_is_sent_until_view_is_durable() -> None:
-    core = PrimaryBackupCore(world().nodes[1].core.context, PrimaryBackupOptions(), Recovered())
+    core = PrimaryBackupCore(idle_group().nodes[1].core.context, PrimaryBackupOptions(), Recovered())
     core.start(0)
     effects = core.take(0)
     assert effects.send == []
@@ -109,37 +109,37 @@ def test_no_message_is_sent_until_view_is_durable() -> None:
 
 
 def test_primary_restarted_in_same_epoch_starts_new_term() -> None:
-    made = world()
-    made.crash(1)
-    made.restart(1)
-    assert (epoch_of(made[1].view_state.term), start_of(made[1].view_state.term)) == (1, 2)
-    assert wrote(made, 1)
+    group = idle_group()
+    group.crash(1)
+    group.restart(1)
+    assert (epoch_of(group[1].view_state.term), start_of(group[1].view_state.term)) == (1, 2)
+    assert write_commits(group, 1)
     early = Append(ONE, 1, ONE, 0, [Entry(ONE, 0, b"a=9")])
-    made.receive(2, 1, early)
-    assert made[2].dropped["an earlier start of the primary"] == 1
+    group.receive(2, 1, early)
+    assert group[2].dropped["an earlier start of the primary"] == 1
 
 
 # -- fencing
 
 
 def test_append_from_older_epoch_is_fenced() -> None:
-    made = world()
-    made.give_view(2, View(2, (2, 3)))
-    made.receive(2, 1, Append(ONE, 1, ONE, 1, [Entry(ONE, 0, b"a=9")]))
-    made.run(5 * MS)
-    answers = [CODEC.decode(data) for _, sender, peer, data in made.trace if (sender, peer) == (2, 1)]
-    assert Fenced(made[2].view_state.term) in answers
-    assert made[2].log.last == 2, "its own first entry, and nothing of the old primary"
+    group = idle_group()
+    group.deliver_view(2, View(2, (2, 3)))
+    group.receive(2, 1, Append(ONE, 1, ONE, 1, [Entry(ONE, 0, b"a=9")]))
+    group.run(5 * MS)
+    answers = [CODEC.decode(data) for _, sender, peer, data in group.trace if (sender, peer) == (2, 1)]
+    assert Fenced(group[2].view_state.term) in answers
+    assert group[2].log.last == 2, "its own first entry, and nothing of the old primary"
 
 
 def test_fenced_primary_serves_nothing_until_next_view() -> None:
-    made = world()
-    made.give_view(2, View(3, (2, 3)))
-    made.run(5_000 * MS)
-    assert made[1].leader == 0
-    assert outcome_of(made, 1).reason == REASON_NO_LEADER
-    made.give_view(1, View(4, (1,)))
-    assert (made[1].role, made[1].leader) == (PRIMARY, 1)
+    group = idle_group()
+    group.deliver_view(2, View(3, (2, 3)))
+    group.run(5_000 * MS)
+    assert group[1].leader == 0
+    assert outcome_of(group, 1).reason == REASON_NO_LEADER
+    group.deliver_view(1, View(4, (1,)))
+    assert (group[1].role, group[1].leader) == (PRIMARY, 1)
 
 
 NUMBERS: tuple[Any, ...] = (
@@ -162,265 +162,267 @@ def test_huge_field_value_from_backup_does_not_block_commits(message: Any) -> No
     numbers = [name for name in message.__struct_fields__ if type(getattr(message, name)) is int]
     for name in numbers:
         for number in (make_term(2, 1), make_term(MAX_EPOCH, 1), (1 << 63) - 1):
-            made = world()
-            lie = msgspec.structs.replace(message, **{name: number})
+            group = idle_group()
+            forged = msgspec.structs.replace(message, **{name: number})
             for receiver in (1, 2):
-                made.receive(receiver, 3, lie)
-            made.run(1_500 * MS)
-            assert wrote(made, 1), lie
+                group.receive(receiver, 3, forged)
+            group.run(1_500 * MS)
+            assert write_commits(group, 1), forged
 
 
 @pytest.mark.parametrize("epoch", [2, MAX_EPOCH])
 def test_bogus_later_epoch_pauses_primary_only_briefly(epoch: int) -> None:
-    made = world()
-    made.receive(1, 4, Fenced(make_term(epoch, 1)))
-    assert made[1].leader == 1, "who is not in the view is not believed"
-    made.receive(1, 2, Fenced(make_term(epoch, 1)))
-    assert made[1].leader == 0
-    made.run(made.options.silent_ns + 2 * made.options.heartbeat_ns)
-    assert made[1].leader == 1
-    assert wrote(made, 1)
+    group = idle_group()
+    group.receive(1, 4, Fenced(make_term(epoch, 1)))
+    assert group[1].leader == 1, "a non-member cannot fence the primary"
+    group.receive(1, 2, Fenced(make_term(epoch, 1)))
+    assert group[1].leader == 0
+    group.run(group.options.silent_ns + 2 * group.options.heartbeat_ns)
+    assert group[1].leader == 1
+    assert write_commits(group, 1)
 
 
 # -- commitment
 
 
 def test_sync_mode_commits_only_once_durable_on_every_member() -> None:
-    made = world()
-    assert wrote(made, 1)
-    made.isolate(3)
-    assert not wrote(made, 1, 300 * MS), "one backup lacks it"
-    made.cut.clear()
-    made.run(500 * MS)
-    assert made[1].log.commit == made[2].log.commit == made[3].log.commit == made[1].log.last
+    group = idle_group()
+    assert write_commits(group, 1)
+    group.isolate(3)
+    assert not write_commits(group, 1, 300 * MS), "one backup lacks it"
+    group.cut.clear()
+    group.run(500 * MS)
+    assert group[1].log.commit == group[2].log.commit == group[3].log.commit == group[1].log.last
 
 
-def test_a_backup_is_promoted_with_everything_that_was_committed() -> None:
-    made = world()
+def test_backup_is_promoted_with_everything_that_was_committed() -> None:
+    group = idle_group()
     for _ in range(5):
-        assert wrote(made, 1)
-    made.isolate(1)
-    made.change((3, 2))
-    made.run(100 * MS)
-    assert wrote(made, 3)
-    assert made.nodes[3].disk.state.commands == made.acknowledged
+        assert write_commits(group, 1)
+    group.isolate(1)
+    group.change((3, 2))
+    group.run(100 * MS)
+    assert write_commits(group, 3)
+    assert group.nodes[3].disk.state.commands == group.acknowledged
 
 
 def test_old_primary_truncates_uncommitted_suffix_on_rejoining() -> None:
-    made = world()
-    made.isolate(1)
-    assert not wrote(made, 1)
-    made.change((2, 3), (1,))
-    made.run(100 * MS)
-    assert wrote(made, 2)
-    made.cut.clear()
-    made.run(500 * MS)
-    assert made[1].role is JOINING
-    assert made.nodes[1].disk.state.commands == made.nodes[2].disk.state.commands
+    group = idle_group()
+    group.isolate(1)
+    assert not write_commits(group, 1)
+    group.change((2, 3), (1,))
+    group.run(100 * MS)
+    assert write_commits(group, 2)
+    group.cut.clear()
+    group.run(500 * MS)
+    assert group[1].role is JOINING
+    assert group.nodes[1].disk.state.commands == group.nodes[2].disk.state.commands
 
 
 def test_sync_replica_raises_instead_of_dropping_committed_entries() -> None:
-    made = world()
-    assert wrote(made, 1)
-    made.run(200 * MS)
-    made.give_view(2, View(2, (4, 2)))  # 4 was never a member
-    made.after(MS, lambda: made.give_view(4, View(2, (4, 2))))
+    group = idle_group()
+    assert write_commits(group, 1)
+    group.run(200 * MS)
+    group.deliver_view(2, View(2, (4, 2)))  # 4 was never a member
+    group.after(MS, lambda: group.deliver_view(4, View(2, (4, 2))))
     with pytest.raises(Contradiction, match="the primary was neither a member nor caught up"):
-        made.run(100 * MS)
+        group.run(100 * MS)
 
 
 # -- reads
 
 
 def test_read_batch_is_confirmed_by_every_member_in_one_round() -> None:
-    made = world()
-    assert wrote(made, 1)
-    made.run(50 * MS)
-    rounds = made[1].rounds.round
+    group = idle_group()
+    assert write_commits(group, 1)
+    group.run(50 * MS)
+    rounds = group[1].rounds.round
     answers: list[Any] = []
 
     def read_five(core: PrimaryBackupCore, now_ns: int) -> None:
         for request in range(20_000, 20_005):
-            made.nodes[1].waiting[request] = answers.append
+            group.nodes[1].waiting[request] = answers.append
             core.read(now_ns, request)
 
-    made.tell(made.nodes[1], 0, read_five)
-    made.run(20 * MS)
+    group.notify(group.nodes[1], 0, read_five)
+    group.run(20 * MS)
     assert len(answers) == 5
-    assert made[1].rounds.round == rounds + 1
-    made.isolate(3)
-    request = made.read(1, b"a")
-    made.run(300 * MS)
-    assert request in made.nodes[1].waiting, "a member that is silent may have adopted a later view"
+    assert group[1].rounds.round == rounds + 1
+    group.isolate(3)
+    request = group.read(1, b"a")
+    group.run(300 * MS)
+    assert request in group.nodes[1].waiting, "a member that is silent may have adopted a later view"
 
 
 def test_backup_read_goes_through_primary_and_times_out() -> None:
-    made = world(read_expiry_ns=300 * MS)
-    assert wrote(made, 1)
-    request = made.read(2, b"a")
-    made.run(50 * MS)
-    assert request not in made.nodes[2].waiting
-    made.isolate(1)
-    request = made.read(2, b"a")
-    made.run(600 * MS)
-    assert request not in made.nodes[2].waiting
+    group = idle_group(read_expiry_ns=300 * MS)
+    assert write_commits(group, 1)
+    request = group.read(2, b"a")
+    group.run(50 * MS)
+    assert request not in group.nodes[2].waiting
+    group.isolate(1)
+    request = group.read(2, b"a")
+    group.run(600 * MS)
+    assert request not in group.nodes[2].waiting
 
 
 def test_single_member_view_reads_without_heartbeat_round() -> None:
-    made = world(view=View(1, (1,)))
-    rounds = made[1].rounds.round
-    request = made.read(1, b"a")
-    assert request not in made.nodes[1].waiting
-    assert made[1].rounds.round == rounds
+    group = idle_group(view=View(1, (1,)))
+    rounds = group[1].rounds.round
+    request = group.read(1, b"a")
+    assert request not in group.nodes[1].waiting
+    assert group[1].rounds.round == rounds
 
 
 def test_lease_reads_need_no_round_until_lease_expires() -> None:
-    made = world(reads="lease", lease_ns=300 * MS)
-    made.run(200 * MS)
-    request = made.read(1, b"a")
-    assert request not in made.nodes[1].waiting, "at once"
-    made.isolate(3)
-    made.run(400 * MS)
-    request = made.read(1, b"a")
-    made.run(50 * MS)
-    assert request in made.nodes[1].waiting, "the lease of a silent member ran out"
+    group = idle_group(reads="lease", lease_ns=300 * MS)
+    group.run(200 * MS)
+    request = group.read(1, b"a")
+    assert request not in group.nodes[1].waiting, "at once"
+    group.isolate(3)
+    group.run(400 * MS)
+    request = group.read(1, b"a")
+    group.run(50 * MS)
+    assert request in group.nodes[1].waiting, "the lease of a silent member ran out"
 
 
 def test_new_primary_commits_only_after_old_lease_expires() -> None:
-    made = world(reads="lease", lease_ns=400 * MS)
-    made.run(200 * MS)
-    made.isolate(1)
-    made.change((2, 3), spread_ns=0)
-    made.run(100 * MS)
-    assert made[2].role is PRIMARY
-    assert not wrote(made, 2, 150 * MS)
-    assert wrote(made, 2, 400 * MS)
+    group = idle_group(reads="lease", lease_ns=400 * MS)
+    group.run(200 * MS)
+    group.isolate(1)
+    group.change((2, 3), spread_ns=0)
+    group.run(100 * MS)
+    assert group[2].role is PRIMARY
+    assert not write_commits(group, 2, 150 * MS)
+    assert write_commits(group, 2, 400 * MS)
 
 
 def test_lease_wait_survives_restart_and_skipped_view() -> None:
-    made = world(reads="lease", lease_ns=400 * MS)
-    made.run(200 * MS)
-    made.isolate(1)
-    made.change((2, 1), spread_ns=0)
-    made.run(20 * MS)
-    made.change((2,), spread_ns=0)
-    made.run(20 * MS)
-    assert not wrote(made, 2, 150 * MS)
-    made.crash(2)
-    made.restart(2)
-    assert not wrote(made, 2, 350 * MS), "it no longer knows to whom it promised"
-    assert wrote(made, 2, 400 * MS)
+    group = idle_group(reads="lease", lease_ns=400 * MS)
+    group.run(200 * MS)
+    group.isolate(1)
+    group.change((2, 1), spread_ns=0)
+    group.run(20 * MS)
+    group.change((2,), spread_ns=0)
+    group.run(20 * MS)
+    assert not write_commits(group, 2, 150 * MS)
+    group.crash(2)
+    group.restart(2)
+    assert not write_commits(group, 2, 350 * MS), "after a restart it must wait out a full lease"
+    assert write_commits(group, 2, 400 * MS)
 
 
 # -- joining
 
 
 def test_joining_node_counts_for_commits_once_caught_up() -> None:
-    made = world(view=View(1, (1, 2), (3,)), alone=3)
+    group = idle_group(view=View(1, (1, 2), (3,)), alone=3)
     for _ in range(5):
-        assert wrote(made, 1)
-    assert made[1].caught_up == ()
-    made.cut.clear()
-    assert made.run(500 * MS, lambda: made[1].caught_up == (3,))
-    assert made[3].log.last >= made[1].log.commit
-    made.isolate(3)
-    assert not wrote(made, 1, 200 * MS), "it counts"
+        assert write_commits(group, 1)
+    assert group[1].caught_up == ()
+    group.cut.clear()
+    assert group.run(500 * MS, lambda: group[1].caught_up == (3,))
+    assert group[3].log.last >= group[1].log.commit
+    group.isolate(3)
+    assert not write_commits(group, 1, 200 * MS), "the joining node now counts for commits"
 
 
 def test_counted_joiner_survives_primary_crash() -> None:
-    made = world(view=View(1, (1,), (2,)))
-    assert made.run(500 * MS, lambda: made[1].caught_up == (2,))
-    made.isolate(2)
-    made.crash(1)
-    made.restart(1)
-    assert not wrote(made, 1, 200 * MS)
-    made.change((2,))
-    made.run(50 * MS)
-    assert wrote(made, 2)
+    group = idle_group(view=View(1, (1,), (2,)))
+    assert group.run(500 * MS, lambda: group[1].caught_up == (2,))
+    group.isolate(2)
+    group.crash(1)
+    group.restart(1)
+    assert not write_commits(group, 1, 200 * MS)
+    group.change((2,))
+    group.run(50 * MS)
+    assert write_commits(group, 2)
 
 
 def test_node_behind_compacted_log_catches_up_by_snapshot() -> None:
-    made = world(view=View(1, (1, 2), (4,)), alone=4, keep_log_bytes=1, max_log_bytes=1, silent_ns=200 * MS)
+    group = idle_group(
+        view=View(1, (1, 2), (4,)), alone=4, keep_log_bytes=1, max_log_bytes=1, silent_ns=200 * MS
+    )
     for _ in range(12):
-        assert wrote(made, 1)
-    made.flush(1)
-    assert made[1].log.base > 5
-    made.run(100 * MS)
-    assert made[1].compaction_index() == made[1].log.base
-    made.cut.clear()
-    assert made.run(3000 * MS, lambda: made[1].caught_up == (4,))
-    assert made.snapshots == 1
-    assert made.nodes[4].disk.state.commands == made.nodes[1].disk.state.commands
+        assert write_commits(group, 1)
+    group.flush(1)
+    assert group[1].log.base > 5
+    group.run(100 * MS)
+    assert group[1].compaction_index() == group[1].log.base
+    group.cut.clear()
+    assert group.run(3000 * MS, lambda: group[1].caught_up == (4,))
+    assert group.snapshots == 1
+    assert group.nodes[4].disk.state.commands == group.nodes[1].disk.state.commands
 
 
 # -- async
 
 
 def test_async_mode_commits_alone_and_rejects_beyond_loss_bound() -> None:
-    made = world(mode="async", loss_entries=3)
-    assert wrote(made, 1)
-    made.run(200 * MS)
-    made.cut = {(1, 2), (1, 3)}
+    group = idle_group(mode="async", loss_entries=3)
+    assert write_commits(group, 1)
+    group.run(200 * MS)
+    group.cut = {(1, 2), (1, 3)}
     for _ in range(3):
-        assert wrote(made, 1)
-    assert made[1].status()["unreplicated_entries"] == 3
-    refused = outcome_of(made, 1)
+        assert write_commits(group, 1)
+    assert group[1].status()["unreplicated_entries"] == 3
+    refused = outcome_of(group, 1)
     assert refused.reason == REASON_OVERLOADED
     assert "the loss limit is 3 entries: wait" in refused.detail
-    made.cut.clear()
-    made.run(500 * MS)
-    assert wrote(made, 1)
+    group.cut.clear()
+    group.run(500 * MS)
+    assert write_commits(group, 1)
 
 
 def test_byte_loss_bound_counts_payloads_and_rejects_oversized_write() -> None:
-    made = world(mode="async", loss_bytes=10)
-    made.run(200 * MS)
-    assert outcome_of(made, 1, b"a=" + b"1" * 9).reason == REASON_OVERLOADED
-    made.cut = {(1, 2), (1, 3)}
-    assert wrote(made, 1)
-    assert made[1].status()["unreplicated_bytes"] == 3
-    assert outcome_of(made, 1, b"a=123456").reason == REASON_OVERLOADED
+    group = idle_group(mode="async", loss_bytes=10)
+    group.run(200 * MS)
+    assert outcome_of(group, 1, b"a=" + b"1" * 9).reason == REASON_OVERLOADED
+    group.cut = {(1, 2), (1, 3)}
+    assert write_commits(group, 1)
+    assert group[1].status()["unreplicated_bytes"] == 3
+    assert outcome_of(group, 1, b"a=123456").reason == REASON_OVERLOADED
 
 
 def test_one_down_backup_stops_writes_only_if_every_backup_counts() -> None:
-    for counts, goes_on in (("best", True), ("every", False)):
-        made = world(mode="async", loss_entries=2, loss_counts=counts)
-        made.run(200 * MS)
-        made.isolate(3)
+    for counts, accepts_writes in (("best", True), ("every", False)):
+        group = idle_group(mode="async", loss_entries=2, loss_counts=counts)
+        group.run(200 * MS)
+        group.isolate(3)
         for _ in range(2):
-            assert wrote(made, 1)
-        made.run(200 * MS)
-        assert isinstance(outcome_of(made, 1), Refused) is not goes_on
+            assert write_commits(group, 1)
+        group.run(200 * MS)
+        assert isinstance(outcome_of(group, 1), Refused) is not accepts_writes
 
 
 def test_deposed_async_primary_replaces_its_divergent_state() -> None:
-    made = world(mode="async")
-    assert wrote(made, 1)
-    made.run(200 * MS)
-    made.isolate(1)
+    group = idle_group(mode="async")
+    assert write_commits(group, 1)
+    group.run(200 * MS)
+    group.isolate(1)
     for _ in range(4):
-        assert wrote(made, 1)
-    alone = made.nodes[1].disk.state.commands[-4:]
-    before = made[1].log.commit
-    made.change((2, 3), (1,))
-    made.run(100 * MS)
-    for number in made.nodes:
-        made.flush(number)
-    made.cut.clear()
-    made.run(200 * MS)
-    request = made.read(1, b"a")
-    made.run(2000 * MS)
-    assert made.lowered == 1
-    assert made[1].log.commit < before
-    assert made.nodes[1].disk.state.commands == made.nodes[2].disk.state.commands
-    assert not set(alone) & set(made.nodes[1].disk.state.commands)
-    assert request not in made.nodes[1].waiting
-    made.crash(1)
-    made.restart(1)
-    made.run(500 * MS)
-    assert wrote(made, 2)
-    made.run(200 * MS)
-    assert made.nodes[1].disk.state.commands == made.nodes[2].disk.state.commands
+        assert write_commits(group, 1)
+    alone = group.nodes[1].disk.state.commands[-4:]
+    before = group[1].log.commit
+    group.change((2, 3), (1,))
+    group.run(100 * MS)
+    for number in group.nodes:
+        group.flush(number)
+    group.cut.clear()
+    group.run(200 * MS)
+    request = group.read(1, b"a")
+    group.run(2000 * MS)
+    assert group.lowered == 1
+    assert group[1].log.commit < before
+    assert group.nodes[1].disk.state.commands == group.nodes[2].disk.state.commands
+    assert not set(alone) & set(group.nodes[1].disk.state.commands)
+    assert request not in group.nodes[1].waiting
+    group.crash(1)
+    group.restart(1)
+    group.run(500 * MS)
+    assert write_commits(group, 2)
+    group.run(200 * MS)
+    assert group.nodes[1].disk.state.commands == group.nodes[2].disk.state.commands
 
 
 # -- recovery
@@ -480,19 +482,19 @@ def test_foreign_records_raise() -> None:
     ids=str,
 )
 def test_illegal_message_neither_raises_nor_advances_commit(message: Any) -> None:
-    made = world()
-    for number in made.nodes:
-        before = made[number].log.commit
+    group = idle_group()
+    for number in group.nodes:
+        before = group[number].log.commit
         for sender in (number, 0, 1, 2, 9):
-            made.receive(number, sender, message)
-            made[number].check()
-        assert made[number].log.commit == before
+            group.receive(number, sender, message)
+            group[number].check()
+        assert group[number].log.commit == before
 
 
 # -- options
 
 
 def test_primary_reads_at_its_commit_index() -> None:
-    made = world(view=View(1, (1,)))
-    made[1].read(made.now_ns, 30_000)
-    assert [reply.outcome for reply in made[1].effects.reply] == [ReadAt(made[1].log.commit)]
+    group = idle_group(view=View(1, (1,)))
+    group[1].read(group.now_ns, 30_000)
+    assert [reply.outcome for reply in group[1].effects.reply] == [ReadAt(group[1].log.commit)]

@@ -20,7 +20,7 @@ class Cluster(registers.Cluster[QuorumCore]):
     """A cluster that delivers views late after a restart and checks every outgoing `Turn` message."""
 
     codec, make = CODEC, QuorumCore
-    semantics, usual = Register(), QuorumOptions()
+    semantics, default_options = Register(), QuorumOptions()
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         self.tags: dict[tuple[bytes, int, int], bytes | None] = {}
@@ -32,9 +32,9 @@ class Cluster(registers.Cluster[QuorumCore]):
         node = self.nodes[number]
         if not node.alive:
             super().restart(number)
-            if node.life:
+            if node.incarnation:
                 view = node.view
-                self.after(self.random.between(0, 300 * MS), lambda: self.give_view(number, view))
+                self.after(self.random.between(0, 300 * MS), lambda: self.deliver_view(number, view))
 
     def do(self, number: int, payload: bytes, **fields: Any) -> Any:
         """Run one operation to completion and return its outcome."""
@@ -59,7 +59,7 @@ class Cluster(registers.Cluster[QuorumCore]):
         ]
         phases += [(store.number, (store.key, store.cell)) for store in turn.stores if store.number]
         for number, what in phases:
-            assert self.numbers.setdefault((sender, number), what) == what, "a number used twice"
+            assert self.numbers.setdefault((sender, number), what) == what, "a phase ID was used twice"
 
     def values(self, key: bytes = b"x") -> dict[int, bytes | None]:
         return {number: node.core.copies.get(key).value for number, node in self.nodes.items()}

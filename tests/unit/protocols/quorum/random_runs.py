@@ -111,7 +111,7 @@ class Run:
         end = self.cluster.now_ns + limit_ns
         while condition() and self.cluster.now_ns < end:
             self.cluster.step()
-        assert not condition(), "nothing came of it"
+        assert not condition(), "the run timed out"
 
     # -- clients
 
@@ -209,7 +209,7 @@ class Run:
             late = number == self.plan.laggard and self.faulty
             cluster.after(
                 random.between(10 * SECOND, 20 * SECOND) if late else random.between(0, 150 * MS),
-                lambda number=number: cluster.give_view(number, latest),  # type: ignore[misc]
+                lambda number=number: cluster.deliver_view(number, latest),  # type: ignore[misc]
             )
 
     def heal(self) -> None:

@@ -1,0 +1,75 @@
+"""The leader's replication progress and flow control for one follower."""
+
+from __future__ import annotations
+
+from comity.replica import SnapshotChunk
+from comity.replica.logged import PROBE, SNAPSHOT, Progress
+from comity.replica.logged.flow_control import MAX_WINDOW_BYTES, MIN_WINDOW_BYTES, CatchUpWindow
+
+MS = 1_000_000
+
+
+def test_probing_pauses_after_one_message() -> None:
+    peer = Progress(2, 5, 0)
+    assert (peer.state, peer.next, peer.paused) == (PROBE, 5, False)
+    peer.sent(9, 100, 1)
+    assert (peer.next, peer.paused) == (5, True)
+
+
+def test_replicate_state_pipelines_and_frees_window_on_ack() -> None:
+    peer = Progress(2, 5, 0)
+    peer.acknowledged(4)
+    peer.become_replicate()
+    for last in (5, 7, 9):
+        peer.sent(last, 100, 1)
+    assert (peer.next, len(peer.inflight), peer.inflight_bytes) == (10, 3, 300)
+    assert peer.acknowledged(7)
+    assert (peer.match, len(peer.inflight), peer.inflight_bytes) == (7, 1, 100)
+    assert not peer.acknowledged(6), "a stale acknowledgement is ignored"
+    assert peer.acknowledged(9)
+    assert (len(peer.inflight), peer.inflight_bytes) == (0, 0)
+
+
+def test_retransmit_timeout_grows_with_message_size() -> None:
+    peer = Progress(2, 5, 0)
+    assert not peer.overdue(10**12, 200)
+    peer.sent(5, 64 << 20, 0)
+    assert not peer.overdue(3 * 10**9, 200)
+    assert peer.overdue(4 * 10**9, 200)
+    peer.become_replicate()
+    peer.sent(6, 10, 0)
+    assert peer.overdue(1000, 200)
+
+
+def test_catch_up_window_shrinks_when_latency_rises() -> None:
+    window = CatchUpWindow()
+    for _ in range(20):
+        window.on_ack(50 * MS)  # High but constant latency must not shrink the window.
+    assert window.bytes == MAX_WINDOW_BYTES
+    for _ in range(20):
+        window.on_ack(70 * MS)
+    assert window.next_size(MIN_WINDOW_BYTES) == MIN_WINDOW_BYTES
+    assert window.next_size(100 * MAX_WINDOW_BYTES) > MAX_WINDOW_BYTES, "it must not fall behind for ever"
+
+
+def test_probe_never_restarts_below_match_index() -> None:
+    peer = Progress(2, 5, 0)
+    peer.acknowledged(4)
+    peer.become_replicate()
+    peer.sent(9, 100, 1)
+    peer.become_probe(2)
+    assert (peer.next, peer.state, len(peer.inflight), peer.inflight_bytes) == (5, PROBE, 0, 0)
+
+
+def test_entries_covered_by_snapshot_transfer_are_not_retained() -> None:
+    peer = Progress(2, 5, 0)
+    assert peer.retain_after == 0
+    peer.become_snapshot(10)
+    assert (peer.state, peer.retain_after) == (SNAPSHOT, 0)
+    assert peer.transfer is not None
+    peer.transfer.index = 40
+    peer.transfer.chunk = SnapshotChunk(40, 1, b"", b"", b"", b"")
+    assert peer.retain_after == 40
+    peer.acknowledged(40)
+    peer.become_replicate()
+    assert (peer.next, peer.retain_after) == (41, 40)
