@@ -1,7 +1,8 @@
-"""The host: one node without I/O. Stimuli in, one `Turn` out; the shell does the rest.
+"""The event loop of one node, without I/O.
 
-Everything between the bytes of clients, peers and the disk is here or below: batching, group commit,
-gating on durability, routing, sessions, deadlines. So all of it is simulated as it is served.
+An I/O driver sets the time, reports input events (client bytes, peer frames, completed disk writes), and
+calls `Host.turn` to collect the resulting I/O. Batching, group commit, durability ordering, routing and
+deadlines all happen here or below, so the simulator runs the same code as the server.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ from comity.store.errors import StateError
 from comity.store.limits import StoreLimits
 
 COPIED_PART = 32
-"""So small a part of a segment may the log of one keyspace be that is copied into the next one."""
+"""A group's remaining log is copied into a new WAL segment if it is at most 1/N of the segment size."""
 PASSES_PER_TURN = 4
 APPLY_BYTES_PER_TURN = 64 << 10
-"""Shared by the groups that had more to apply than they did in the turn before."""
+"""The apply budget of one pass, divided among the groups that had a backlog in the previous turn."""
 MANAGED = "the metadata group manages the replicas of this keyspace; use KEYSPACE ALTER"
 STOP_GRACE_NS = 3_000_000_000
 
@@ -56,7 +57,7 @@ class Host(Components):
         self.incarnation = context.incarnation
         self.stopped = False
         self.deadline_ns = 0
-        """The latest time at which the I/O driver must call `wake`."""
+        """The latest time at which the I/O driver must call `on_timer`."""
         self._behind = 0
         """How many groups had entries left to apply at the end of the last turn."""
         self._stop_deadline_ns = NEVER
@@ -70,27 +71,30 @@ class Host(Components):
     # -- time
 
     def at(self, now_ns: int, wall_ms: int) -> None:
-        """Set the time, monotonic nanoseconds and Unix milliseconds, before any other stimulus."""
+        """Set the monotonic and the Unix time. The I/O driver calls this before reporting any event."""
         self.context.now_ns = now_ns
         if wall_ms != self._system_ms:
             self._system_ms = wall_ms
             self.context.wall_ms = wall_ms + self.context.clock_correction_ms
+            # A change in the offset between the two clocks means that the system clock was stepped.
             if wall_ms - now_ns // 1_000_000 not in self.clock.steady:
                 self.clock.stepped(wall_ms - now_ns // 1_000_000)
+        # Expire the ACL lease now: commands may arrive before the timer fires.
         if now_ns >= self.access.until_ns:
             self.access.doubt()
 
     def wake(self) -> bool:
-        """Time has passed; due deadlines are handled. False where that leaves nothing for a turn to do:
-        deadlines are kept loosely, and a wake that came early costs no turn."""
+        """Fire the timers that are due, and return whether a turn is needed.
+
+        Deadlines may be conservative, so a call that comes early returns False and saves a turn.
+        """
         self.scheduler.on_timer()
         self.jobs.consider()
         self.context.timers.fire_due(self.context.now_ns)
         return self.wants_turn()
 
     def wants_turn(self) -> bool:
-        """Whether the stimuli since the last turn left anything for one to do; where they did not,
-        `deadline_ns` is up to date."""
+        """Return whether there is work for a turn. If there is none, also update `deadline_ns`."""
         context = self.context
         if (
             context.stirred
@@ -110,10 +114,10 @@ class Host(Components):
         self.deadline_ns = self._next_deadline()
         return False
 
-    # -- life
+    # -- startup and shutdown
 
     def start(self) -> None:
-        """The first stimulus. Clients are served once the boot record is durable."""
+        """Start all components. Clients are served once the boot record is durable."""
         self.context.began_ns = self.context.now_ns
         self.audit.begin()
         if self.config.charters_only:
@@ -138,7 +142,9 @@ class Host(Components):
         self.context.bootstrapping = False
 
     def stop(self) -> None:
-        """Hand over leadership, make the state durable, then be `stopped`."""
+        """Begin a graceful shutdown: drain clients, transfer leadership, sync the state, then set
+        `stopped`.
+        """
         if self.context.stopping:
             return
         self.context.stopping = True
@@ -148,7 +154,7 @@ class Host(Components):
         self.context.note("host stopping")
 
     def _continue_stop(self) -> None:
-        """Stop once leadership is elsewhere (or time is up) and the state is durable."""
+        """Finish the shutdown once the groups are idle and led elsewhere, or the grace period is over."""
         self.farewell.wake()
         served = self.directory.active_groups()
         waiting = any(log.is_leader and log.can_transfer_leadership for log in self.directory.logs())
@@ -161,11 +167,12 @@ class Host(Components):
     # -- disk
 
     def journal_written(self, sequence: int) -> None:
-        """The write of the journal with this sequence is durable."""
+        """Handle a durable WAL write: release the messages that waited for it and notify the cores."""
         written = self.journal.written(sequence)
         if written is None:
             return
         context = self.context
+        # The first write carries the boot record, so the new incarnation is now durable.
         if not context.serving:
             context.serving = True
             context.moment += 1
@@ -182,7 +189,7 @@ class Host(Components):
         self.jobs.logged()
 
     def journal_failed(self, sequence: int, reason: str) -> None:
-        """The journal cannot grow now; the shell keeps trying that write. New writes are refused."""
+        """Handle a failed WAL write. The I/O driver retries it, and client writes are rejected meanwhile."""
         self.metrics.journal_failures += 1
         self.context.note("journal write failed", sequence=sequence, reason=reason)
         self.disk.failed(reason)
@@ -193,17 +200,17 @@ class Host(Components):
             self.jobs.try_now()
 
     def job_done(self, number: int, error: str | None = None) -> None:
-        """A background job finished."""
+        """Handle the completion of a storage job. `error` is None if the job succeeded."""
         self.jobs.done(number, error)
 
     def worked(self, number: int) -> None:
-        """Work of a turn is done, or has failed."""
+        """Handle the completion, successful or not, of a task from `Turn.tasks`."""
         self.context.tasks.pop(number)()
 
-    # -- people
+    # -- administration
 
     def administer(self, group: str, operation: Operation, done: Callable[[Outcome], None]) -> None:
-        """Ask a group for a membership change or a transfer; done is called in some later turn."""
+        """Start a membership change or a leadership transfer in a group, and call `done` with its outcome."""
         served = self.directory.by_name[group.encode()]
         transfer = isinstance(operation, TransferLeadership)
         objection = self.keyspaces.objection(operation) if served is self.default else ""
@@ -217,12 +224,13 @@ class Host(Components):
     # -- the turn
 
     def turn(self) -> Turn:
-        """Close the batch: everything the stimuli since the last turn led to, as effects."""
+        """Process all input since the last turn, and return the I/O that the driver must perform."""
         context, clients, across = self.context, self.clients, self.across
         now = context.now_ns
         context.moment += 1
         again: dict[int, None] = {}
         share = APPLY_BYTES_PER_TURN // (self._behind or 1)
+        # Applying entries answers clients, whose queued commands then make more groups dirty.
         for _ in range(PASSES_PER_TURN):
             if clients.resumable:
                 self.client_input.resume()
@@ -234,12 +242,13 @@ class Host(Components):
             for key in stirred:
                 served = self.directory.by_schedule_key(key)
                 if served is None:
-                    continue  # It was dropped: what its core has to say is for nobody.
+                    continue  # The group was dropped after it was marked dirty.
                 if isinstance(served, LocalReplica):
                     served.send_pending(now)
                     self._carry_out(served, now)
                     if served.committed and (context.frames or self.journal.due) and served.defer_apply():
-                        # What leaves, and the disk, come first: a leader waits for them, nobody for this.
+                        # Send messages and write the WAL first: the leader waits for those, but not for this
+                        # apply.
                         again[key] = None
                     elif served.apply(now, share):
                         again[key] = None
@@ -275,6 +284,7 @@ class Host(Components):
         if self.peers.links_changed:
             turn.links = self.peers.take_links()
         turn.cluster_key = self.keyspaces.secret.take()
+        # If work is left over, ask for another turn immediately.
         if again or clients.resumable or context.stirred or across.waits:
             context.stirred.update(again)
             self.deadline_ns = now
@@ -285,13 +295,17 @@ class Host(Components):
     def _next_deadline(self) -> int:
         deadline = min(self.jobs.deadline_ns(), self.context.timers.deadline_ns())
         if self.context.stopping and self.context.now_ns < self._stop_deadline_ns:
-            # Once it has passed, only jobs are waited for.
+            # After the grace period only storage jobs remain, and an expired deadline would spin the loop.
             deadline = min(deadline, self._stop_deadline_ns, self.farewell.due_ns)
         heap = self.scheduler.heap
         return min(deadline, heap[0][0]) if heap else deadline
 
     def _carry_out(self, served: LocalReplica, now: int) -> None:
-        """The effects of one core, under the duties of their lanes."""
+        """Drain a core's effects into the WAL, the outgoing frames and the apply queue.
+
+        Messages in `send` leave with this turn. Those in `send_durable` wait until all WAL records queued
+        before them are durable.
+        """
         effects = served.core.take(now)
         records = served.records()
         if records:
@@ -304,6 +318,7 @@ class Host(Components):
             self.journal.add(number, effects.write)
             if served.traced_entries:
                 served.on_wal_write(effects.write)
+        # A message that is broadcast to several peers is encoded only once.
         encoded: dict[int, bytes] = {}
         for send in effects.send:
             key = id(send.message)
@@ -328,7 +343,7 @@ class Host(Components):
             served.snapshot(request)
 
     def _split(self, frames: dict[int, list[Envelope]]) -> list[tuple[int, list[Envelope]]]:
-        """One frame per peer, or several where they would pass the bound."""
+        """Pack each peer's envelopes into frames that respect the size and message count limits."""
         limit = self.config.bounds.frame_bytes
         result = []
         for peer, envelopes in frames.items():
@@ -345,12 +360,13 @@ class Host(Components):
         return result
 
     def _checkpoint(self) -> list[tuple[int, Record]]:
+        """Return the records with which a new WAL segment starts."""
         bounds = self.config.bounds
         groups = self.directory.replicas.values()
         records = [(served.number, record) for served in groups for record in served.checkpoint()]
         most, self.reclaimer.copy_bytes = self.reclaimer.copy_bytes, 0
         if self.journal.size > bounds.log_bytes:
-            # A keyspace that nobody writes to keeps its last entries: copied, they keep no segment.
+            # An idle group keeps its last entries. Copying them forward lets their old segment be deleted.
             most = max(most, bounds.segment_bytes // COPIED_PART)
         if most:
             records += [
@@ -360,11 +376,13 @@ class Host(Components):
 
     def _compacted(self, number: int) -> int:
         served = self.directory.replicas.get(number)
-        # Records of a keyspace this node no longer serves pin their segments: they are not ours to drop.
+        # A group that is not running here reports 0, so its records keep their segments on disk.
         return served.compaction_index() if served is not None else 0
 
     def check(self) -> None:
-        """Audit every group; raises `InvariantBroken` or `AssertionError`."""
+        """Check the invariants of all components. Raise `InvariantBroken` or `AssertionError` on a
+        violation.
+        """
         for served in self.directory.replicas.values():
             served.check()
         self.clients.check()

@@ -1,9 +1,8 @@
-"""Who the clients of this node are, and what they may do.
+"""The users of client connections, and the enforcement of their ACLs.
 
-The users are in the catalogue. A node that has heard nothing of the control group for a while may have
-missed that somebody's rights were taken away: then it honours nobody's, but in keyspaces that promise to go
-on at both sides of a partition. So a change of users holds everywhere once it is answered, see
-`node.control.trust`.
+Users are stored in the catalogue. A node that is cut off from the metadata group may miss a revocation, so it
+authorizes commands only while it holds an ACL lease. Keyspaces that promise availability during a partition
+are exempt. A change to a user is therefore in effect on all nodes once it is acknowledged.
 """
 
 from __future__ import annotations
@@ -36,11 +35,11 @@ DOUBTFUL = Denial(
     "CLUSTERDOWN this node cannot reach the cluster to check permissions: nothing was done; use another node",
 )
 STRANGER_BYTES, STRANGER_ARGUMENTS = 16 << 10, 10
-"""The longest request of who is not logged in."""
+"""The limits on the size and the argument count of a request from an unauthenticated client."""
 
 
 class AccessControl:
-    """The users as this node knows them, and who of them its clients are."""
+    """This node's copy of the users, and the permission checks for its clients."""
 
     def __init__(
         self,
@@ -57,14 +56,15 @@ class AccessControl:
         self.clients = clients
         self.directory = directory
         self.denials = denials
+        # The end of the ACL lease. `NEVER` if no lease is needed, or if it has already expired.
         self.until_ns = NEVER
         self._lease_was_held = False
-        """So long it is certain that no rights were taken away unheard."""
+        """Whether this node has ever held a lease, which makes an expiry worth a warning."""
         self._timer = context.timers.register(TimerId.ACL_EXPIRY, self.doubt)
         self.doubtful = False
-        """Whether that time is over."""
+        """Whether the ACL lease has expired, so that the users may be out of date."""
         self._first = first
-        """Users until the cluster has some."""
+        """The initial users, which apply until the catalogue has some."""
         self._texts: Mapping[bytes, bytes] = {}
         self.users: dict[bytes, Rights] = {}
         self.adopt({})
@@ -72,7 +72,7 @@ class AccessControl:
     # -- users
 
     def adopt(self, given: Mapping[bytes, bytes]) -> None:
-        """These are the users now, by name, as `security.users` describes them."""
+        """Replace the users with `given`, which maps names to rules, and update all connections."""
         given = given or self._first
         if self.users and given == self._texts:
             return
@@ -93,7 +93,9 @@ class AccessControl:
             self._again(connection)
 
     def _again(self, connection: Connection) -> None:
-        """See what a client may do now; who is no user any more, or listens to what he may not, is closed."""
+        """Update a connection's permissions. Close it if its user is gone, or lost a subscription
+        or MONITOR.
+        """
         if connection.rights is None:
             return
         rights = self.users.get(connection.rights.name)
@@ -111,7 +113,7 @@ class AccessControl:
             self.clients.close(connection)
 
     def greet(self, connection: Connection, certified: bytes) -> None:
-        """Somebody connected. certified: the name in his certificate, if he has shown one."""
+        """Authenticate a new connection by its certificate's name, or as a passwordless default user."""
         connection.certified = certified
         rights = self.users.get(certified)
         if rights is None or not rights.user.enabled:
@@ -124,7 +126,7 @@ class AccessControl:
         self._restrict(connection)
 
     def become(self, connection: Connection, rights: Rights) -> None:
-        """A client has logged in."""
+        """Switch a connection to an authenticated user, lifting the limits on unauthenticated requests."""
         if connection.rights is None:
             bounds = self.context.bounds
             connection.parser.limit(bounds.request_bytes, bounds.request_arguments, unauthenticated=False)
@@ -139,7 +141,7 @@ class AccessControl:
     # -- commands
 
     def denial(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> Denial | None:
-        """Why a client may not give a command, None where it may."""
+        """Return why a client may not run a command, or None if it may."""
         rights = connection.rights
         if rights is None:
             return None if "no_auth" in route.command.flags else NOT_LOGGED_IN
@@ -151,7 +153,9 @@ class AccessControl:
         return denied
 
     def _goes_on(self, route: CommandInfo, args: list[bytes]) -> bool:
-        """Whether a command is for a keyspace that both sides of a partition serve, or for nobody's keys."""
+        """Return whether a command is allowed without an ACL lease, by its flags or by its
+        keyspace's mode.
+        """
         if route.kind == HERE:
             return "no_auth" in route.command.flags or "no_acl_lease" in route.command.flags
         served = self.directory.route_command(route, args)
@@ -160,7 +164,10 @@ class AccessControl:
     def refuse(
         self, connection: Connection, route: CommandInfo, args: list[bytes], denied: Denial, where: str
     ) -> bytes:
-        """Remember that something was refused; the error. where: toplevel, multi or lua."""
+        """Return the error reply for a denial, and log it if a permission was missing.
+
+        `where` is the ACL LOG context: toplevel, multi or lua.
+        """
         rights = connection.rights
         if denied.missing == TOLD:
             return denied.name
@@ -173,7 +180,7 @@ class AccessControl:
         return replies.error(told(rights.name, denied))
 
     def refusal_within(self, connection: Connection, command: Command, words: list[bytes]) -> bytes | None:
-        """Why a script of a client may not give a command, None where it may."""
+        """Return the error if a client's script may not run a command, or None if it may."""
         rights = connection.rights
         if rights is None or rights.unrestricted:
             return None
@@ -188,15 +195,16 @@ class AccessControl:
         self, connection: Connection, rights: Rights, missing: str, where: str, name: bytes
     ) -> None:
         self.context.metrics.commands_denied += 1
-        if (missing, name) != ("command", b"comity.routes"):  # Clients ask that unbidden, and can do without.
+        # Client libraries send this automatically and work without it.
+        if (missing, name) != ("command", b"comity.routes"):
             self.denials.add(connection, missing, where, name, rights.name)
         what = f"{missing} {name[:128].decode('utf-8', 'backslashreplace')}"
         self.clients.audit.note(DENIED, rights.name, connection.address, what, allowed=False)
 
-    # -- time
+    # -- the ACL lease
 
     def trust(self, until_ns: int) -> None:
-        """So long nothing was missed; `NEVER` where there is nothing to miss."""
+        """Extend the ACL lease to `until_ns`. `NEVER` means that no lease is needed."""
         self.until_ns = until_ns
         self._timer.set(until_ns)
         self._lease_was_held |= self.context.now_ns < until_ns < NEVER
@@ -204,7 +212,7 @@ class AccessControl:
             self._doubt(doubtful=False)
 
     def doubt(self) -> None:
-        """Nothing was heard for too long."""
+        """Expire the ACL lease, which rejects most commands until it is renewed."""
         self.until_ns = NEVER
         self._timer.set(NEVER)
         self._doubt(doubtful=True)
@@ -221,7 +229,7 @@ class AccessControl:
 
 
 def told(user: bytes, denied: Denial) -> bytes:
-    """What a client is told of a denial."""
+    """Return the error text for a denial."""
     if denied.text:
         return denied.text.encode()
     if denied.missing == COMMAND:

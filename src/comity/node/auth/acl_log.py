@@ -1,4 +1,4 @@
-"""What was refused for want of rights, lately: the log that ACL LOG shows."""
+"""The recent authentication and permission failures that ACL LOG reports."""
 
 from __future__ import annotations
 
@@ -12,19 +12,20 @@ from comity.node.clients.connection import Connection
 from comity.node.runtime.context import NodeContext
 
 ALIKE_MS = 60_000
-"""What is refused again so soon counts as the same,"""
+"""An identical denial within this time increments the existing entry."""
 LOOKED_AT = 10
-"""as long as few others were refused meanwhile."""
+"""The number of recent entries that are searched for an identical denial."""
 NAME_BYTES = 256
 AUTH = "auth"
 KINDS = (AUTH, "command", "key", "channel")
 SLOT, TOLD = "slot", "told"
-"""Nothing is missing, and nothing is remembered: another node owns the keys; or there is an answer already,
-which stands where the name does. See `slots`."""
+"""Pseudo-denials of the cluster port, which are not logged: another node owns the slot, or the reply is
+already known and stored in `Denial.name`.
+"""
 
 
 class Entry(msgspec.Struct, eq=False):
-    """Something that was refused, perhaps several times."""
+    """One denial, or several identical ones."""
 
     number: int
     reason: str
@@ -32,17 +33,17 @@ class Entry(msgspec.Struct, eq=False):
     context: str
     """toplevel, multi or lua."""
     name: bytes
-    """Of that command, key or channel."""
+    """The name of the denied command, key or channel."""
     user: bytes
     created_ms: int
     updated_ms: int
     client: str = ""
-    """A line of CLIENT LIST: who it was last."""
+    """The CLIENT LIST line of the most recent client that was denied."""
     count: int = 1
 
 
 class AclLog:
-    """The newest first."""
+    """A bounded log of denials, newest first."""
 
     def __init__(self, context: NodeContext, describe: Callable[[Connection], str]) -> None:
         self.describe = describe
@@ -50,11 +51,11 @@ class AclLog:
         self.context = context
         self.entries: deque[Entry] = deque()
         self.counts = dict.fromkeys(KINDS, 0)
-        """By reason, since this node started."""
+        """The number of denials by reason since this node started."""
         self._number = 0
 
     def add(self, connection: Connection, reason: str, context: str, name: bytes, user: bytes) -> None:
-        """Something was refused."""
+        """Record a denial, merging it into a recent identical entry if there is one."""
         self.counts[reason] += 1
         most, now_ms = self.context.settings.number("acllog-max-len"), self.context.wall_ms
         if not most:

@@ -1,8 +1,8 @@
-"""What people want to know afterwards: who has logged in, what was refused, who has changed how things are.
+"""The audit log: logins, denied requests and administrative commands.
 
-Values never appear here, nor passwords. The shell writes the lines, each with a hash of all before it
-(`comity.security.chain`). How far that is, and its hash, every node tells the others each second, and they
-write it into their own lines: what is removed or changed later shows at all of them.
+Stored values and passwords are never logged. The I/O driver writes the lines as a hash chain
+(`comity.security.chain`). Once a second, each node sends the head of its chain to its peers, which record it
+in their own logs, so that later tampering can be detected from any of them.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from comity.store.glob import matcher
 START, LOGIN, DENIED, ADMINISTRATION = "start", "login", "denied", "administration"
 COMMAND, HEAD, LOST = "command", "head", "lost"
 MOST_WAITING = 20_000
-"""Lines that the disk has not taken."""
+"""The limit on lines that wait to be written. Further lines are only counted as lost."""
 TEXT_BYTES = 512
 MOST_REFUSED = 20
-"""Lines a second about what was refused to one address."""
+"""The limit on logged denials per second and client host."""
 HEAD_NS = SECOND_NS
 REFUSED = (
     b"-MISCONF the audit log cannot be written: nothing was done; free disk space, or see the "
@@ -41,29 +41,29 @@ REFUSED = (
 
 @dataclass(eq=False)
 class AuditTrail:
-    """The lines of one node. on: whether anybody wants them."""
+    """The producer of one node's audit log lines. It records nothing unless `enabled` is true."""
 
     context: NodeContext
     on: bool
     peers: Callable[[], Sequence[int]]
-    """The other nodes that can be told."""
+    """Returns the IDs of the reachable peers."""
     lines: list[Line] = field(default_factory=list)
-    """Those that leave with this turn."""
+    """The lines that this turn hands to the I/O driver."""
     trouble: str = ""
-    """Why they cannot be written."""
+    """The reason why the last write of the audit log failed, or an empty string."""
     wanted: dict[str, Callable[[bytes], object | None]] = field(default_factory=dict)
-    """Commands that are written down too, each with the keys for which that is so."""
+    """The additional commands to log, each with a predicate that selects its keys."""
     _waiting: int = 0
     _lost: int = 0
     _head: tuple[int, str] = (0, "")
     _second: int = 0
     _refused: Counter[str] = field(default_factory=Counter)
-    """How much was refused to each address in that second."""
+    """The number of denials for each client host in the current second."""
     _news: bool = False
-    """Whether there was more than what others have told."""
+    """Whether lines other than peers' heads were added. Otherwise nodes would exchange heads forever."""
     _told: int = 0
     _backing_up: Connection | None = None
-    """It asks many times a second, and gets one line."""
+    """The backup's connection. It sends many requests per second, and only its first is logged."""
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.AUDIT, self.wake)
@@ -71,7 +71,7 @@ class AuditTrail:
             self.context.settings.watch(self._configure)
 
     def _configure(self) -> None:
-        """`get config|set @write=orders:*`: names or categories, and the keys where not all are meant."""
+        """Parse `comity-audit-commands`: commands or categories with optional key patterns (`@write=a:*`)."""
         self.wanted = {}
         for word in self.context.settings.text("comity-audit-commands").split():
             names, _, pattern = word.lower().partition("=")
@@ -80,22 +80,24 @@ class AuditTrail:
 
     @property
     def refuses(self) -> bool:
-        """Whether nothing may be done, for nobody could know of it afterwards."""
+        """Whether commands must be rejected because they cannot be audited."""
         return bool(self.trouble) and self.context.settings.text("comity-audit-failure") == "refuse"
 
-    # -- what happens
+    # -- recording
 
     def begin(self) -> None:
-        """Say whose log it is, as this node starts."""
+        """Record the start of this node."""
         self.note(START, b"", "", f"node {self.context.node}")
 
     def note(self, kind: str, user: bytes, address: str, what: str, *, allowed: bool = True) -> None:
-        """Something happened."""
+        """Add a line to the audit log. Denials are rate-limited for each client host."""
         if self.on and (allowed or not address or self._worth_a_line(address)):
             self._add(kind, user, address, what, allowed)
 
     def _worth_a_line(self, address: str) -> bool:
-        """Whether so little was refused to an address in this second: nobody is to push out older lines."""
+        """Count a denial and return whether to log it. The limit keeps a flood from displacing
+        older lines.
+        """
         second = self.context.now_ns // SECOND_NS
         if second != self._second:
             self._fold()
@@ -105,7 +107,7 @@ class AuditTrail:
         return self._refused[host] <= MOST_REFUSED
 
     def _fold(self) -> None:
-        """Say what has had no line of its own."""
+        """Log one summary line for each host whose denials exceeded the limit, and reset the counts."""
         for host, count in self._refused.items():
             if count > MOST_REFUSED:
                 self._add(DENIED, b"", host, f"{count - MOST_REFUSED} more", allowed=False)
@@ -124,8 +126,9 @@ class AuditTrail:
         self.lines.append(Line(self.context.wall_ms, kind, name, address, what[:TEXT_BYTES], allowed))
 
     def look(self, run: CommandGroup) -> None:
-        """Commands are about to be carried out."""
+        """Log the commands of a request that `comity-audit-commands` selects, before they are executed."""
         connection = run.connection
+        # A proxied command is audited on the node that its client is connected to.
         if connection.relayed != NOBODY:
             return
         for args in run.commands:
@@ -137,8 +140,11 @@ class AuditTrail:
                     self._note_of(connection, COMMAND, " ".join([name, *map(_shown, keys)]))
 
     def administered(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> bytes | None:
-        """A client gives a command that this node answers itself: one that changes how things are is written
-        down. The error where it must not be carried out, for nobody could know of it; CONFIG may end that."""
+        """Log a locally handled command if it is administrative.
+
+        Return an error if the command must be rejected because the audit log cannot be written. CONFIG is
+        exempt, so that an operator can change that policy.
+        """
         command = route.command
         entry = find_subcommand(command, args[1]) if command.subcommands and len(args) > 1 else command
         if entry is not None and "admin" in entry.flags:
@@ -155,15 +161,15 @@ class AuditTrail:
         user = connection.rights.name if connection.rights is not None else b""
         self.note(kind, user, connection.address, what)
 
-    # -- the disk, and others
+    # -- writing, and exchanging heads with peers
 
     def take(self) -> list[Line]:
-        """What is to be written."""
+        """Remove and return the lines to be written."""
         lines, self.lines = self.lines, []
         return lines
 
     def written(self, count: int, head: tuple[int, str], trouble: str) -> None:
-        """So many lines were written, or were not."""
+        """Handle the write of `count` lines. `head` is the new end of the chain, unless `trouble` is set."""
         self._waiting -= count
         if trouble != self.trouble:
             self.context.note(
@@ -180,7 +186,7 @@ class AuditTrail:
             self.timer.set(self.context.now_ns + HEAD_NS)
 
     def wake(self) -> None:
-        """Tell the others how far the lines are."""
+        """Send the head of the hash chain to the peers, if it has advanced."""
         self._fold()
         self.timer.set(NEVER)
         self._news = False
@@ -192,7 +198,7 @@ class AuditTrail:
                 self.context.send(peer, 0, messages.KIND_AUDIT, said)
 
     def on_head(self, peer: int, number: int, said: messages.AuditHead) -> None:
-        """Another node tells how far its lines are."""
+        """Record the head of a peer's hash chain in this node's log."""
         self.note(HEAD, b"", f"node {peer}", f"{said.number} {said.digest[:64]}")
 
 
@@ -201,7 +207,7 @@ def _shown(word: bytes) -> str:
 
 
 def _open(name: str, args: list[bytes]) -> list[str]:
-    """What is told of an administrative command: never a password, nor what a setting is set to."""
+    """Return the words to log for an administrative command, without passwords or script bodies."""
     rest = args[2:] if "|" in name else args[1:]
     if name == "acl|setuser":
         rest = rest[:1] + [redact_rule(rule) for rule in rest[1:]]
@@ -210,7 +216,7 @@ def _open(name: str, args: list[bytes]) -> list[str]:
     elif name == "acl|dryrun":
         rest = rest[:2]
     elif name in ("config|set", "config|seton"):
-        # A password may be among the values; what is audited has to be told.
+        # Values may be passwords. Only those of `comity-*` settings, such as the audit policy, are logged.
         first = int(name == "config|seton")
         rest = [
             word

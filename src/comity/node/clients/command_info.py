@@ -1,4 +1,4 @@
-"""Which way a command goes: through the log, as a read, or answered on the spot."""
+"""Per-command metadata for dispatch: whether a command is handled locally, replicated or a read."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from comity.store.command_table import TABLE, Command
 HERE = 0
 LOG = 1
 READ = 2
-"""The kinds of routes, and what the unanswered commands of a connection are."""
+"""The kinds of command: handled by this node, replicated through the log, or read-only."""
 ADDS = 3
-"""What a command does that goes through the log, and may make the data larger."""
+"""The admission class of a write that may increase the size of the data."""
 REMOVES = 4
 """The index in `GroupHandle.cached_rejections` for a write that only removes data, see `removals`."""
 
 
 class CommandInfo:
-    """A command of the table with what the dispatcher asks of it, ready to hand."""
+    """An entry of the command table, with the properties that the dispatcher needs precomputed."""
 
     __slots__ = (
         "calls",
@@ -46,7 +46,7 @@ class CommandInfo:
         self.first_key = command.first_key
         alone = command.last_key == command.first_key and "stores" not in command.flags
         self.ranged = command.tips == (RANGED,)
-        """Whether it is about the keys from one up to another."""
+        """Whether the command operates on a range of keys."""
         self.only_first = command.first_key > 0 and alone and not self.ranged
         self.waits = "blocking" in command.flags
         self.scripted = "script" in command.flags
@@ -54,9 +54,9 @@ class CommandInfo:
         """Whether its reply contains the replies of other commands."""
         self.calls = 0
         self.rejected = 0
-        """How often it was not begun."""
+        """The number of calls that were rejected before execution."""
         self.failed = 0
-        """How often the answer was an error."""
+        """The number of calls that were executed and returned an error."""
         if "connection" in command.flags:
             self.kind = HERE
         elif not {"write", "timed", "script"}.isdisjoint(command.flags):
@@ -65,13 +65,13 @@ class CommandInfo:
             self.kind = READ
         policies = [tip for tip in command.tips if tip.startswith("request_policy")]
         self.everywhere = bool(policies) and not command.first_key and self.kind != HERE
-        """Whether it is about all keys."""
+        """Whether the command names no key and applies to all shards, such as DBSIZE."""
         self.does = ADDS if self.kind == LOG and "denyoom" in command.flags else self.kind
-        """The kind, and ADDS."""
+        """The command's index into `GroupHandle.cached_rejections`: `ADDS`, or else its kind."""
 
 
 class CommandIndex:
-    """The routes that all members of the cluster know, found by the bytes a client sent."""
+    """A lookup by name of the commands that the cluster's format version supports."""
 
     def __init__(self) -> None:
         self._all = {
@@ -80,19 +80,19 @@ class CommandIndex:
         self.learn(FIRST)
 
     def learn(self, number: int) -> None:
-        """The cluster has that format now: its logs may have the commands that came with it."""
+        """Enable exactly the commands that cluster format version `number` supports."""
         self.format = number
         self.by_name = {name: route for name, route in self._all.items() if route.command.format <= number}
         self.spelled = self.by_name | {name.lower(): route for name, route in self.by_name.items()}
-        """By the names as nearly everybody spells them."""
+        """The commands by upper-case and lower-case name, so that most lookups need no case conversion."""
 
     def objection(self, name: bytes) -> str:
-        """Why a command of this version is not possible yet; "" where it is none."""
+        """Return the error for a command that needs a newer cluster format, otherwise an empty string."""
         route = self._all.get(name.upper())
         if route is None or route.command.format <= self.format:
             return ""
         return f"ERR '{route.name}' {REQUIRES_FINALIZE}"
 
     def find(self, name: bytes) -> CommandInfo | None:
-        """The route of a command in any letter case; None if there is no such command."""
+        """Return the command with this name in any letter case, or None."""
         return self.spelled.get(name) or self.by_name.get(name.upper())

@@ -1,8 +1,8 @@
-"""One client connection, and the commands of it that are carried out together.
+"""The state of a client connection, and the groups of commands that are dispatched from it.
 
-Commands of a connection are answered in the order they came. To keep that cheap, all that are unanswered
-belong to one keyspace, and are all writes on their way through its log, or all reads. A command that does not
-fit waits in the queue until they are answered.
+Replies are sent in request order. To make that cheap, all outstanding commands of a connection belong to one
+replication group, and are either all writes in its log or all reads. Any other command waits in the queue
+until they are answered.
 """
 
 from __future__ import annotations
@@ -24,176 +24,194 @@ IDLE = HERE
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
 
 APPLIED = "applied"
-"""The level of reads behind a write that is applied here: whatever is applied will do."""
+"""The internal consistency level of reads that follow a write applied here: local state is fresh enough."""
 
 NOBODY = -1
-"""The keyspace of commands that no others may join."""
+"""A group ID that matches no group. No command can be pipelined behind one that is outstanding in it."""
 NO_MORE = -2
-"""The keyspace of what stands behind a relayed command that belongs elsewhere: it goes there with it."""
+"""The `Connection.proxied_group` after a proxied command was returned to its sender. It matches no group, so
+the commands behind that one are returned too.
+"""
 
 
 class Executor(Protocol):
-    """A keyspace, or a part of this node, that carries out commands."""
+    """A replication group, or a component of this node, that executes commands."""
 
     def take(self, run: CommandGroup) -> None:
-        """Carry out a run of commands, and answer its connection."""
+        """Execute a group of commands and reply to its connection, now or later."""
 
 
 class Session(Protocol):
-    """A replica that serves its keyspace no more, and still answers what it was asked before."""
+    """A replica that no longer serves its group, but still answers the commands that it accepted earlier."""
 
     def advance_session(self, connection: Connection) -> None:
-        """Let the connection's session have seen everything that is applied here."""
+        """Advance the connection's session token to the state applied on this replica."""
 
 
 class Tracking(msgspec.Struct, eq=False):
-    """What a client wants to be told."""
+    """The CLIENT TRACKING options and state of one connection."""
 
     number: int
-    """Of its connection."""
+    """The ID of the tracking connection."""
     redirect: int = 0
-    """The number of the connection that is told instead, 0 for its own."""
+    """The ID of the connection that receives the invalidations, or 0 for the tracking connection itself."""
     prefixes: tuple[bytes, ...] = ()
-    """It is told of every key that begins so, whether it has read that or not."""
+    """The BCAST prefixes. The client is notified of all keys under them, whether it read them or not."""
     only: str = ""
-    """`optin`: only what it reads behind CLIENT CACHING YES; `optout`: all but what it reads behind NO."""
+    """`optin` tracks only reads after CLIENT CACHING YES; `optout` all but those after CLIENT CACHING NO."""
     noloop: bool = False
-    """Whether it is told nothing of what it has changed itself."""
+    """Whether the client is not notified of its own writes."""
     said: bool | None = None
-    """What it has said with CLIENT CACHING of the next command."""
+    """The CLIENT CACHING choice for the next command, or None."""
     reading: set[bytes] = set()
-    """What its script has read, until that is answered."""
+    """The keys that the client's script has read, kept until the script is answered."""
     broken: bool = False
-    """Whether the connection that is to be told is gone."""
+    """Whether the redirect target has disconnected."""
 
 
 class Connection(msgspec.Struct, eq=False):
-    """The state of one client, between its bytes and the keyspaces."""
+    """The state of one client connection."""
 
+    # The connection ID. It is negative for internal connections, which have no socket.
     number: int
     address: str
     parser: RequestParser
     connected_ns: int
     last_ns: int = 0
-    """When it last sent something."""
+    """The time at which the client last sent data."""
     partial_bytes: int = 0
-    """Bytes of a request that has not come whole."""
+    """The buffered bytes of an incomplete request."""
     queue: deque[list[bytes]] = msgspec.field(default_factory=deque)
-    """Commands that nobody has taken yet."""
+    """The parsed commands that have not been dispatched yet."""
+    # The approximate size of `queue`. Meaningless while the queue is empty.
     queue_bytes: int = 0
+    # The kind of all outstanding commands, `LOG` or `READ`. Always `IDLE` when none is outstanding.
     mode: int = IDLE
     served: int = NOBODY
-    """The number of the keyspace that all unanswered commands belong to."""
+    """The ID of the replication group that all outstanding commands belong to."""
     outstanding: int = 0
-    """How many commands are unanswered."""
+    """The number of commands that were dispatched and are not yet answered. Never negative."""
     output: list[bytes] = []
-    """Answers that leave with this turn."""
+    """The replies to send at the end of this turn."""
     touched: bool = False
-    """Whether there is something for this client in this turn."""
+    """Whether the connection is on the list that `ClientManager.collect` flushes in this turn."""
     deferred: bool = False
-    """Whether it goes on in the next turn only."""
+    """Whether dispatch is suspended, until the next turn or while the connection is parked."""
     protocol: int = 2
     rights: Rights | None = None
-    """What it may do as the user that it has logged in as, None before that."""
+    """The permissions of the authenticated user, or None before authentication."""
     certified: bytes = b""
-    """The user that its certificate names."""
+    """The user named in the client's TLS certificate."""
     restricted: bool = False
-    """Whether each of its commands has to be looked at for that, see `access`."""
+    """Whether each command must pass `AccessControl.denial`. False is the fast path."""
     clustered: bool = False
-    """Whether it has come to the cluster port, where each node takes commands for its own slots."""
+    """Whether the client uses the Redis Cluster port, where commands for other nodes' slots are
+    redirected.
+    """
     reads_replicas: bool = False
-    """Whether it wants to read there what others own, see READONLY."""
+    """Whether the client has sent READONLY, to read slots that other nodes own."""
     level: str = ""
-    """The consistency it asks for, "" for what the keyspace promises."""
+    """The requested consistency level, or an empty string for the keyspace's default."""
     read_quorum: int = 0
     write_quorum: int = 0
     name: bytes = b""
     library: dict[bytes, bytes] = {}
     queued: list[tuple[CommandInfo, list[bytes]]] | None = None
-    """The commands since MULTI, None outside a transaction."""
+    """The commands queued since MULTI, or None outside a transaction."""
     queued_bytes: int = 0
-    """Bytes of these commands, and of watched keys."""
+    """The size of the commands queued since MULTI, plus that of the watched keys."""
     queued_error: bool = False
     watches: dict[tuple[int, bytes], tuple[int, int]] = {}
+    # Whether the connection will be closed once its outstanding commands are answered.
     closing: bool = False
     closed: bool = False
+    # Whether the I/O driver has been told to stop reading from the socket.
     paused: bool = False
     paced: bool = False
-    """Whether it is paused for it has asked too fast."""
+    """Whether the connection is paused because its user exceeded a rate limit."""
     writable: bool = True
     refused: bytes | None = None
-    """The last answer, to a request that cannot be read on."""
+    """The error to send before closing, once all earlier commands are answered. No more input is read."""
     tokens: dict[int, bytes] = {}
-    """Tokens that say how much its session has seen, by the number of the keyspace."""
+    """The session token for each group ID, which records how much of the group the client has observed."""
     leaving: Session | None = None
-    """Others serve the keyspace already whose replica here still answers it."""
+    """The replica that still owes this connection replies, although it no longer serves its group."""
     reading: CommandGroup | None = None
-    """Reads for which no round has begun: more may join them."""
+    """The reads whose ReadIndex round has not started yet, so that more reads can join them."""
     covered: int = 0
-    """Reads at the head of the queue that the state here is new enough for once nothing is unanswered."""
+    """The number of reads at the head of `queue` that need no ReadIndex round once nothing is outstanding."""
     given: list[list[bytes]] = []
-    """Commands in the queue that another node may have carried out."""
+    """The commands in `queue` that were proxied before, and that another node may have executed."""
     returned: int = 0
-    """How many commands at the head of the queue have come back, and belong before whatever else does."""
+    """The number of requeued commands at the head of `queue`. Commands requeued later go behind them."""
     in_turn: bool = False
-    """Whether its reads go to one group after the other, for their answers are long."""
+    """Whether pipelined reads go to one group at a time, because their replies are too large to gather."""
     part: bool = False
-    """Whether it carries out a part of a client's command, which was looked at as a whole."""
+    """Whether this internal connection runs part of a client's command, which was monitored as a whole."""
     looked: bool = False
-    """Whether its command was refused by what this node knew of keyspaces, and is tried again now that it has
-    looked."""
+    """Whether the command is being retried after a refresh of the catalogue, which may have been stale."""
     importing: bool = False
-    """Whether it brings a group keys that are to be there, see `comity.node.control.migration.worker`."""
+    """Whether the connection carries internal commands, such as the keys that a migration copies."""
     whole: list[bytes] | None = None
-    """The command of which a part is under way: nothing joins it, and all of it is put back."""
+    """The original of a command that is outstanding in a partial or rewritten form.
+
+    Nothing is pipelined behind it, and on a retry this original is requeued.
+    """
     relayed: int = NOBODY
-    """The key under which a replica here serves another node's client; nobody else may."""
+    """For commands proxied from another node, the schedule key of the only replica that may serve them."""
     listens: dict[tuple[str, bytes], dict[bytes, dict[int, Connection]]] = {}
-    """The channels that it listens to, each with where its listeners are kept. The first is `p` for patterns,
-    `s` for sharded channels."""
+    """The subscriptions as (kind, channel), each with the subscriber table that it is registered in.
+
+    The kind is `p` for a pattern and `s` for a shard channel.
+    """
     partings: set[Callable[[Connection], None]] = set()
-    """Called when it is gone."""
+    """The callbacks to run when the connection closes."""
     tracking: Tracking | None = None
-    """What it wants to be told of the keys that it has read, see `caches`."""
+    """The CLIENT TRACKING state, or None if tracking is off."""
     silent: int = 0
-    """So many of its next answers it does not want."""
+    """The number of upcoming replies to discard, see CLIENT REPLY."""
     behind: list[bytes] = []
-    """Messages that it has caused itself: they come behind its next answer."""
+    """Push messages that the client's own command caused. They are sent after its reply."""
     command: str = ""
-    """What it has sent last, of what was carried out."""
+    """The name of the last dispatched command."""
     received_bytes: int = 0
     sent_bytes: int = 0
     commands: int = 0
-    """Since it has connected."""
+    """The number of commands answered on this connection."""
     trace: ActiveSpan | None = None
-    """Of the command that is traced now."""
+    """The span of the command that is being traced."""
     wanted: SpanContext | None = None
-    """As a part of what its next command is to be traced."""
+    """The parent span that the client supplied for its next command."""
     answered: Callable[[], None] | None = None
-    """Called, where the answers are not for a socket, in each turn that has some."""
+    """For an internal connection, the callback that consumes `output` in each turn that has some."""
 
     def begin(self, mode: int, served: int, count: int = 1) -> None:
-        """So many more commands are under way."""
+        """Record that `count` more commands are outstanding in a group."""
         self.mode = mode
         self.served = served
         self.outstanding += count
 
     def end(self) -> None:
-        """It has all its answers. `answered` may hold it in turn: only the collector could free the two."""
+        """Close an internal connection. Clearing `on_output` breaks the reference cycle through the
+        callback.
+        """
         self.closed, self.answered = True, None
 
     def returned_by_others(self, commands: list[list[bytes]]) -> None:
-        """More than one node was given these, the last of which has done nothing. What has left the queue is
-        forgotten."""
+        """Mark requeued commands as possibly executed: the last node rejected them, but an earlier may not
+        have.
+
+        Marks of commands that have left the queue are dropped.
+        """
         queued = {id(args) for args in self.queue} if self.given else ()
         self.given = [*(args for args in self.given if id(args) in queued), *commands]
 
     def was_given(self, args: list[bytes]) -> bool:
-        """Whether another node may have carried out this very command."""
+        """Return whether another node may have executed this command, which is compared by identity."""
         return any(args is each for each in self.given)
 
     def forget(self) -> None:
-        """Let go of everything it has sent that is not begun."""
+        """Discard all input that has not been dispatched, including an open transaction."""
         self.queue.clear()
         if self.relayed == NOBODY:
             self.parser = RequestParser()
@@ -201,58 +219,60 @@ class Connection(msgspec.Struct, eq=False):
         self.forget_transaction()
 
     def forget_transaction(self) -> None:
-        """Leave MULTI and forget what was watched."""
+        """Leave MULTI and unwatch all keys."""
         self.queued = None
         self.queued_bytes = 0
         self.queued_error = False
         self.watches.clear()
 
     def forget_watches(self) -> None:
-        """Watch no key any more."""
+        """Unwatch all keys."""
         self.queued_bytes -= sum(len(key) for _, key in self.watches)
         self.watches.clear()
 
     def arrived(self) -> None:
-        """The last answer came from a replica that serves no more: its session has seen that state."""
+        """Advance the session token past the state of the retired replica that sent the last reply,
+        if any.
+        """
         if self.leaving is not None:
             self.leaving.advance_session(self)
             self.leaving = None
 
     @property
     def held_bytes(self) -> int:
-        """Bytes that nobody has begun with: half a request, a transaction, commands behind others."""
+        """The size of undispatched input: a partial request, an open transaction and queued commands."""
         return self.partial_bytes + self.queued_bytes + (self.queue_bytes if self.queue else 0)
 
 
 class CommandGroup(msgspec.Struct, eq=False):
-    """Successive commands of one connection that are carried out together."""
+    """Consecutive commands of one connection that are dispatched and answered together."""
 
     connection: Connection
     served: Executor
     route: CommandInfo
-    """The route of the first command."""
+    """The metadata of the first command."""
     mode: int
     level: str
     commands: list[list[bytes]]
     arrived_ns: int
     size: int = 0
-    """About how many bytes the commands have."""
+    """The approximate size of the commands in bytes."""
     count: int = 1
-    """How many commands they are."""
+    """The number of commands, and therefore of replies."""
     finish: Callable[[list[bytes]], list[bytes] | None] | None = None
-    """Given the answers, returns those for the connection; None where no client waits for any."""
+    """A hook that maps the replies to those for the client. If it returns None, nothing is delivered."""
     done: bool = False
-    """Whether it was answered already, for its deadline has passed: a later answer is dropped."""
+    """Whether the commands were answered or requeued. A late reply, as after a timeout, is then dropped."""
     looked: list[tuple[CommandInfo, list[bytes], list[bytes]]] = []
-    """(route, arguments, keys) of each command, where the keyspace looks at each before it joins."""
+    """The (metadata, arguments, keys) of each command, if the executor validates commands individually."""
     makes: int = 0
-    """About how many bytes these make, of values and answers."""
+    """The estimated size of the values and replies that the commands produce."""
     behind: bool = False
-    """Whether it came behind the one that is traced."""
+    """Whether these commands were pipelined behind the traced one, and so are not part of its trace."""
 
     @property
     def trace(self) -> ActiveSpan | None:
-        """Of what it is a part, where that is traced."""
+        """The span of the request that these commands belong to, or None if they are not traced."""
         return None if self.behind else self.connection.trace
 
 

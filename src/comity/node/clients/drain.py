@@ -1,7 +1,7 @@
-"""How a node that stops parts with its clients: each gets its answers, and then finds its connection closed.
+"""Connection draining at shutdown: each client gets its outstanding replies and is then disconnected.
 
-Stock clients hand a refusal to the application, and a closed connection they open again. It is closed between
-two requests: a client would send a pipeline again of which it has not heard the end.
+Standard Redis clients pass an error to the application, but reconnect transparently after a close.
+Connections are closed only between requests, because a client would resend a partly answered pipeline.
 """
 
 from __future__ import annotations
@@ -14,26 +14,27 @@ from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
 
 PATIENCE_NS = 500 * MILLISECOND_NS
-"""For clients that never pause, or wait for a key."""
+"""The time limit for clients that never become idle, or are blocked on a key."""
 
 
 @dataclass(eq=False)
 class ClientDrain:
-    """The first part of a graceful stop. When it is over, the node is `NodeContext.refusing`."""
+    """The first phase of a graceful shutdown. It ends by setting `NodeContext.drained`."""
 
     context: NodeContext
     clients: ClientManager
     due_ns: int = NEVER
 
     def begin(self) -> None:
-        """The node is told to stop."""
+        """Start draining."""
         self.due_ns = self.context.now_ns + PATIENCE_NS
         self.wake()
 
     def wake(self) -> None:
-        """Close the connections that wait for nothing. Those within this process have no other node."""
+        """Close the idle connections, and end the drain once none is busy or the timeout has passed."""
         busy = False
         for connection in self.clients.connections.values():
+            # In-process clients have no address, and no other node to reconnect to.
             if connection.address and not connection.closing:
                 if connection.outstanding or connection.queue or connection.partial_bytes:
                     busy = True

@@ -1,4 +1,4 @@
-"""Which keys much is asked of, and which are large, as far as a sample of commands shows."""
+"""Detection of hot keys and large keys from a sample of commands."""
 
 from __future__ import annotations
 
@@ -12,37 +12,37 @@ from comity.node.runtime.messages import HotKey
 from comity.store.command_table import keys_of
 
 MOST_KEYS = 100
-"""Of which it is counted how often they were seen."""
+"""The number of keys whose accesses are counted in one window."""
 WINDOW_NS = 10 * SECOND_NS
 LEAST_SEEN = 5
-"""In the sample: from less nothing follows."""
+"""The number of samples below which a key is never reported as hot."""
 HOT = 0.02
-"""Of the commands, where a key is told of."""
+"""The fraction of sampled commands at which a key is hot."""
 LARGE_BYTES = 64 << 10
 FORGOTTEN_NS = 600 * SECOND_NS
-"""A large key is told of no longer than that after it was seen."""
+"""How long a large key is reported after it was last sampled."""
 MOST_TOLD = 10
 SHOWN = 200
-"""Characters of a key."""
+"""The length to which reported keys are truncated."""
 
 
 class HotKeys:
-    """Those of one node's clients."""
+    """The hot and large keys among the commands of one node's clients."""
 
     def __init__(self, context: NodeContext, key_size: Callable[[bytes], int]) -> None:
         self.key_size = key_size
         """Returns the approximate size of a key in bytes, or 0 if this node does not store the key."""
         self.context = context
         self.large: dict[bytes, tuple[int, int]] = {}
-        """The largest that were seen: how many bytes they took, and when that was."""
+        """The (size, time of the sample) of the largest keys."""
         self._counts: dict[bytes, int] = {}
         self._seen = 0
         self._began_ns = 0
         self._last: tuple[dict[bytes, int], int] = ({}, 0)
-        """The same of the time before."""
+        """The counts by key and the total number of samples in the previous window."""
 
     def look(self, run: CommandGroup) -> None:
-        """One command of the sample."""
+        """Sample the first key of a request."""
         if not run.route.first_key or not run.commands:
             return
         keys = keys_of(run.route.command, run.commands[0])
@@ -55,8 +55,8 @@ class HotKeys:
         if key in counts or len(counts) < MOST_KEYS:
             counts[key] = counts.get(key, 0) + 1
         else:
-            # As in "Efficient computation of frequent and top-k elements" (Metwally et al., 2005): no key
-            # that was seen often is missed.
+            # Space-Saving ("Efficient computation of frequent and top-k elements", Metwally et al., 2005):
+            # the new key inherits the lowest count, so a frequent key is never missed.
             rarest = min(counts, key=counts.__getitem__)
             counts[key] = counts.pop(rarest) + 1
         size = self.key_size(key)
@@ -75,9 +75,9 @@ class HotKeys:
             self._counts, self._seen, self._began_ns = {}, 0, now_ns
 
     def told(self) -> Sequence[HotKey]:
-        """Hot ones and large ones, for people."""
+        """Return the hot keys of the previous window, and the recently sampled large keys."""
         self._turn_over()
-        # Nobody looks whether they are there still: to read them all for that would take long.
+        # Large keys age out. Reading them all to see whether they still exist would be too slow.
         oldest_ns = self.context.now_ns - FORGOTTEN_NS
         self.large = {key: seen for key, seen in self.large.items() if seen[1] >= oldest_ns}
         counts, seen = self._last

@@ -1,4 +1,4 @@
-"""Clients that say nothing: they are parted with after a while, at once where they keep others out."""
+"""Disconnects idle clients and clients that do not authenticate in time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from comity.replica import NEVER
 
 
 class IdleReaper:
-    """Who is silent at one node. busy: whether a client waits for something, or only listens."""
+    """The idle and authentication timeouts of one node's clients.
+
+    Connections for which `busy` is true, such as subscribers and blocked clients, are never idle.
+    """
 
     def __init__(
         self,
@@ -26,7 +29,9 @@ class IdleReaper:
         self.close = close
         self.busy = busy
         self.strangers: dict[int, int] = {}
-        """Who has to log in -> until when; the oldest first."""
+        """The authentication deadline by connection ID, oldest first. Clients that log in are
+        removed lazily.
+        """
         self.timer = context.timers.register(TimerId.IDLE_CLIENTS, self.wake)
         context.settings.watch(self._configure)
 
@@ -36,7 +41,7 @@ class IdleReaper:
         self._plan()
 
     def _plan(self) -> None:
-        """Look again in time for the first who may have to go."""
+        """Set the timer for the next check, which is at least a second away."""
         now_ns = self.context.now_ns
         self.timer.set(now_ns + max(self._idle_ns // 4, SECOND_NS) if self._idle_ns else NEVER)
         if self.strangers:
@@ -44,18 +49,20 @@ class IdleReaper:
             self.timer.advance(max(first_ns, now_ns + SECOND_NS))
 
     def begin(self, connection: Connection) -> None:
-        """Somebody is there who has to log in."""
+        """Start the authentication timeout of a new connection."""
         self.strangers[connection.number] = self.context.now_ns + self._login_ns
         if self.timer.deadline_ns == NEVER:
             self._plan()
 
     def end(self, number: int) -> None:
-        """Somebody is gone."""
+        """Forget a closed connection."""
         self.strangers.pop(number, None)
 
     def make_room(self, newest: Connection) -> bool:
-        """There are too many clients: part with who has not logged in for longest, so that nobody can keep
-        others out. Whether there was one."""
+        """Close the oldest unauthenticated connection other than `newest`, and return whether there was one.
+
+        At the connection limit, this keeps unauthenticated clients from locking out everyone else.
+        """
         oldest = self._oldest()
         if oldest is None or oldest is newest:
             return False
@@ -63,7 +70,7 @@ class IdleReaper:
         return True
 
     def _oldest(self) -> Connection | None:
-        """Who has not logged in for longest; those before who have since are forgotten."""
+        """Return the oldest unauthenticated connection, dropping the entries of those that have logged in."""
         while self.strangers:
             oldest = self.connections[next(iter(self.strangers))]
             if oldest.rights is None:
@@ -76,7 +83,7 @@ class IdleReaper:
         self.close(stranger)
 
     def wake(self) -> None:
-        """Close who has not logged in for too long; and who has sent nothing."""
+        """Close the connections whose authentication or idle timeout has expired."""
         now_ns = self.context.now_ns
         while (oldest := self._oldest()) is not None and self.strangers[oldest.number] <= now_ns:
             self._part(oldest)

@@ -22,10 +22,10 @@ from comity.node.runtime.errors import HELD, MOVED
 from comity.node.runtime.turn import Turn
 
 READ_BYTES_PER_TURN = 8 << 20
-"""Answers to reads made at one go: a client that asks for much and takes nothing holds little more."""
+"""The budget for read replies in one turn. It bounds the output held for a client that does not read it."""
 
 HELD_BYTES_FREE = 64 << 10
-"""What is held for a client up to this size does not count against the bound on waiting bytes."""
+"""Undispatched input up to this size per client does not count toward `NodeLimits.waiting_bytes`."""
 
 
 class ClientManager:
@@ -51,18 +51,18 @@ class ClientManager:
         self.connections: dict[int, Connection] = {}
         self.silence = IdleReaper(context, self.connections, self.close, self._busy)
         self.resumable: dict[int, Connection] = {}
-        """Those that can go on with what waits in their queues."""
+        """The connections that may be able to dispatch more commands, or to resume reading."""
         self._deferred: dict[int, Connection] = {}
-        """Those that go on in the next turn."""
+        """The connections that become resumable in the next turn."""
         self.read_bytes = 0
-        """Answers that were made at once in this turn."""
+        """The size of the replies produced synchronously in this turn."""
         self._holding: dict[int, Connection] = {}
-        """Those that held much when it was last looked."""
+        """The connections that exceeded `HELD_BYTES_FREE` at the last check."""
         self._touched: list[Connection] = []
         self.held = ParkedClients(context, self._resumes, self.answer)
         self.traced = TraceSampler(context, self.held.since_ns, key_size)
         self._after_much = False
-        """Whether the last turn read as much as one should, and somebody wants more."""
+        """Whether the previous turn used up its read budget and deferred a connection."""
         self._unpause: list[int] = []
 
     # -- connections
@@ -85,14 +85,16 @@ class ClientManager:
             self._holding.pop(number, None)
 
     def close(self, connection: Connection) -> None:
-        """Close after what was answered so far; commands still queued are dropped unread."""
+        """Close a connection once its outstanding commands are answered. Queued commands are discarded."""
         connection.closing = True
         connection.forget()
         if not connection.outstanding:
             self._touch(connection)
 
     def holds_too_much(self, connection: Connection) -> bool:
-        """Whether what is held for all clients is more than may wait, now that this one has sent more."""
+        """Return whether all clients' undispatched input exceeds the limit, now that `connection`
+        sent more.
+        """
         self._holding[connection.number] = connection
         self._holding = {
             number: each for number, each in self._holding.items() if each.held_bytes > HELD_BYTES_FREE
@@ -100,7 +102,7 @@ class ClientManager:
         return sum(each.held_bytes for each in self._holding.values()) > self.bounds.waiting_bytes
 
     def defer(self, connection: Connection) -> None:
-        """Go on with a connection in the next turn: then it is known whether it takes what it got."""
+        """Suspend a connection until the next turn, when the I/O driver has reported any backpressure."""
         connection.deferred = True
         self._deferred[connection.number] = connection
 
@@ -114,11 +116,13 @@ class ClientManager:
         """Whether pending replies must be sent before another turn with many reads begins."""
         return self._after_much and bool(self._touched)
 
-    # -- answers
+    # -- replies
 
     def answer(self, connection: Connection, reply: bytes, refused: CommandInfo | None = None) -> None:
-        """An answer made on the spot; only while nothing earlier is unanswered. refused: the command where it
-        was not begun."""
+        """Reply to a command immediately. The connection must have no earlier command outstanding.
+
+        Pass the command as `rejected` if it was rejected before execution.
+        """
         connection.commands += 1
         if connection.silent:
             connection.silent -= 1
@@ -131,11 +135,12 @@ class ClientManager:
                 refused.rejected += 1
             elif route := self.routes.find(connection.command.encode()):
                 route.failed += 1
+            # Only real clients get reworded errors. Peers compare the original bytes.
             if connection.number in self.connections:
                 reply = reworded(reply)
         tracking = connection.tracking
         if tracking is not None and connection.queued is None and not connection.command.startswith("client"):
-            tracking.said = None  # It was about this command.
+            tracking.said = None  # CLIENT CACHING applies to one command only.
         connection.output.append(reply)
         if connection.behind:
             self._catch_up(connection)
@@ -145,13 +150,13 @@ class ClientManager:
         self._touch(connection)
 
     def tell(self, connection: Connection, message: bytes) -> None:
-        """Something that is no answer: it may come while others are still to be given."""
+        """Send an out-of-band message, which may overtake the replies to outstanding commands."""
         if not (connection.closed or connection.closing):
             connection.output.append(message)
             self._touch(connection)
 
     def _catch_up(self, connection: Connection) -> None:
-        """Send the messages that had to wait for an answer."""
+        """Send the push messages that were waiting for a reply."""
         connection.output += connection.behind
         connection.behind = []
 
@@ -159,26 +164,26 @@ class ClientManager:
         self.resumable[connection.number] = connection
 
     def _busy(self, connection: Connection) -> bool:
-        """Whether a client waits for an answer, or is there to listen."""
+        """Return whether a client is waiting for a reply, subscribed or monitoring."""
         return bool(
             connection.outstanding or connection.listens or connection.number in self.onlookers.monitors
         )
 
     def _go_on_reading(self, number: int) -> None:
-        """Whoever has asked too fast has waited."""
+        """Resume a connection whose rate limit delay has passed."""
         connection = self.connections.get(number)
         if connection is not None:
             connection.paced = False
             self.resumable[number] = connection
 
     def deliver(self, runs: Sequence[CommandGroup], replies: list[bytes]) -> None:
-        """Answers to runs of commands, in order: as many replies as the runs have commands."""
+        """Deliver the replies to several requests. `replies` has one item for each command, in order."""
         position = 0
         now = self.context.now_ns
         metrics, slow_ns = self.context.metrics, self.onlookers.least_ns
         failed = self._count_errors(replies)
         if runs:
-            # Once for all that one group has answered: the first of them has waited longest.
+            # Observe the whole batch once, with the latency of its oldest request.
             of_group = metrics.of_group(runs[0].connection.served)
             of_group.observe(now - runs[0].arrived_ns, len(replies))
             of_group.failed += sum([reply[:1] == b"-" for reply in replies]) if failed else 0
@@ -223,15 +228,16 @@ class ClientManager:
                 self._answered(connection)
 
     def deliver_error(self, runs: Sequence[CommandGroup], error: bytes) -> None:
-        """The same error to every command of these runs."""
+        """Reply with the same error to every command of these requests."""
         for run in runs:
             if run.done:
                 continue
+            # The reads behind a failed write can no longer rely on it for freshness.
             run.connection.covered = 0
             self.deliver([run], [error] * run.count)
 
     def answer_reads(self, connection: Connection, commands: list[list[bytes]], replies: list[bytes]) -> None:
-        """Answers to reads made on the spot; those without one are put back."""
+        """Deliver the replies to reads served synchronously, and requeue the reads that have no reply."""
         self.context.metrics.local_reads += len(commands)
         self.read_bytes += sum(map(len, replies))
         connection.commands += len(replies)
@@ -245,7 +251,7 @@ class ClientManager:
             self._put_back(connection, commands[len(replies) :])
 
     def hand_back(self, connection: Connection, commands: list[list[bytes]]) -> None:
-        """Reads that were under way and not carried out: they wait for a later turn."""
+        """Requeue outstanding reads that were not executed, for a later turn."""
         if commands:
             connection.outstanding -= len(commands)
             if not connection.outstanding:
@@ -259,14 +265,16 @@ class ClientManager:
             return
         whole, connection.whole = connection.whole, None
         connection.queue.extendleft(reversed(commands) if whole is None else [whole])
-        # What the state here was new enough for, it will be; `uncover` tells clients where it is not.
+        # Requeued reads need no new ReadIndex round, unless `reset_covered_reads` is called meanwhile.
         known = whole is None and connection.number in self.connections
         connection.covered = len(commands) if known else 0
         self.defer(connection)
 
     def put_back(self, runs: Sequence[CommandGroup], first: bool = False) -> None:
-        """Nothing was done of these, for others may have their keys now: they are sent there. Who is no
-        client is told. first: whether they came before what was put back already, if that was not so too."""
+        """Requeue unexecuted requests whose keys may have moved, so that they are routed again.
+
+        Internal and proxied requests get an error instead. For `first`, see `requeue_commands`.
+        """
         commands: dict[int, list[list[bytes]]] = {}
         connections: dict[int, Connection] = {}
         for run in runs:
@@ -280,7 +288,7 @@ class ClientManager:
                 connection.relayed = NO_MORE
                 self.deliver(
                     [run], [MOVED] * run.count
-                )  # The node that it comes from keeps its client waiting.
+                )  # The proxying node keeps its client waiting and retries.
                 continue
             run.done = True
             connections[id(connection)] = connection
@@ -291,8 +299,11 @@ class ClientManager:
     def return_to(
         self, connection: Connection, commands: list[list[bytes]], first: bool = False, hold: bool = False
     ) -> None:
-        """Put commands that were under way back into the queue that they came from. hold: not to be tried
-        again at once."""
+        """Return outstanding commands to the head of their connection's queue.
+
+        With `first`, they stay ahead of commands that are requeued later. With `hold`, the connection is
+        parked instead of retrying immediately.
+        """
         connection.outstanding -= len(commands)
         connection.covered = 0
         whole, connection.whole = connection.whole, None
@@ -309,20 +320,25 @@ class ClientManager:
             self.held.hold(connection)
 
     def left(self, served: int, replica: Session) -> None:
-        """Others serve a keyspace from now on, and may have applied less than sessions have seen here."""
+        """Advance all sessions to the state of a replica that stops serving its group.
+
+        The replicas that take over may have applied less than clients have already seen here.
+        """
         for connection in self.connections.values():
             replica.advance_session(connection)
             if connection.outstanding and connection.served == served:
-                connection.arrived()  # What it waited for in another keyspace is answered.
+                connection.arrived()  # Settle an earlier retired replica before replacing it.
                 connection.leaving = replica
 
     def uncover(self) -> None:
-        """A history was replaced, or keyspaces changed: reads behind a write ask like any others."""
+        """Make all queued reads use ReadIndex again, after a group's state was replaced or
+        keyspaces changed.
+        """
         for connection in self.connections.values():
             connection.covered = 0
 
     def _count_errors(self, replies: list[bytes]) -> bool:
-        """Whether there are any."""
+        """Count the error replies in the metrics, and return whether there were any."""
         found = False
         for reply in replies:
             if reply[0] == 45:  # b"-"
@@ -348,11 +364,11 @@ class ClientManager:
 
     @property
     def restless(self) -> bool:
-        """Whether a turn has something to do for clients."""
+        """Whether the next turn has work to do for clients."""
         return bool(self._touched or self.resumable or self._deferred or self._unpause)
 
     def collect(self, turn: Turn) -> None:
-        """Everything for the clients, into the turn."""
+        """Move pending replies, closes and resumes into `turn`, and reset the per-turn state."""
         for connection in self._touched:
             connection.touched = False
             if connection.trace is not None:
@@ -382,7 +398,7 @@ class ClientManager:
             turn.resume, self._unpause = self._unpause, []
 
     def check(self) -> None:
-        """Audit the bookkeeping of connections."""
+        """Assert the invariants of all connections."""
         for connection in self.connections.values():
             assert connection.outstanding >= 0, f"connection {connection.number} was answered too often"
             assert connection.outstanding or connection.mode == IDLE, (
@@ -391,7 +407,7 @@ class ClientManager:
 
 
 def _heard(connection: Connection, replies: list[bytes]) -> list[bytes]:
-    """Those answers that a client wants which has said that it does not want some."""
+    """Return `replies` without those that the client suppressed with CLIENT REPLY."""
     unwanted = min(connection.silent, len(replies))
     connection.silent -= unwanted
     return replies[unwanted:]

@@ -1,4 +1,4 @@
-"""Who looks on at what clients send: MONITOR shows it all, SLOWLOG what took long."""
+"""MONITOR, which streams all commands, and SLOWLOG, which records the slow ones."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from comity.store.command_table import INTERNAL, names_with
 
 MOST_WORDS = 32
 MOST_BYTES = 128
-"""Of a slow command that is remembered."""
+"""The limits on the arguments of a slow log entry, and on the size of each."""
 SHOWN_BYTES = 4096
-"""Of each word, by MONITOR."""
+"""The size to which MONITOR truncates each argument."""
 SECRET = names_with("secret")
-"""Commands whose arguments may be passwords; and CONFIG SET requirepass."""
+"""The commands whose arguments may be passwords. CONFIG SET requirepass is handled separately."""
 _NODE_CLIENT_ID = b"node:"
 """The prefix of the client IDs under which a node proxies writes exactly once."""
 _PLAIN = {9: b"\\t", 10: b"\\n", 13: b"\\r", 7: b"\\a", 8: b"\\b", 34: b'\\"', 92: b"\\\\"}
@@ -28,7 +28,7 @@ _QUOTED = [
 
 
 class SlowLogEntry(NamedTuple):
-    """A command that took long."""
+    """A command that exceeded the slow log threshold."""
 
     number: int
     wall_s: int
@@ -39,16 +39,16 @@ class SlowLogEntry(NamedTuple):
 
 
 class Monitor:
-    """What the clients of one node do, for people."""
+    """The MONITOR clients and the slow log of one node."""
 
     def __init__(self, context: NodeContext, tell: Callable[[Connection, bytes], None]) -> None:
         self.context = context
         self.tell = tell
         self.monitors: dict[int, Connection] = {}
         self.slow: deque[SlowLogEntry] = deque()
-        """The newest first."""
+        """The slow log, newest first."""
         self.least_ns = NEVER_NS
-        """What takes so long is looked at."""
+        """The lower of the slow log and LATENCY thresholds. Faster commands need not be reported."""
         self._number = 0
         context.settings.watch(self._configure)
 
@@ -61,17 +61,17 @@ class Monitor:
         self.least_ns = min(self._slow_ns, spikes_ns)
 
     def part(self, connection: Connection) -> None:
-        """A client looks on no more."""
+        """Stop streaming commands to a connection."""
         self.monitors.pop(connection.number, None)
 
     def show(self, run: CommandGroup) -> None:
-        """Commands are about to be carried out."""
+        """Send a request's commands to all monitors, unless they are administrative."""
         if "admin" not in run.route.command.flags:
             for words in run.commands:
                 self.show_words(run.connection.address, _as_sent(run, words))
 
     def show_words(self, who: str, words: list[bytes]) -> None:
-        """Show one command to everybody who looks on."""
+        """Send one command to all monitors."""
         seconds, milliseconds = divmod(self.context.wall_ms, 1000)
         line = b" ".join(map(_quoted, _open(words)))
         said = b"+%d.%06d [0 %b] %b\r\n" % (seconds, milliseconds * 1000, who.encode(), line)
@@ -79,9 +79,9 @@ class Monitor:
             self.tell(connection, said)
 
     def took(self, run: CommandGroup, took_ns: int) -> None:
-        """A run of commands took that long, from its arrival to its answer."""
+        """Record a request's time from arrival to reply in the latency monitor and the slow log."""
         if run.route.waits:
-            return  # That is what it was asked to do.
+            return  # A blocking command is slow by design.
         self.context.spikes.note(COMMAND, took_ns, self.context.wall_ms)
         if took_ns >= self._slow_ns and self.slow.maxlen and run.commands:
             words, more = _open(_as_sent(run, run.commands[0])), run.count - 1
@@ -108,7 +108,7 @@ def _as_sent(run: CommandGroup, words: list[bytes]) -> list[bytes]:
 
 
 def _open(words: list[bytes]) -> list[bytes]:
-    """What may be shown of a command: never a password."""
+    """Return a command with its arguments redacted if they may contain a password."""
     name = words[0].upper()
     hidden = name in SECRET or (name == b"CONFIG" and b"requirepass" in [word.lower() for word in words[2:]])
     hidden |= name == b"KEYSPACE" and any(has_password(word.decode("latin-1")) for word in words[:100])

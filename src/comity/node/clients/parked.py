@@ -1,5 +1,4 @@
-"""Clients whose next command has to wait, for its keys are between two groups, see
-`comity.keyspaces.migrations`, or locked by a transaction."""
+"""Clients whose next command waits because its keys are migrating or locked by a transaction."""
 
 from __future__ import annotations
 
@@ -14,32 +13,30 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 
 AGAIN_NS = 10 * MILLISECOND_NS
-"""How soon it is tried again, although this node has learned of nothing."""
+"""The retry interval, in case no event releases the client earlier."""
 STILL_NS = 10 * AGAIN_NS
-"""Who is found waiting again after so long has not waited all the time."""
+"""A client that is parked again after a longer gap starts a new wait with a new deadline."""
 
 
 @dataclass(eq=False)
 class ParkedClients:
-    """They go on when this node learns who has the keys, or soon; and are refused when that takes too
-    long."""
+    """The parked connections. They retry periodically and on release, until the request deadline passes."""
 
     context: NodeContext
     resume: Callable[[Connection], None]
     answer: Callable[[Connection, bytes], None]
     _waiting: dict[int, tuple[Connection, int, int, int]] = field(default_factory=dict)
-    """By the number of the connection: since when it waits, when it was last found to, and how many answers
-    it had had."""
+    """By connection ID: the connection, the start of its wait, its last attempt, and its reply count then."""
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.PARKED_CLIENTS, self.release)
 
     def hold(self, connection: Connection) -> None:
-        """Keep a client waiting whose next command cannot be begun."""
+        """Park a connection, or reject the command at the head of its queue if it has waited too long."""
         now_ns = self.context.now_ns
         _, since_ns, last_ns, _ = self._waiting.get(connection.number, (connection, now_ns, now_ns, 0))
         if now_ns - last_ns > STILL_NS:
-            since_ns = now_ns  # That was another command.
+            since_ns = now_ns  # The earlier wait was for another command.
         if now_ns - since_ns >= self.context.bounds.request_deadline_ns:
             del self._waiting[connection.number]
             connection.deferred = False
@@ -52,17 +49,17 @@ class ParkedClients:
         self.timer.advance(now_ns + AGAIN_NS)
 
     def since_ns(self, connection: Connection) -> int:
-        """Since when the command has waited that goes on now; 0 where it has not."""
+        """Return when the connection's current command was first parked, or 0 if it never was."""
         _, since_ns, _, commands = self._waiting.get(connection.number, (connection, 0, 0, 0))
         return since_ns if commands == connection.commands else 0
 
     def put_back(self, connection: Connection, args: list[bytes]) -> None:
-        """The same for a command that was taken from the queue already."""
+        """Requeue a command that was already dequeued, and park its connection."""
         connection.queue.appendleft(args)
         self.hold(connection)
 
     def release(self) -> None:
-        """Have all of them try again."""
+        """Let all parked connections retry."""
         self.timer.set(NEVER)
         for number, (connection, _, last_ns, _) in list(self._waiting.items()):
             waits, connection.deferred = connection.deferred, False

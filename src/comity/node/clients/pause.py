@@ -1,4 +1,4 @@
-"""CLIENT PAUSE: commands of clients wait for a while, to hand over in peace."""
+"""CLIENT PAUSE: suspends client commands for a while, for example during a planned failover."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from comity.store.command_table import nested_command
 
 @dataclass(eq=False)
 class Pause:
-    """Whether commands on keys wait at this node, and whose do."""
+    """The state of CLIENT PAUSE on this node, and the connections that it holds."""
 
     context: NodeContext
     resume: Callable[[Connection], None]
     """Lets a connection continue with its queued commands."""
     until_ns: int = 0
-    """0 where nobody has to wait."""
+    """The end of the pause, or 0 if there is none."""
     writes_only: bool = False
     held: dict[int, Connection] = field(default_factory=dict)
 
@@ -29,14 +29,14 @@ class Pause:
         self.timer = self.context.timers.register(TimerId.CLIENT_PAUSE, self.end)
 
     def begin(self, wait_ns: int, writes_only: bool) -> None:
-        """Have commands wait so long; one that lasts already is never made shorter, or milder."""
+        """Pause commands for `wait_ns`. A pause in progress is never shortened or relaxed to writes only."""
         going_on = self.context.now_ns < self.until_ns
         self.writes_only = writes_only and (self.writes_only or not going_on)
         self.until_ns = max(self.until_ns, self.context.now_ns + wait_ns)
         self.timer.set(self.until_ns or NEVER)
 
     def holds(self, connection: Connection, find: Callable[[bytes], CommandInfo | None]) -> bool:
-        """Whether the next command of a client has to wait. Those about the node itself never do."""
+        """Hold a connection and return True if its next command must wait. Local commands never do."""
         args = connection.queue[0]
         route = find((nested_command(args) or args)[0])
         if route is None or route.kind == HERE or (self.writes_only and route.kind == READ):

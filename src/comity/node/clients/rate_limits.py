@@ -1,6 +1,6 @@
-"""What one address, or one user, may take: connections, requests and bytes; and who may connect at all.
+"""The IP allowlist, connection limits per address, and rate limits per user.
 
-Who asks too fast is read from more slowly, and refused nothing.
+A client that exceeds a rate limit gets no errors. The node delays reading from its socket instead.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ MOST_BUCKETS = 10_000
 
 
 class TokenBucket(msgspec.Struct, eq=False):
-    """What a user may still take at once."""
+    """A user's remaining requests and bytes as of `at_ns`. A negative balance is a debt to wait out."""
 
     requests: float
     size: float
@@ -35,13 +35,13 @@ class TokenBucket(msgspec.Struct, eq=False):
 
 
 class RateLimiter:
-    """The limits of one node. resume: has a connection be read from again."""
+    """The connection and rate limits of one node. It calls `resume` with a connection's ID after a delay."""
 
     def __init__(self, context: NodeContext, resume: Callable[[int], None]) -> None:
         self.context = context
         self.resume = resume
         self.rated = False
-        """Whether users may only take so much a second."""
+        """Whether any per-user rate limit is set."""
         self._allowed: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
         self._buckets: dict[bytes, TokenBucket] = {}
         self._due: list[tuple[int, int]] = []
@@ -57,10 +57,10 @@ class RateLimiter:
         self._bytes = settings.number("comity-bytes-per-user")
         self.rated = bool(self._requests or self._bytes)
 
-    # -- who connects
+    # -- connection limits
 
     def admit(self, address: str) -> bytes | None:
-        """Somebody connects; why he may not. Whoever is on this machine always may."""
+        """Count a new connection, and return an error if it must be rejected. Loopback clients are exempt."""
         host = address.rpartition(":")[0]
         self._connections[host] += 1
         found = _parsed(host)
@@ -71,27 +71,27 @@ class RateLimiter:
         return TOO_MANY if self._most and self._connections[host] > self._most else None
 
     def allows(self, host: str) -> bool:
-        """Whether anybody may connect from there."""
+        """Return whether the allowlist permits connections from `host`."""
         found = _parsed(host) if self._allowed else None
         return found is None or any(found in network for network in self._allowed)
 
     def left(self, address: str) -> None:
-        """Somebody is gone."""
+        """Stop counting a closed connection."""
         host = address.rpartition(":")[0]
         self._connections[host] -= 1
         if self._connections[host] <= 0:
             del self._connections[host]
 
-    # -- how fast
+    # -- rate limits
 
     def pace(self, connection: Connection, requests: int, size: int) -> bool:
-        """A client has sent so much; whether nothing more is to be read of it for a while."""
+        """Charge a client's input to its user, and return whether reading must pause until a timer fires."""
         name = connection.rights.name if connection.rights is not None else b""
         now = self.context.now_ns
         bucket = self._buckets.get(name)
         if bucket is None:
             if len(self._buckets) >= MOST_BUCKETS:
-                self._buckets.clear()  # Of users who are gone, most of them.
+                self._buckets.clear()  # Most of these belong to users that are no longer active.
             bucket = self._buckets[name] = TokenBucket(self._requests, self._bytes, now)
         passed_s = (now - bucket.at_ns) / SECOND_NS
         bucket.at_ns = now
@@ -108,14 +108,14 @@ class RateLimiter:
         return True
 
     def wake(self) -> None:
-        """That time has come."""
+        """Resume the connections whose delay has passed."""
         while self._due and self._due[0][0] <= self.context.now_ns:
             self.resume(heappop(self._due)[1])
         self.timer.set(self._due[0][0] if self._due else NEVER)
 
 
 def _parsed(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """An address elsewhere; None for one of this machine."""
+    """Parse a remote IP address. Return None for a loopback address, or if `host` is not an IP address."""
     try:
         found = ipaddress.ip_address(host.partition("%")[0])
     except ValueError:

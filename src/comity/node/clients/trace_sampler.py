@@ -1,5 +1,7 @@
-"""Which requests of clients are traced: one in so many, whatever was slow or has failed, and whose client
-wants it. On the way it is seen which keys are hot, and which large."""
+"""Selects the requests to trace: one in N, slow and failed ones, and those with a client-supplied parent.
+
+The same countdown also samples commands for hot key detection.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +14,11 @@ from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.observe.log import EventRateLimiter
 
 LOOK_AT = 251
-"""One command in so many is looked at. A prime: clients repeat themselves in steps that are none."""
+"""The sampling interval for hot keys, in commands. It is prime to avoid aliasing with periodic workloads."""
 
 
 class TraceSampler:
-    """The traced requests of one node's clients."""
+    """The owner of the root spans of one node's client requests."""
 
     def __init__(
         self, context: NodeContext, held_since: Callable[[Connection], int], key_size: Callable[[bytes], int]
@@ -24,12 +26,12 @@ class TraceSampler:
         self.context = context
         self.spans = context.spans
         self.held_since = held_since
-        """Since when a client's command had to wait before it could be begun; 0 where it had not."""
+        """Returns when a connection's current command was first parked, or 0 if it never was."""
         self.keys = HotKeys(context, key_size)
         self.left = 0
-        """So many commands may pass before one is looked at."""
+        """The commands left until `sample` must be called. The caller decrements it."""
         self._credit = 0
-        """Commands since the last that was traced."""
+        """The number of commands since the last sampled trace."""
         self._unseen = 0
         self._restraint = EventRateLimiter()
         context.settings.watch(self._configure)
@@ -40,23 +42,24 @@ class TraceSampler:
         self.left = min(self.left, self._step)
 
     def gone(self, connection: Connection) -> None:
-        """A client is gone."""
+        """End the span of a closed connection, if it has one."""
         self._end(connection, "client disconnected")
 
     def look(self, run: CommandGroup) -> None:
-        """Commands are about to be carried out: they are part of something traced, or it is their turn to be
-        looked at."""
+        """Sample a request before execution, and start its span if it is to be traced."""
         connection = run.connection
         if self.left <= 0:
             passed, self.left = self._step - self.left, self._step
             self._credit += passed
             self._unseen += passed
-            if self._unseen >= LOOK_AT:  # No more often where more is traced: it costs more than a trace.
+            # Key sampling costs more than a trace, so a higher trace rate does not increase it.
+            if self._unseen >= LOOK_AT:
                 self._unseen %= LOOK_AT
                 self.keys.look(run)
+        # Internal connections inherit the span of their client.
         if connection.number < 0:
             return
-        self.answered(connection)  # Perhaps in this turn.
+        self.answered(connection)  # The previous traced command may have been answered earlier in this turn.
         if connection.trace is not None:
             run.behind = True
             return
@@ -80,14 +83,14 @@ class TraceSampler:
         return step
 
     def slow(self, run: CommandGroup) -> None:
-        """Commands took long, and are about to be answered."""
+        """Trace a slow request retroactively, just before its reply, subject to a rate limit."""
         connection, route = run.connection, run.route
         untraced = connection.trace is None and connection.number >= 0 and not connection.closed
         if untraced and not route.waits and self._may("slow"):
             self._begin(connection, route.name, run.arrived_ns)
 
     def failed(self, connection: Connection, name: str, began_ns: int, reply: bytes) -> None:
-        """The answer is an error."""
+        """Mark the connection's span as failed, starting one if the rate limit allows."""
         if connection.trace is None:
             parent, connection.wanted = connection.wanted, None
             if connection.number < 0 or connection.closed or not (parent or self._may("failed")):
@@ -95,14 +98,14 @@ class TraceSampler:
             self._begin(connection, name, began_ns, parent)
         assert connection.trace is not None
         word = reply[1:].partition(b" ")[0]
-        # A script may say what it likes, also keys.
+        # Record only a plain error code: a script's error text may contain keys.
         connection.trace.failed = word.decode() if word.isalpha() and word.isupper() else "ERR"
 
     def _may(self, why: str) -> bool:
         return self._restraint.admit(why, self.context.now_ns)[0]
 
     def answered(self, connection: Connection) -> None:
-        """Answers leave with this turn: perhaps that of the traced command."""
+        """End the connection's span if the traced command has been answered."""
         if connection.trace is not None and connection.commands >= connection.trace.until:
             self._end(connection)
 

@@ -1,2 +1,5 @@
-"""What a node does for a back-up: it keeps what it has applied until that is fetched, stands at a barrier for
-a moment, and lends snapshots. Everything else happens in another process: see `comity.backup`."""
+"""The path of a client command, from its bytes to the component that executes it.
+
+`client_input.py` parses requests into a connection's queue. `dispatcher.py` takes commands from the queue,
+checks them with `admission.py`, and chooses a replication group or one of the executors in this package.
+"""

@@ -37,7 +37,7 @@ class Admission:
     routes: CommandIndex
 
     def joining(self, connection: Connection, args: list[bytes]) -> CommandInfo | None:
-        """The route of a command that may be carried out together with others, None for any other."""
+        """Return a command's metadata if it is valid, permitted and can be batched with others, else None."""
         route = self.routes.spelled.get(args[0]) or self.routes.find(args[0])
         if route is None or route.waits or route.scripted or not route.least <= len(args) <= route.most:
             return None
@@ -48,14 +48,16 @@ class Admission:
         return route
 
     def refusal(self, served: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
-        """Why a command for this keyspace is not taken now; None when it is. removes: the write only removes
-        data."""
+        """Return the error if a group does not accept a read or a write now, otherwise None.
+
+        `removes` marks a write that only removes data, which a nearly full disk still allows.
+        """
         if served.admission_epoch != self.context.moment:
             self.look(served)
         return served.cached_rejections[(REMOVES if removes else LOG) if write else READ]
 
     def look(self, served: GroupHandle) -> None:
-        """See what holds for all commands of a keyspace at this moment: many may come."""
+        """Recompute a group's `cached_rejections`, so that each command needs only a tuple lookup."""
         context = self.context
         error = None
         if served.frozen:
@@ -63,6 +65,7 @@ class Admission:
             return
         if not context.serving or context.bootstrapping:
             error = LOADING
+        # A stopping leader keeps accepting commands until it has transferred its leadership.
         elif context.refusing and not (
             isinstance(served, LogReplicaBase)
             and served.leader == context.node
@@ -80,28 +83,29 @@ class Admission:
         if self.clients.audit.trouble and self.clients.audit.refuses:
             write = read = removal = REFUSED
         adds = write or served.oom_rejection()
-        # CLIENT ONCE comes first, and may wrap a write that adds.
+        # Indexed by LOCAL, LOG, READ, ADDS, REMOVES. LOCAL stands for CLIENT ONCE, which may add data.
         served.cached_rejections = (adds, write, read, adds, removal)
+        # A rejection of writes is never cached, because it can end at any time.
         served.admission_epoch = context.moment if write is None else STALE
 
     def is_once(self, route: CommandInfo, args: list[bytes]) -> bool:
-        """Whether this is a well-formed CLIENT ONCE: it carries a command that goes through the log."""
+        """Return whether a command is a well-formed CLIENT ONCE, which is replicated like a write."""
         return route.name == "client" and is_once(args) and check_once(self.routes, args) is None
 
 
 def is_once(args: list[bytes]) -> bool:
-    """Whether this is CLIENT ONCE, well-formed or not."""
+    """Return whether a command is CLIENT ONCE, well-formed or not."""
     return len(args) > 1 and args[1].upper() == b"ONCE"
 
 
 def check_once(routes: CommandIndex, args: list[bytes]) -> bytes | None:
-    """The error of a malformed CLIENT ONCE, None when it may go on."""
+    """Return the error for a malformed CLIENT ONCE, or None if it is valid."""
     if len(args) < 5:
         return resp.error("ERR wrong number of arguments for 'client|once' command")
     client, sequence, inner = args[2], args[3], args[4:]
     if not 1 <= len(client) <= 128:
         return resp.error("ERR client id must be 1 to 128 bytes")
-    # int() refuses thousands of digits in its own way.
+    # Check the length first: int() raises ValueError on thousands of digits.
     if len(sequence) > SEQUENCE_DIGITS or not sequence.isdigit() or not 1 <= int(sequence) < 1 << 63:
         return resp.error("ERR sequence is not an integer or out of range")
     route = routes.find(inner[0])
@@ -113,7 +117,7 @@ def check_once(routes: CommandIndex, args: list[bytes]) -> bytes | None:
 
 
 def no_such_level(served: GroupHandle, level: str) -> bytes:
-    """The error where a keyspace is asked for a consistency that it does not give."""
+    """Return the error for a consistency level that a group does not support."""
     reason = served.guarantees.unsupported_levels.get(
         level, "its replication mode does not support this level"
     )
@@ -125,7 +129,7 @@ def no_such_level(served: GroupHandle, level: str) -> bytes:
 
 
 def count_bytes(run: CommandGroup, total: int) -> None:
-    """Tell a run how many bytes it took from a queue that had so many commands."""
+    """Set `request.size` and deduct it from the queue's size. The queue had `total` commands before."""
     connection = run.connection
     if not connection.queue:
         run.size = connection.queue_bytes

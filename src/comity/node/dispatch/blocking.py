@@ -1,9 +1,11 @@
-"""Clients that wait until there is something for them: BLPOP, XREAD BLOCK and the like.
+"""Blocking commands, such as BLPOP and XREAD BLOCK.
 
-Who waits, waits at its own node. The command goes its usual way, and where it finds nothing it is kept, and
-tried again when the value of one of its keys has changed: first come, first served, and nothing for a client
-that is gone. One change wakes one client, and who gets something wakes two more, so that many are served soon
-and few in vain. Reads take nothing away: of those a change wakes all.
+A client blocks on the node that it is connected to. Its command is executed normally, and if it finds nothing
+it is retried when one of its keys changes. Clients are served in arrival order, and disconnected clients are
+never retried.
+
+A change wakes one client, and each client that succeeds wakes two more. This serves many clients quickly with
+few wasted attempts. Reads consume nothing, so a change wakes all blocked readers.
 """
 
 from __future__ import annotations
@@ -34,63 +36,63 @@ from comity.store.command_table import keys_of
 from comity.store.types.blocking import timeout_ms
 
 NOTHING = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
-"""Replies of commands for which there was nothing."""
+"""The null replies with which a blocking command reports that it found nothing."""
 
 ASK_AGAIN_NS = 50 * MILLISECOND_NS
-"""After so long a command is tried again where this node does not see its keys change, then ever later."""
+"""The initial polling interval when this node cannot observe changes to the keys. It doubles each time."""
 MOST_NS = 1000 * MILLISECOND_NS
 
 Place = tuple[int, bytes]
-"""(number of the keyspace, key)."""
+"""A key that clients block on, as (group ID, key)."""
 
 _ID = re.compile(rb"\d+-\d+")
 
 
 class Waiter(msgspec.Struct, eq=False):
-    """A client that waits."""
+    """A client's blocking command."""
 
     run: CommandGroup
-    """Its command, as it was tried last."""
+    """The most recent attempt."""
     args: list[bytes]
     places: tuple[Place, ...] = ()
-    """Where something has to come for it."""
+    """The keys whose changes trigger a retry."""
     waits: bool = False
-    """Whether there was nothing when it was first tried."""
+    """Whether the first attempt found nothing, so that the client is now blocked."""
     wants: bytes = b""
-    """At one place those who want the same are served in their order."""
+    """The data type and consumer group that the client waits for. Equal ones on a key are served in order."""
     under_way: bool = False
     until_ns: int = NEVER
     pause_ns: int = ASK_AGAIN_NS
     ending: bytes = b""
-    """What it gets if there is nothing for it, where it is not to wait any longer."""
+    """The reply set by CLIENT UNBLOCK, which is sent unless an attempt in flight succeeds."""
     over: bool = False
 
 
 @dataclass(eq=False)
 class BlockedClients:
-    """All of this node's clients that wait."""
+    """The executor of blocking commands, and the table of this node's blocked clients."""
 
     context: NodeContext
     clients: ClientManager
     directory: KeyRouter
     admission: Admission
     waiters: dict[int, Waiter] = field(default_factory=dict)
-    """By the number of the connection."""
+    """The blocked clients by connection ID."""
     _at: dict[Place, dict[int, Waiter]] = field(default_factory=dict)
     _served: dict[int, GroupHandle] = field(default_factory=dict)
-    """Who served the keyspaces whose keys are waited for, when it was last looked."""
+    """The handle of each group with blocked keys when it was last checked, to detect its replacement."""
     _due: list[tuple[int, int, Waiter]] = field(default_factory=list)
     _order: int = 0
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.BLOCKED_CLIENTS, self.wake)
 
-    # -- trying
+    # -- attempts
 
     def take(self, run: CommandGroup) -> None:
-        """A client's command that may wait."""
+        """Make the first attempt of a blocking command."""
         connection, args = run.connection, run.commands[0]
-        connection.whole = args  # Nothing joins it.
+        connection.whole = args  # Nothing may be pipelined behind a blocking command.
         waiter = Waiter(run, args, wants=_wants(run.route, args))
         if run.route.kind == READ and (ends := _ends(args)):
             self._submit(waiter, ends, partial(self._begun, waiter))
@@ -98,16 +100,16 @@ class BlockedClients:
             self._try(waiter)
 
     def _try(self, waiter: Waiter) -> None:
-        self._place(waiter)  # What comes right behind it, in the same entry of the log, must not be missed.
+        self._place(waiter)  # Register first, so that a write later in the same log entry is not missed.
         self._submit(waiter, waiter.args, partial(self._tried, waiter))
 
     def _submit(
         self, waiter: Waiter, args: list[bytes], finish: Callable[[list[bytes]], list[bytes] | None]
     ) -> None:
-        """Have a command carried out for a waiter."""
+        """Submit a command on behalf of a waiter, and pass its reply to `finish`."""
         connection, route = waiter.run.connection, waiter.run.route
         if waiter.waits:
-            connection.outstanding -= 1  # It is counted again.
+            connection.outstanding -= 1  # Submitting counts the command as outstanding again.
         served = self.directory.route_command(route, waiter.args)
         now_ns, size = self.context.now_ns, sum(map(len, args))
         run = CommandGroup(
@@ -116,7 +118,8 @@ class BlockedClients:
         error = self.admission.refusal(served, route.kind != READ, only_removes(waiter.args))
         access = self.admission.access
         if connection.restricted and (denied := access.denial(connection, route, waiter.args)) is not None:
-            error = access.refuse(connection, route, waiter.args, denied, "toplevel")  # It has changed.
+            # Permissions were revoked.
+            error = access.refuse(connection, route, waiter.args, denied, "toplevel")
         if error is None and served.validates_commands:
             error = served.check_command(run, route, args)
         waiter.run, waiter.under_way = run, True
@@ -127,7 +130,7 @@ class BlockedClients:
             self.clients.deliver_error([run], error)
 
     def _tried(self, waiter: Waiter, replies: list[bytes]) -> list[bytes] | None:
-        """What a command was answered: for the client, unless it goes on waiting."""
+        """Handle the reply to an attempt. Return the reply for the client, or None if it stays blocked."""
         waiter.under_way = False
         reply = replies[0]
         nothing = reply in NOTHING
@@ -135,7 +138,7 @@ class BlockedClients:
             self._leave(waiter)
             return [reply]
         if waiter.waits and waiter.run.route.name != "xreadgroup":
-            # It goes on through elections, and until a value of its type comes.
+            # A blocked client stays blocked through elections, and until its key has the right type.
             nothing |= reply == NO_QUORUM or (reply.startswith(b"-WRONGTYPE") and not self._can_take(waiter))
         if reply in (HELD, MOVED) and not waiter.over and not waiter.ending:
             if self._wait(waiter, patient=True):
@@ -155,16 +158,18 @@ class BlockedClients:
         return [reply]
 
     def _can_take(self, waiter: Waiter) -> bool:
-        """Whether there is an element to be moved, so that it is the target that has another type."""
+        """Return whether the source of a move is a list, so that a WRONGTYPE error is about the
+        destination.
+        """
         served, command = waiter.run.served, waiter.run.route.command
         if command.last_key != 2 or not isinstance(served, LogReplicaBase):
             return False
         return served.machine.read([[b"TYPE", waiter.args[1]]], 2) == [b"+list\r\n"]
 
-    # -- streams from their end on
+    # -- XREAD with the ID $
 
     def _begun(self, waiter: Waiter, replies: list[bytes]) -> list[bytes] | None:
-        """Put those ids in the place of $, and wait for what comes behind them."""
+        """Replace each `$` with the stream's last ID from `replies`, then make the first attempt."""
         waiter.under_way = False
         if replies[0][:1] == b"-":
             return replies
@@ -173,7 +178,7 @@ class BlockedClients:
         waiter.args = [
             next(ids) if place >= at and word == b"$" else word for place, word in enumerate(waiter.args)
         ]
-        # The command itself has not been looked at: it may have mistakes, or other streams something to read.
+        # The XREAD itself has not run yet: it may be invalid, or another stream may already have entries.
         waiter.run.connection.outstanding -= 1
         self._try(waiter)
         return None
@@ -181,8 +186,10 @@ class BlockedClients:
     # -- waiting
 
     def _wait(self, waiter: Waiter, patient: bool = False) -> bool:
-        """Keep a client until something comes, or its time is over; False where it does not wait. patient: it
-        could not be tried."""
+        """Block a client until a key changes or it times out. Return False if the command does not block.
+
+        `poll` schedules a retry even without a change, for an attempt that could not be executed.
+        """
         run, now_ns = waiter.run, self.context.now_ns
         number = run.connection.number
         if not waiter.waits:
@@ -201,14 +208,14 @@ class BlockedClients:
         return True
 
     def _place(self, waiter: Waiter) -> GroupHandle:
-        """Look out for what comes to the keys of a client; who serves them."""
+        """Register a waiter on its keys, and return their group."""
         run = waiter.run
         served = self.directory.route_command(run.route, waiter.args)
         if waiter.places and waiter.places[0][0] != served.number:
-            self._vacate(waiter)  # Its keys have come into another keyspace.
+            self._vacate(waiter)  # The keys have migrated to another group.
         self._served[served.number] = served
         command = run.route.command
-        # An element comes to where it is moved from.
+        # A move such as BLMOVE blocks only on its source key.
         keys = dict.fromkeys(waiter.args[1:2] if command.last_key == 2 else keys_of(command, waiter.args))
         waiter.places = tuple([(served.number, key) for key in keys])
         for place in waiter.places:
@@ -223,7 +230,7 @@ class BlockedClients:
         self.timer.set(self._due[0][0])
 
     def _leave(self, waiter: Waiter) -> None:
-        """A client does not wait any more."""
+        """Mark a waiter as finished and remove it from all tables."""
         waiter.over = True
         number = waiter.run.connection.number
         if self.waiters.get(number) is waiter:
@@ -235,7 +242,7 @@ class BlockedClients:
             self._served.clear()
 
     def _vacate(self, waiter: Waiter) -> None:
-        """Let nobody look for a client where it has waited."""
+        """Unregister a waiter from its keys."""
         number = waiter.run.connection.number
         for place in waiter.places:
             held = self._at.get(place, {})
@@ -248,14 +255,15 @@ class BlockedClients:
                         served.machine.blocked_keys.discard(place[1])
 
     def part(self, connection: Connection) -> None:
-        """A client is gone: nothing more is done for it."""
+        """Cancel the blocking command of a closed connection."""
         waiter = self.waiters.get(connection.number)
         if waiter is not None:
             self._leave(waiter)
 
     def unblock(self, number: int, reply: bytes) -> bool:
-        """Have a client wait no longer, and give it this instead, or what it gets when its time is over;
-        whether it waited."""
+        """Unblock a client with `reply`, or as if it timed out if that is empty. Return whether it was
+        blocked.
+        """
         waiter = self.waiters.get(number)
         if waiter is None:
             return False
@@ -264,7 +272,7 @@ class BlockedClients:
         return True
 
     def _end(self, waiter: Waiter) -> None:
-        """Answer a client that there was nothing; where it is being tried, that decides."""
+        """Send the timeout or unblock reply. If an attempt is in flight, its result decides instead."""
         if waiter.under_way:
             return
         run = waiter.run
@@ -275,20 +283,22 @@ class BlockedClients:
     # -- waking
 
     def consider(self) -> None:
-        """Try again for whom something may have come; called in each pass of a turn."""
+        """Retry the clients whose keys have changed. Called in each pass of a turn."""
         for number, served in list(self._served.items()):
             if self.directory.serving(number) is served:
                 for key in served.machine.drain_ready_keys() if isinstance(served, LogReplicaBase) else ():
                     place = (number, key)
                     for wants in {waiter.wants for waiter in self._at.get(place, {}).values()}:
                         self._wake(place, wants, 1)
-            else:  # Its keys are served elsewhere now, or here.
+            else:  # The group's handle was replaced, so register and try again.
                 del self._served[number]
                 for waiter in [each for each in self.waiters.values() if each.places[0][0] == number]:
                     self._again(waiter)
 
     def _wake(self, place: Place, wants: bytes, count: int) -> None:
-        """Try again for so many who wait there for the same, and for all who only read."""
+        """Retry the waiters on a key that match `wants`, in order. `count` limits only those that consume
+        data.
+        """
         for waiter in list(self._at.get(place, {}).values()):
             if waiter.wants == wants and not waiter.under_way:
                 if waiter.run.route.kind != READ:
@@ -302,14 +312,14 @@ class BlockedClients:
             self._try(waiter)
 
     def check(self) -> None:
-        """Nobody waits who is gone."""
+        """Assert that no blocked client has disconnected."""
         for waiter in self.waiters.values():
             assert not waiter.run.connection.closed, "an element would be taken out for a client that is gone"
 
-    # -- time
+    # -- timeouts
 
     def wake(self) -> None:
-        """That time has come."""
+        """Time out or poll the waiters that are due."""
         now_ns = self.context.now_ns
         while self._due and self._due[0][0] <= now_ns:
             _, _, waiter = heappop(self._due)
@@ -323,13 +333,13 @@ class BlockedClients:
 
 
 def _wants(route: CommandInfo, args: list[bytes]) -> bytes:
-    """What a client waits for, so that nobody waits behind others who cannot take it."""
+    """Return a command's wait class, so that no client queues behind others that cannot use the new data."""
     group = args[2] if route.name == "xreadgroup" else b""
     return route.command.group.encode() + b" " + group
 
 
 def _ends(args: list[bytes]) -> list[bytes]:
-    """The command that tells the last ids of the streams that XREAD BLOCK is to read from their ends on."""
+    """Return the command that fetches the last IDs of the streams that XREAD reads from `$`, or []."""
     at = _first_id(args)
     names = args[2 * at - len(args) : at]
     keys = [key for key, text in zip(names, args[at:], strict=False) if text == b"$"]
@@ -337,7 +347,7 @@ def _ends(args: list[bytes]) -> list[bytes]:
 
 
 def _first_id(args: list[bytes]) -> int:
-    """Where the ids of XREAD begin."""
+    """Return the position of the first stream ID in the arguments of XREAD."""
     words = [word.upper() for word in args]
     start = words.index(b"STREAMS") + 1 if b"STREAMS" in words else len(args)
     return start + (len(args) - start) // 2

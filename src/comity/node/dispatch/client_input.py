@@ -51,6 +51,7 @@ class ClientInput:
             traced.left -= run.count
             if traced.left <= 0 or connection.trace is not None or connection.wanted is not None:
                 traced.look(run)
+            # A sub-request is not shown or audited: the client's whole command already was.
             if clients.onlookers.monitors and not connection.part:
                 clients.onlookers.show(run)
             if clients.audit.wanted and not connection.part:

@@ -25,7 +25,7 @@ from comity.replica import EVENTUAL
 from comity.store.command_table import unknown_command, wrong_arity
 
 FEW = 4
-"""So few commands are looked at one by one."""
+"""The shortest queue for which the fast path for identical commands is tried."""
 
 
 @dataclass(frozen=True)
@@ -62,8 +62,11 @@ class Dispatcher:
         self.routes = admission.routes
 
     def admit(self, connection: Connection) -> CommandGroup | None:
-        """Take from the queue what is carried out together; None where the first command has to wait, or none
-        is left. A command that nobody can carry out is answered here."""
+        """Dequeue the next commands that can be executed together, and choose their executor.
+
+        Return None if the queue is empty or its first command has to wait. Invalid and rejected commands are
+        answered here.
+        """
         if connection.covered:
             return None if connection.outstanding else self._covered(connection)
         queue = connection.queue
@@ -97,6 +100,7 @@ class Dispatcher:
                     return self._alone(connection, self.executors.local, route)
                 error = MALFORMED_RELAY
             else:
+                # A pipeline that spans several groups can run in all of them in parallel.
                 if len(queue) > 1 and self.directory.sole_owner is None and not connection.outstanding:
                     run = self.executors.scatter_gather.at_once(connection)
                     if run is not None:
@@ -107,7 +111,7 @@ class Dispatcher:
                     or connection.whole is not None
                     or not served.can_pipeline(connection, route.kind)
                 ):
-                    return None  # Answers leave in the order of the commands, refusals among them.
+                    return None  # Wait for the outstanding commands, so that replies stay in request order.
                 if (
                     served is self.directory.several
                     and route.first_key
@@ -117,16 +121,19 @@ class Dispatcher:
                 if served.admission_epoch != self.context.moment:
                     self.admission.look(served)
                 error = served.cached_rejections[route.does]
+                # The cached rejection assumes the worst. A removal, or a CLIENT ONCE that adds nothing, may
+                # pass.
                 if error:
                     if only_removes(args):
                         error = served.cached_rejections[REMOVES]
                     elif route.kind == HERE and not adds_data(args):
                         error = served.cached_rejections[LOG]
                 level = connection.level or served.level
+                # A proxied command is never proxied again. Its sender has to find the right replica.
                 if connection.relayed not in (NOBODY, served.key):
                     error = MOVED
                 elif error is STOPPING and connection.relayed != NOBODY:
-                    error = MOVED  # The client's own node keeps it waiting, and asks again.
+                    error = MOVED  # The proxying node keeps its client waiting and retries.
                 elif error is None and level not in served.guarantees.levels:
                     error = no_such_level(served, level)
                 if error is None and served.has_locks and level != EVENTUAL and served.is_blocked(args):
@@ -145,13 +152,15 @@ class Dispatcher:
                             route.calls += 1
                             run.size, connection.queue_bytes = connection.queue_bytes, 0
                         return run
+            # An error must not overtake earlier replies. The command is checked again after them.
             if connection.outstanding:
                 return None
             if error is HELD:
                 self.clients.held.hold(connection)
                 return None
             queue.popleft()
-            # Of one that came back from other nodes nobody knows whether one of them has done it.
+            # If the command was proxied before, another node may have executed it, so a definite error would
+            # be wrong.
             unsure = connection.relayed == NOBODY and (is_proxied_write(args) or connection.was_given(args))
             self.clients.answer(connection, INDETERMINATE if unsure else error, route)
             if error is MOVED:
@@ -159,28 +168,31 @@ class Dispatcher:
         return None
 
     def _refuse_rest(self, connection: Connection) -> None:
-        """What stands behind a command that belongs elsewhere goes there with it."""
+        """Reject the commands behind a misrouted proxied command too, so that its sender retries them in
+        order.
+        """
         rest = len(connection.queue)
         connection.queue.clear()
         for _ in range(rest):
             self.clients.answer(connection, MOVED)
 
     def _alone(self, connection: Connection, carrier: Executor, route: CommandInfo) -> CommandGroup | None:
-        """The first command by itself, once everything before it is answered."""
+        """Dequeue the first command by itself, or return None until all earlier commands are answered."""
         if connection.outstanding:
             return None
         route.calls += 1
         args = connection.queue.popleft()
         return CommandGroup(connection, carrier, route, LOG, "", [args], self.context.now_ns)
 
-    # -- runs
+    # -- batching
 
     def _gather(self, run: CommandGroup, served: GroupHandle) -> None:
-        """Let those commands join the first one that follow it in the queue and are carried out with it.
+        """Dequeue the request's first command, and add the following ones that can be executed with it.
 
-        Reads between two writes of a log travel with them. Those behind the last one are `covered` by it:
-        once it is applied here, so is all that was acknowledged before they came, and they are read at once.
-        No run is longer than a batch: a turn that applies more takes too long where the machine is busy.
+        Reads between two writes go through the log with them. Reads after the last write stay queued as
+        `covered_reads`: once that write is applied here, so is everything acknowledged before they arrived,
+        and they need no ReadIndex round. A request never exceeds one batch, which bounds the duration of a
+        turn.
         """
         connection, commands, route = run.connection, run.commands, run.route
         queue, most = connection.queue, self.context.bounds.batch_commands
@@ -219,15 +231,14 @@ class Dispatcher:
     def _following(
         self, connection: Connection, served: GroupHandle, args: list[bytes]
     ) -> CommandInfo | None:
-        """The route of a command that follows others of a keyspace, None where it does not belong to them, or
-        may not be given."""
+        """Return a command's metadata if it can join a request for `group`, otherwise None."""
         route = self.admission.joining(connection, args)
         if route is None or (served.has_locks and served.is_blocked(args)):
             return None
         return route if self.directory.sole_owner or self.serving(connection, route, args) is served else None
 
     def _covered(self, connection: Connection) -> CommandGroup | None:
-        """Reads behind a write that is applied here now."""
+        """Dequeue the reads that follow a write that has now been applied on this node."""
         count, connection.covered = connection.covered, 0
         served = self.directory.serving(connection.served)
         unsure = served.has_locks or connection.relayed not in (NOBODY, served.key)
@@ -236,18 +247,18 @@ class Dispatcher:
         queue = connection.queue
         total = len(queue)
         commands = [queue.popleft() for _ in range(count)]
-        route = self.routes.by_name[b"GET"]  # As good as any: they were looked at when the write was taken.
+        route = self.routes.by_name[b"GET"]  # Any read will do: each was checked along with the write.
         run = CommandGroup(
             connection, served, route, READ, APPLIED, commands, self.context.now_ns, count=count
         )
         count_bytes(run, total)
         return run
 
-    # -- what is judged
+    # -- routing and validation
 
     def serving(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> GroupHandle:
-        """The keyspace of all keys of a command."""
-        if route.kind == HERE:  # CLIENT ONCE carries a command.
+        """Return the group that owns a command's keys, or a pseudo-group if they span several."""
+        if route.kind == HERE:  # CLIENT ONCE is routed by the command that it wraps.
             inner = self.routes.find(args[4])
             assert inner is not None
             return self.directory.route_command(inner, args[4:])
@@ -255,8 +266,10 @@ class Dispatcher:
             return self.directory.owner_by_schedule_key(connection.relayed)
         served = self.directory.route_command(route, args)
         several = served is self.directory.several
+        # A leaderless shard replicates each key separately, so it also needs multi-key commands split.
         if served.is_leaderless_shard and len(args) > 2:
             several = route.first_key > 0 and not route.ranged
+        # MSET must be atomic, so it uses two-phase commit instead of scatter-gather where possible.
         if (
             several
             and route.name == "mset"
@@ -267,13 +280,13 @@ class Dispatcher:
         return self.executors.scatter_gather if several and in_parts(route) else served
 
     def _mistake(self, connection: Connection, route: CommandInfo | None, args: list[bytes]) -> bytes:
-        """An unknown command or a wrong number of arguments, in Redis's words."""
+        """Return the error for an unknown command or a wrong argument count, and fail an open transaction."""
         if route is not None:
             error = wrong_arity(route.command)
         elif objection := self.routes.objection(args[0]):
             error = resp.error(objection)
         else:
-            connection.command = "NULL"  # As Redis calls it: no command has failed.
+            connection.command = "NULL"  # As in Redis, so that no real command is counted as failed.
             error = unknown_command(args)
         if connection.queued is not None:
             connection.queued_error = True
@@ -284,12 +297,12 @@ class Dispatcher:
 
 
 def waits(route: CommandInfo, args: list[bytes]) -> bool:
-    """Whether a command may wait, as far as can be seen at a glance."""
+    """Return whether a blocking-capable command may block, without parsing it fully."""
     return route.command.timeout_at != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
 
 
 def _alike(queue: Collection[list[bytes]], route: CommandInfo) -> bool:
-    """Whether all of these are the same command as the first, each with a possible number of arguments."""
+    """Return whether all queued commands have the same name and a valid number of arguments."""
     if len({args[0] for args in queue}) > 1:
         return False
     lengths = {len(args) for args in queue}

@@ -1,4 +1,4 @@
-"""Commands that this node answers itself. Every module of commands adds its own."""
+"""The executor of commands that a node answers itself. Their handlers are in `comity.node.commands`."""
 
 from __future__ import annotations
 
@@ -19,12 +19,14 @@ from comity.store.command_table import arity_fits, find_subcommand, unknown_subc
 from comity.store.errors import CommandError
 
 Handler = Callable[[Connection, list[bytes]], bytes | None]
-"""Returns the reply, or None where it has arranged for one. Everything earlier is answered."""
+"""A command handler, called once all earlier commands are answered. It returns the reply, or None if it
+delivers the reply itself.
+"""
 
 
 @dataclass(eq=False)
 class Commands:
-    """The parts that every module of commands is given."""
+    """The base class of command modules, with the collaborators that all of them need."""
 
     context: NodeContext
     clients: ClientManager
@@ -33,26 +35,27 @@ class Commands:
 
 
 class LocalCommands:
-    """Finds who answers a command."""
+    """The executor that routes each local command to its handler."""
 
     def __init__(self, clients: ClientManager, handlers: dict[str, Handler]) -> None:
         self.clients = clients
         self.handlers = handlers
-        """By the name of the command, in lower case; of a sub-command as `client|list`."""
+        """The handlers by lower-case command name. A subcommand is named like `client|list`."""
 
     def take(self, run: CommandGroup) -> None:
-        """Answer a command."""
+        """Audit, execute and answer one local command."""
         reply = None
         if self.clients.audit.on:
             reply = self.clients.audit.administered(run.connection, run.route, run.commands[0])
         reply = reply or self.reply(run.connection, run.route, run.commands[0])
         if reply is not None:
             self.clients.answer(run.connection, reply)
-            if self.clients.onlookers.least_ns <= 0:  # Somebody wants to see everything.
+            # A local command takes no measurable time, so only a threshold of 0 logs it.
+            if self.clients.onlookers.least_ns <= 0:
                 self.clients.onlookers.took(run, 0)
 
     def reply(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> bytes | None:
-        """The reply to a command; None where it comes later, or was given already."""
+        """Run a command's handler and return its reply, or None if the handler delivers the reply itself."""
         try:
             handler = self.handlers.get(route.name) or self._subcommand(route.command, args)
             return handler(connection, args)
@@ -63,7 +66,9 @@ class LocalCommands:
             return DEFECT
 
     def _subcommand(self, container: Command, args: list[bytes]) -> Handler:
-        """Who answers the sub-command of a command that is nothing without one."""
+        """Return the handler of a subcommand, or raise `CommandError` if it is unknown or has the wrong
+        arity.
+        """
         entry = find_subcommand(container, args[1])
         if entry is None:
             raise CommandError(unknown_subcommand(container, args[1])[1:-2])
@@ -75,7 +80,7 @@ class LocalCommands:
 
 
 def always(make: Callable[[], bytes]) -> Handler:
-    """A handler for what everybody is answered alike, whatever was asked."""
+    """Return a handler that ignores its connection and arguments, and replies with `make()`."""
 
     def reply(_connection: Connection, _args: list[bytes]) -> bytes:
         return make()
@@ -84,12 +89,12 @@ def always(make: Callable[[], bytes]) -> Handler:
 
 
 def shown(data: bytes) -> str:
-    """The bytes that a client sent, for an error text: at most 128 of them."""
+    """Decode at most 128 bytes of client input for use in an error message."""
     return data[:128].decode("utf-8", "surrogateescape")
 
 
 def help_of(container: Command) -> bytes:
-    """The reply to HELP, as Redis words it, from the table."""
+    """Return the reply to a command's HELP subcommand, in the format of Redis."""
     name = container.title
     lines = [f"{name} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
     for entry in container.subcommands:

@@ -1,4 +1,4 @@
-"""Commands that other nodes' clients have for keyspaces of which this node holds a replica."""
+"""Executes the commands that other nodes proxy to this node's replicas."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from comity.replica import LINEARIZABLE
 from comity.store.commands.two_phase import REFUSED
 
 REMEMBERED = 4096
-"""Relays of a node remembered beyond the newest ones: none is so late, for links are connections."""
+"""The number of request IDs remembered for each peer. Peer connections do not reorder messages that far."""
 
 TOO_MUCH = (
     b"-INDETERMINATE the command was carried out, and its answer is too large to be brought from the node "
@@ -38,7 +38,7 @@ TOO_MUCH = (
 
 @dataclass(eq=False)
 class ProxyServer:
-    """The relays of all other nodes. Each is carried out as a connection of its own."""
+    """The server side of proxying. Each proxied request runs on an internal connection of its own."""
 
     context: NodeContext
     clients: ClientManager
@@ -47,13 +47,13 @@ class ProxyServer:
     dispatch: Callable[[Connection], None]
     """Executes the commands in a connection's queue."""
     kept_bytes: int = 0
-    """Answers that wait for the others of their relay."""
+    """The total size of the replies that are buffered until their request is complete."""
     _seen: dict[int, DuplicateFilter] = field(default_factory=dict)
     _unfed: resp.RequestParser = field(default_factory=resp.RequestParser)
-    """Their commands come parsed, and to make a parser takes longer than to carry one out."""
+    """A parser that all internal connections share and never use, because creating one is expensive."""
 
     def on_relay(self, peer: int, number: int, relay: messages.Relay) -> None:
-        """Carry out commands for another node's client; the answers go back once all are there."""
+        """Execute a peer's proxied commands. The replies are sent back in one message when all are ready."""
         if relay.importing and not are_known(relay.commands):
             raise msgspec.ValidationError("a migration cannot contain these commands")
         if not self._seen.setdefault(peer, DuplicateFilter()).is_new(relay):
@@ -65,7 +65,7 @@ class ProxyServer:
         if number in self.directory.unsupported:
             refusal = BEHIND if relay.choosy else resp.error(self.directory.serving(number).closed_reason)
         elif served is None or self.directory.serving(number) is not served or served.closed_reason:
-            # Who is told so need not wait to see that no answer comes.
+            # An explicit error saves the sender from waiting for a timeout.
             refusal = MOVED
         elif relay.choosy and served.lags:
             refusal = BEHIND
@@ -83,7 +83,7 @@ class ProxyServer:
             if refused is None and (overfull := served.oom_rejection()) and adds_data(relay.commands[0]):
                 refused = overfull
             if refused is None:
-                # A transaction is one command in the log, and its check one read.
+                # An encoded EXEC is a single command in the log, and WATCH is a single read.
                 route = self.admission.routes.by_name[first]
                 mode = LOG if first == b"EXEC" else READ
                 commands = [connection.queue.popleft()]
@@ -121,8 +121,7 @@ class ProxyServer:
         return connection
 
     def _answered(self, connection: Connection, relayed: ProxiedRequest) -> None:
-        """Keep the next answers, as far as they are not too much for a frame, and those of all relays not too
-        much for this node; send them back once all are there."""
+        """Buffer new replies, replacing those over the size limits, and send them once all have arrived."""
         output, connection.output = connection.output, []
         bounds, relay, number = self.context.bounds, relayed.relay, relayed.number
         for reply in output:
@@ -141,7 +140,7 @@ class ProxyServer:
             self.context.spans.end(connection.trace)
         served = self.directory.replicas.get(number)
         if served is not None:
-            # The next of the session's commands may go to another holder, which has to have applied as much.
+            # The session's next command may go to another replica, which must have applied at least as much.
             served.advance_session(connection)
         token = connection.tokens.get(number, b"")
         answer = messages.Relayed(relay.incarnation, relay.request, relayed.answers, token)
@@ -149,28 +148,31 @@ class ProxyServer:
 
 
 class ProxiedRequest(msgspec.Struct, eq=False):
-    """A relay that is being carried out."""
+    """A proxied request that is being executed."""
 
     peer: int
     number: int
-    """Of the group."""
+    """The ID of the target group."""
     relay: messages.Relay
     answers: list[bytes] = []
     size: int = 0
-    """Bytes of the answers."""
+    """The total size of the buffered replies."""
     oom_votes: dict[int, bytes] = {}
     """By position, the replies to prepare requests that were rejected because the shard is full."""
 
 
 class DuplicateFilter(msgspec.Struct, eq=False):
-    """Which relays of one node came already, for a frame may come twice."""
+    """The recent request IDs of one peer, for discarding duplicated frames."""
 
     incarnation: int = 0
+    # Request IDs up to this one have been evicted and count as duplicates.
     floor: int = 0
     requests: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
 
     def is_new(self, relay: messages.Relay) -> bool:
-        """Whether it is the first of its kind. What is so late that it cannot be told counts as old."""
+        """Record a request and return whether it is new. One that is too old to tell counts as a
+        duplicate.
+        """
         if relay.incarnation > self.incarnation:
             self.incarnation, self.floor, self.requests = relay.incarnation, 0, OrderedDict()
         request = relay.request

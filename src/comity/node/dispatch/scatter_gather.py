@@ -1,14 +1,12 @@
-"""Commands over several groups: each group carries out its part, and the answers become one.
+"""Scatter-gather: splits a command among several groups and merges their replies.
 
-That is possible where the parts have nothing to do with one another, which the tips of the command's entry in
-the table say. Nothing makes the whole atomic: others may see one part done and another not yet. Each part is
-carried out for a connection of its own, which waits and is sent elsewhere as a client would be while keys
-move.
+This works for commands whose parts are independent, as declared by their tips in the command table. The whole
+is not atomic: other clients may see one part done before another. Each part runs on an internal connection,
+so it is parked and rerouted during a migration like any client's command.
 
-Writes of a pipeline whose keys are in several groups are carried out in the same way, and so are reads:
-those of one group in their order, the groups at the same time. Where the answers to reads are too long to
-wait for one another, what is missing is read again, one group after the other: then who asks for much gets it
-as fast as he takes it.
+A pipeline of writes, or of reads, is split in the same way: in order within each group, and in parallel
+across groups. If read replies are too large to buffer, the remaining reads are retried one group at a time,
+which lets the client's backpressure take effect.
 """
 
 from __future__ import annotations
@@ -41,44 +39,44 @@ from comity.store.commands.ranges import cursor_after, range_options
 from comity.store.keyed_store import CLIENT
 
 AHEAD = 16
-"""So many commands of a pipeline are looked at for one that goes to another group."""
+"""The number of pipelined commands that are searched for one that goes to a different group."""
 AT_ONCE = 8
-"""So many parts of a command are under way: each may have a long answer."""
+"""The limit on concurrent sub-requests of one command, each of which may have a large reply."""
 
 TOO_MUCH = b"-ERR the combined reply of all shards is too large: request fewer keys at a time\r\n"
 LATER = b""
-"""Stands for an answer to a read that comes again."""
+"""The placeholder for the reply to a read that will be retried."""
 NOTHING = (b"$-1\r\n", b"_\r\n")
 
 
 class SubRequest(msgspec.Struct, eq=False):
-    """What one group does of a command."""
+    """The part of a command or pipeline that one group executes."""
 
     served: GroupHandle
     connection: Connection
     count: int
-    """How many commands it is: one for each key where keys are replicated one by one."""
+    """The number of commands in this part. A leaderless group gets one for each key."""
     places: list[int]
-    """Where its keys are among those of the whole."""
+    """The positions of this part's keys, or pipelined commands, in the original request."""
     answers: list[bytes] = []
 
 
 class FanOut(msgspec.Struct, eq=False):
-    """A command whose parts are under way."""
+    """A request whose sub-requests are in progress."""
 
     run: CommandGroup
     merge: Callable[[FanOut, KeyRouter], bytes] | None
-    """None where it is as many commands as there are answers."""
+    """Combines the replies into one. None for a pipeline, in which each command keeps its own reply."""
     parts: list[SubRequest]
     waiting: deque[SubRequest]
-    """Those that are not begun."""
+    """The sub-requests that have not been started."""
     missing: int
     size: int = 0
-    """Bytes of the answers."""
+    """The total size of the buffered replies."""
 
 
 class ScatterGather(GroupHandle):
-    """Stands for all groups, and takes what concerns several of them."""
+    """A pseudo-group that executes requests that span several groups."""
 
     validates_commands = True
 
@@ -97,17 +95,19 @@ class ScatterGather(GroupHandle):
         self.admission = admission
         self.dispatch = dispatch
         self.kept_bytes = 0
-        """Answers that wait for those of other groups."""
+        """The total size of the replies that are buffered until other groups respond."""
 
     def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
-        """Each goes by itself."""
+        """Accept only the first command, so that the dispatcher never batches multi-group commands."""
         if run.looked:
             return OVERLOADED
         run.looked.append((route, args, []))
         return None
 
     def take(self, run: CommandGroup) -> None:
-        """Begin with all parts of a command, or with none."""
+        """Split a request and start its parts. A single command is not started if any group rejects
+        its part.
+        """
         if run.count > 1:
             parts = self._by_command(run)
             self._start(FanOut(run, None, parts, deque(parts), len(parts)))
@@ -135,7 +135,7 @@ class ScatterGather(GroupHandle):
             self._begin(scatter)
 
     def _refusal(self, connection: Connection, served: GroupHandle, route: CommandInfo) -> bytes | None:
-        """Why a group cannot do its part."""
+        """Return the error if a group cannot execute its part now, otherwise None."""
         if connection.level and connection.level not in served.guarantees.levels and not served.frozen:
             return no_such_level(served, connection.level)
         return self.admission.refusal(served, route.kind != READ, only_removes([route.command.name]))
@@ -143,8 +143,10 @@ class ScatterGather(GroupHandle):
     # -- pipelines
 
     def at_once(self, connection: Connection) -> CommandGroup | None:
-        """Take from a queue the writes, or the reads, with which several groups can begin at the same time,
-        where some of the first are such."""
+        """Dequeue consecutive writes, or consecutive reads, that several groups can execute in parallel.
+
+        Return None if the pipeline does not start with such commands.
+        """
         queue = connection.queue
         commands: list[list[bytes]] = []
         if connection.relayed != NOBODY or connection.part or connection.tracking is not None:
@@ -167,8 +169,11 @@ class ScatterGather(GroupHandle):
         return run
 
     def _group(self, connection: Connection, args: list[bytes], kind: int) -> GroupHandle | None:
-        """Who carries out a command of that kind, where that is one group and linearizable: weaker levels
-        promise an order among keys."""
+        """Return the group of a command of `kind`, or None if the command cannot run in parallel with others.
+
+        Only linearizable commands on one group qualify, because the weaker levels guarantee an order across
+        keys.
+        """
         route = self.admission.joining(connection, args)
         if route is None or not route.first_key or route.kind != kind:
             return None
@@ -178,7 +183,7 @@ class ScatterGather(GroupHandle):
         return served
 
     def _by_command(self, run: CommandGroup) -> list[SubRequest]:
-        """A part for each group that has any of the commands."""
+        """Split a pipeline into one sub-request for each group."""
         found: dict[int, tuple[GroupHandle, list[int]]] = {}
         for place, args in enumerate(run.commands):
             served = self._group(run.connection, args, run.mode) or self.directory.unknown
@@ -188,10 +193,10 @@ class ScatterGather(GroupHandle):
             for served, places in found.values()
         ]
 
-    # -- the parts
+    # -- splitting
 
     def _by_key(self, run: CommandGroup) -> list[SubRequest]:
-        """A part for each group that has any of the keys."""
+        """Split a multi-key command into one sub-request for each group that owns some of its keys."""
         name, keys = run.commands[0][0], keys_of(run.route.command, run.commands[0])
         found: dict[int, tuple[GroupHandle, list[int]]] = {}
         for place, key in enumerate(keys):
@@ -205,8 +210,9 @@ class ScatterGather(GroupHandle):
         return parts
 
     def _ranges(self, run: CommandGroup) -> list[SubRequest]:
-        """A part for each group that may have some of the keys from one up to another, in the order in which
-        they are wanted."""
+        """Split a range command into one sub-request for each overlapping group, in the order of
+        the result.
+        """
         name, start, end, *options = run.commands[0]
         found = [
             self._part(run, served, [[name, first, last, *options]], [])
@@ -215,11 +221,11 @@ class ScatterGather(GroupHandle):
         return found[::-1] if b"REV" in [word.upper() for word in options] else found
 
     def _everywhere(self, run: CommandGroup) -> list[SubRequest]:
-        """A part for each group that the command is about."""
+        """Create one sub-request for each group that a keyless command covers."""
         parts = []
         for served in self.directory.groups_covered(run.route, run.commands[0]):
             part = self._part(run, served, [run.commands[0]], [])
-            part.connection.relayed = served.key  # Nobody else can do this part.
+            part.connection.relayed = served.key  # This part must not be rerouted to another group.
             parts.append(part)
         return parts
 
@@ -237,7 +243,7 @@ class ScatterGather(GroupHandle):
         connection.level = client.level
         connection.read_quorum, connection.write_quorum = client.read_quorum, client.write_quorum
         connection.watches = client.watches.copy()
-        connection.tokens = client.tokens  # One session: each part has seen, and will see, what is its own.
+        connection.tokens = client.tokens  # Shared, so that each part advances the client's session.
         connection.queue = deque(commands)
         connection.queue_bytes = sum([len(word) for args in commands for word in args])
         return SubRequest(served, connection, len(commands), places)
@@ -249,15 +255,17 @@ class ScatterGather(GroupHandle):
         if self.clients.read_bytes < READ_BYTES_PER_TURN:
             self.dispatch(connection)
         else:
-            self.clients.defer(connection)  # One long answer in a turn is enough.
+            self.clients.defer(connection)  # This turn's budget for read replies is used up.
 
-    # -- the answers
+    # -- gathering
 
     def _answered(self, scatter: FanOut, part: SubRequest) -> None:
-        """Keep the next answers of a part, as far as all together are not too much."""
+        """Buffer a sub-request's new replies within the size limits, and finish once all parts are
+        complete.
+        """
         output, part.connection.output = part.connection.output, []
         bounds = self.context.bounds
-        # What can come again leaves room for what cannot.
+        # Pipelined reads can be retried, so they leave half of the buffer to replies that cannot.
         again = scatter.merge is None and scatter.run.mode == READ
         most = READ_BYTES_PER_TURN if again else bounds.connection_output_bytes
         for reply in output:
@@ -280,7 +288,7 @@ class ScatterGather(GroupHandle):
         self._finish(scatter)
 
     def _stop(self, scatter: FanOut) -> None:
-        """An answer is too long to wait for the others: whatever is not there yet is read later."""
+        """Abandon the unanswered reads of a pipeline whose replies are too large. They will be retried."""
         scatter.waiting.clear()
         for part in scatter.parts:
             part.answers += [LATER] * (part.count - len(part.answers))
@@ -290,7 +298,7 @@ class ScatterGather(GroupHandle):
         self._finish(scatter)
 
     def _finish_all(self, scatter: FanOut) -> None:
-        """Answer the commands of a pipeline; reads from the first on whose answer was too long come again."""
+        """Deliver a pipeline's replies up to the first abandoned read, and requeue the rest."""
         run = scatter.run
         found = {
             place: answer
@@ -308,7 +316,7 @@ class ScatterGather(GroupHandle):
             self.clients.deliver([run], answers[: run.count])
 
     def _finish(self, scatter: FanOut) -> None:
-        """All answers are there."""
+        """Merge and deliver the replies of all sub-requests."""
         run = scatter.run
         if scatter.merge is None:
             self._finish_all(scatter)
@@ -317,14 +325,14 @@ class ScatterGather(GroupHandle):
         if not run.route.first_key:
             asked = [part.served for part in scatter.parts]
             if MOVED in answers or asked != list(self.directory.groups_covered(run.route, run.commands[0])):
-                # Others have keys now. To do all of it again does no harm.
+                # The set of groups changed meanwhile. It is safe to repeat the whole command.
                 self.clients.return_to(run.connection, run.commands, hold=True)
                 return
         error = error_of(answers, writes=run.route.kind != READ)
         self.clients.deliver([run], [error or scatter.merge(scatter, self.directory)])
 
 
-# -- how answers become one
+# -- merge functions
 
 
 def _total(scatter: FanOut, directory: KeyRouter) -> bytes:
@@ -332,7 +340,7 @@ def _total(scatter: FanOut, directory: KeyRouter) -> bytes:
 
 
 def _in_order(scatter: FanOut, directory: KeyRouter) -> bytes:
-    """One answer for each key, in the order of the keys."""
+    """Merge the replies into one array with an item for each key, in argument order."""
     found: dict[int, bytes] = {}
     for part in scatter.parts:
         items = [item for answer in part.answers for item in _items(answer)]
@@ -345,14 +353,14 @@ def _first(scatter: FanOut, directory: KeyRouter) -> bytes:
 
 
 def _any(scatter: FanOut, directory: KeyRouter) -> bytes:
-    """Any answer that is something."""
+    """Return one of the non-null replies, or null if there is none."""
     found = [part.answers[0] for part in scatter.parts if part.answers[0] not in NOTHING]
     number = -scatter.parts[0].connection.number
     return found[number % len(found)] if found else scatter.parts[0].answers[0]
 
 
 def _together(scatter: FanOut, directory: KeyRouter) -> bytes:
-    """All keys, but those that others have now."""
+    """Concatenate lists of keys, leaving out the keys that have migrated away from their group."""
     count, bodies = 0, []
     for part in scatter.parts:
         answer = part.answers[0]
@@ -367,8 +375,10 @@ def _together(scatter: FanOut, directory: KeyRouter) -> bytes:
 
 
 def _scanned(scatter: FanOut, directory: KeyRouter) -> bytes:
-    """Keys up to the first place to which all groups have come, which is the next cursor: a cursor is a place
-    in the order of hashes, and each group goes on there in its own."""
+    """Merge SCAN pages. The next cursor is the lowest unfinished cursor, and keys beyond it are dropped.
+
+    A cursor is a position in hash order, so every group can resume from the same one.
+    """
     listed = []
     for part in scatter.parts:
         _, _, body = part.answers[0].partition(b"\r\n")
@@ -385,7 +395,7 @@ def _scanned(scatter: FanOut, directory: KeyRouter) -> bytes:
 
 
 def _listed(scatter: FanOut, directory: KeyRouter) -> bytes:
-    """Keys in their order, as many as were asked for, up to where a group has stopped."""
+    """Merge ordered pages of a range, up to the limit or the first group that has more keys."""
     limit, backwards = range_options(scatter.run.commands[0])
     found: list[bytes] = []
     following = b""
@@ -403,7 +413,7 @@ def _listed(scatter: FanOut, directory: KeyRouter) -> bytes:
 
 
 def _place(served: GroupHandle, key: bytes) -> int:
-    """Where a key is in the order of its group."""
+    """Return the position of a key in its group's scan order."""
     return xxh3_64_intdigest(key if served.has_log else CLIENT + key)
 
 
@@ -412,7 +422,7 @@ def _has(directory: KeyRouter, served: GroupHandle, key: bytes) -> bool:
 
 
 def _end(data: bytes, start: int) -> int:
-    """Where the string or null ends that begins there."""
+    """Return the end offset of the RESP bulk string or null that begins at `start`."""
     end = data.index(b"\r\n", start) + 2
     size = int(data[start + 1 : end - 2]) if data[start] == 0x24 else -1  # "$"
     return end if size < 0 else end + size + 2
@@ -423,7 +433,7 @@ def _data(item: bytes) -> bytes:
 
 
 def _items(answer: bytes) -> list[bytes]:
-    """The strings of an array, as they are encoded."""
+    """Split a RESP array of bulk strings into its encoded items."""
     found, at = [], answer.index(b"\r\n") + 2
     while at < len(answer):
         end = _end(answer, at)
@@ -442,9 +452,9 @@ MERGES: dict[frozenset[str], Callable[[FanOut, KeyRouter], bytes]] = {
     frozenset({"request_policy:special", "nondeterministic_output"}): _scanned,
     frozenset({RANGED}): _listed,
 }
-"""By the tips of a command. Others, such as those by which all keys change or none, cannot be in parts."""
+"""The merge function for each set of command tips. Other commands, such as atomic ones, cannot be split."""
 
 
 def in_parts(route: CommandInfo) -> bool:
-    """Whether several groups can carry out a command, each its part."""
+    """Return whether a command can be split into independent parts for several groups."""
     return frozenset(route.command.tips) in MERGES

@@ -1,9 +1,9 @@
-"""Clients that keep what they have read, and are told when it changes: CLIENT TRACKING.
+"""CLIENT TRACKING: invalidation messages for client-side caches.
 
-Whoever reads from its own memory must not miss a change. So they are told after each entry of a log that is
-applied here, before any answer from a newer state; and where something may have been missed (a snapshot took
-the place of the state, this node lost its leader, keyspaces moved), that all they have is void. Of keyspaces
-whose changes this node does not see, what was read is void at once.
+A caching client must not miss a change, so it is notified after each log entry is applied here, before any
+reply from a newer state. If changes may have been missed (a snapshot was installed, the leader was lost, or
+keyspaces moved), its whole cache is invalidated. Keys in groups whose changes this node cannot observe are
+invalidated as soon as they are read.
 """
 
 from __future__ import annotations
@@ -21,37 +21,37 @@ from comity.store.change_feed import EXPIRED
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
 
 MANY = 1000
-"""So many keys are not named one by one when all at once have to be forgotten."""
+"""If more keys than this must be evicted at once, all caches are flushed instead."""
 CHANNEL = b"__redis__:invalidate"
-"""Where a client that speaks RESP2 hears of it, for another one."""
+"""The Pub/Sub channel on which a RESP2 connection receives redirected invalidations."""
 
 
 @dataclass(eq=False)
 class TrackingTable:
-    """What the clients of one node have read, and keep."""
+    """The keys that the clients of one node may have cached."""
 
     context: NodeContext
     clients: ClientManager
     directory: KeyRouter
     readers: OrderedDict[bytes, dict[int, Tracking]] = field(default_factory=OrderedDict)
-    """key -> who has read it since it has last changed; some may have ended that since."""
+    """The clients that read each key since it last changed. Some may have turned tracking off since."""
     tracked: dict[int, Connection] = field(default_factory=dict)
-    """All who want to be told of anything."""
+    """The connections with tracking on, by ID."""
     _own: dict[int, int] = field(default_factory=dict)
-    """How many commands of one entry of a log came from a connection."""
+    """The number of writes that each connection has in the log entry `_entry`, for NOLOOP."""
     _entry: int = -1
-    """Which one that is."""
+    """The log entry that `_own` refers to."""
 
     def __post_init__(self) -> None:
         self.context.settings.watch(self._bound)
 
-    # -- who
+    # -- turning tracking on and off
 
     def follow(self, connection: Connection, tracking: Tracking) -> None:
-        """Tell a client of changes from now on."""
+        """Turn tracking on for a connection, or update its options."""
         if connection.tracking is None:
             connection.tracking = tracking
-        else:  # What it has read is known under the old one.
+        else:  # Update in place, because `readers` refers to the existing object.
             for name in tracking.__struct_fields__:
                 setattr(connection.tracking, name, getattr(tracking, name))
         connection.partings.add(self.part)
@@ -59,7 +59,7 @@ class TrackingTable:
         self.context.changes.listen(self._changed, wanted=True)
 
     def part(self, connection: Connection) -> None:
-        """A client keeps nothing any more."""
+        """Turn tracking off for a connection."""
         if self.tracked.pop(connection.number, None) is None:
             return
         connection.tracking = None
@@ -67,10 +67,12 @@ class TrackingTable:
             self.readers.clear()
             self.context.changes.listen(self._changed, wanted=False)
 
-    # -- what they have
+    # -- recording reads
 
     def answered(self, connection: Connection, commands: Sequence[list[bytes]], writes: int = 0) -> None:
-        """A client that tracks has got answers to these commands; so many may have changed something."""
+        """Record the keys read by a tracking client's answered commands, of which `writes` may have
+        written.
+        """
         changes, tracking = self.context.changes, connection.tracking
         if changes.commands:  # An entry is being applied.
             if changes.entry != self._entry:
@@ -78,7 +80,7 @@ class TrackingTable:
             self._own[connection.number] = self._own.get(connection.number, 0) + writes
         if tracking is None:
             return
-        said, tracking.said = tracking.said, None  # Of the first one only.
+        said, tracking.said = tracking.said, None  # CLIENT CACHING applies to the first command only.
         if tracking.reading:
             keys, tracking.reading = tracking.reading, set()
             self._read(connection, tracking, keys, said)
@@ -89,7 +91,7 @@ class TrackingTable:
     def _read(
         self, connection: Connection, tracking: Tracking, keys: Collection[bytes], said: bool | None
     ) -> None:
-        """A client has read these keys. said: what it has said of it with CLIENT CACHING."""
+        """Track the keys that a client has read. `caching` is its CLIENT CACHING choice, if it made one."""
         if not keys:
             return
         seen = self.directory.serving(connection.served).observes_changes
@@ -102,7 +104,7 @@ class TrackingTable:
                 self._bound()
 
     def _bound(self) -> None:
-        """Forget who has read what, where that is too much to know: they are told that it has changed."""
+        """Evict and invalidate the oldest keys until the table fits `tracking-table-max-keys`."""
         self._most = self.context.settings.number("tracking-table-max-keys") or 1 << 62
         if len(self.readers) > self._most + MANY:
             self._void()
@@ -111,15 +113,16 @@ class TrackingTable:
             for tracking in readers.values():
                 self._tell(tracking, [key])
 
-    # -- telling
+    # -- invalidation
 
     def _changed(self) -> None:
-        """An entry of a log was applied, or something was missed."""
+        """Send the invalidations for an applied log entry, or flush all caches if changes were missed."""
         changes = self.context.changes
         own = self._own if changes.entry == self._entry else {}
         if changes.emptied:
             self._void()
             return
+        # NOLOOP can skip a client only if every command of the entry was its own.
         alone = {number for number, count in own.items() if count == changes.commands}
         keys = dict.fromkeys([key for _, touched in changes.done for key in touched] + changes.locked)
         expired = {key for args, touched in changes.done if args is EXPIRED for key in touched}
@@ -136,27 +139,27 @@ class TrackingTable:
                     self._tell(tracking, found)
 
     def _may_know(self, tracking: Tracking, key: bytes) -> bool:
-        """Whether who wants to hear of all keys may know of this one."""
+        """Return whether a BCAST client's ACL allows it to see a key."""
         connection = self.tracked[tracking.number]
         return not connection.restricted or (
             connection.rights is not None and connection.rights.allows_key(key)
         )
 
     def _void(self) -> None:
-        """Nobody keeps anything any more."""
+        """Invalidate every client's whole cache."""
         self.readers.clear()
         for tracking in self._all():
             self._tell(tracking, None)
 
     def prefixes(self) -> set[bytes]:
-        """All that somebody wants to hear of."""
+        """Return the BCAST prefixes of all clients."""
         return {prefix for tracking in self._all() for prefix in tracking.prefixes}
 
     def _all(self) -> list[Tracking]:
         return [each.tracking for each in self.tracked.values() if each.tracking is not None]
 
     def _tell(self, tracking: Tracking, keys: list[bytes] | None) -> None:
-        """These keys have changed, for None: all may have."""
+        """Send an invalidation for `keys`, or for all keys if it is None."""
         connection = self.tracked.get(tracking.number)
         if connection is None or connection.tracking is not tracking or keys == []:
             return
@@ -176,7 +179,7 @@ class TrackingTable:
 
 
 def keys_read(args: list[bytes]) -> list[bytes]:
-    """The keys that a command only reads."""
+    """Return the keys of a read-only command, or [] for any other command."""
     args = nested_command(args) or args
     command = find(args[0])
     if command is None or not arity_fits(command, len(args)):

@@ -1,7 +1,7 @@
-"""When somebody should look: each rule as it is found here, and as Prometheus would find it.
+"""Alert rules, each as a function over the cluster's status and as an equivalent Prometheus expression.
 
-A new alert is a function below and its entry in `RULES`; its page in the docs and its Prometheus rule are
-made from that.
+To add an alert, write its function and add an entry to `RULES`. The reference page and the Prometheus rules
+file are generated from that table.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from comity.node.runtime.metrics import BUCKETS_NS
 
 SLOW_NS = 100_000_000
 LEAST_SLOW = 3
-"""Writes of the log between two looks: one or two are no more than a disk that has paused."""
+"""Slow WAL fsyncs required between two evaluations. One or two may be just a brief disk stall."""
 DISK_PART = 10
 CERTIFICATE_S = 14 * 86_400
 CLOCKS_MS = 2_000
@@ -28,12 +28,15 @@ DAY_S = 86_400
 MOST_DIGITS = 15
 BACKUP_S = 30
 OLD_S = 3600
-"""What was seen so long ago says nothing of now."""
+"""Consistency probe verdicts older than this are ignored."""
 
 
 class AlertInput(NamedTuple):
-    """What is known of the cluster. before: what each node had said before that, passed_s earlier. ahead_ms:
-    how far the clock of each node is ahead of this one's. names: of groups, by number."""
+    """The view of the cluster that alert rules evaluate.
+
+    `statuses` has the latest status of each reachable node, and `previous` its status `elapsed_s` earlier.
+    `ahead_ms` is how far each node's clock is ahead of ours. `names` maps group IDs to names.
+    """
 
     members: Sequence[int]
     sights: Mapping[int, NodeStatus]
@@ -48,11 +51,14 @@ class AlertInput(NamedTuple):
 
 
 Found = dict[str, str]
-"""What it is about -> what is wrong."""
+"""The firing alerts of one rule: a description of the problem for each subject, such as `node 3`."""
 
 
 class Rule(NamedTuple):
-    """patience_s: for how long it has to be so. expression: for Prometheus. remedy: what to do."""
+    """An alert rule. It fires once its condition has held for `pending_s` seconds.
+
+    `find` evaluates the condition, `expression` is the same in PromQL, and `remedy` advises the operator.
+    """
 
     name: str
     summary: str
@@ -63,17 +69,17 @@ class Rule(NamedTuple):
 
 
 def node_away(picture: AlertInput) -> Found:
-    """Nobody hears of a member."""
+    """Find members that have not reported a status."""
     return {f"node {node}": "unreachable" for node in picture.members if node not in picture.sights}
 
 
 def not_ready(picture: AlertInput) -> Found:
-    """A node answers and cannot serve."""
+    """Find nodes that are reachable but not ready."""
     return {f"node {node}": sight.health for node, sight in picture.sights.items() if not sight.ready}
 
 
 def unserved(picture: AlertInput) -> Found:
-    """No replica of a group can serve it."""
+    """Find groups that are unavailable on every replica."""
     groups: dict[int, list[GroupStatus]] = {number: [] for number in picture.names}
     for sight in picture.sights.values():
         for group in sight.groups:
@@ -88,7 +94,7 @@ def unserved(picture: AlertInput) -> Found:
 
 
 def slow_disk(picture: AlertInput) -> Found:
-    """One write of the log in a hundred takes long."""
+    """Find nodes on which more than 1% of recent WAL fsyncs were slow."""
     found = {}
     for node, sight in picture.sights.items():
         last = picture.before.get(node)
@@ -103,7 +109,7 @@ def slow_disk(picture: AlertInput) -> Found:
 
 
 def disk_full_soon(picture: AlertInput) -> Found:
-    """Little room is left."""
+    """Find nodes with less than 10% of their disk free."""
     return {
         f"node {node}": f"{sight.disk_free_bytes >> 20:,} MiB of {sight.disk_bytes >> 20:,} MiB free"
         for node, sight in picture.sights.items()
@@ -112,7 +118,7 @@ def disk_full_soon(picture: AlertInput) -> Found:
 
 
 def certificate_ends(picture: AlertInput) -> Found:
-    """A node will not be heard any more."""
+    """Find nodes whose TLS certificate has expired or expires soon."""
     found = {}
     for node, sight in picture.sights.items():
         left_s = sight.certificate_ends_s - picture.wall_s
@@ -123,7 +129,7 @@ def certificate_ends(picture: AlertInput) -> Found:
 
 
 def promise_broken(picture: AlertInput) -> Found:
-    """`comity watch` has seen it."""
+    """Find keyspaces in which the consistency probe recently observed a violation."""
     return {
         f"keyspace {verdict.keyspace}": f"is not {verdict.level}; the history is in {verdict.history}"
         for sight in picture.sights.values()
@@ -133,7 +139,7 @@ def promise_broken(picture: AlertInput) -> Found:
 
 
 def clocks_differ(picture: AlertInput) -> Found:
-    """Keys expire by the clock of who leads, and leases are as long as clocks are right."""
+    """Find nodes with too much clock skew, which affects key expiry and leases."""
     return {
         f"node {node}": f"its clock is {abs(ahead) / 1000:.1f} s {'ahead' if ahead > 0 else 'behind'}"
         for node, ahead in picture.ahead_ms.items()
@@ -142,7 +148,7 @@ def clocks_differ(picture: AlertInput) -> Found:
 
 
 def setting_ineffective(picture: AlertInput) -> Found:
-    """A setting has no effect in the replication mode of a keyspace."""
+    """Find keyspaces with a setting that has no effect in their replication mode."""
     return {f"keyspace {name}": "; ".join(texts) for name, texts in picture.ineffective_settings.items()}
 
 
@@ -160,7 +166,7 @@ def log_time_ahead(picture: AlertInput) -> Found:
 
 
 def queue_full_soon(picture: AlertInput) -> Found:
-    """More is asked than can be done."""
+    """Find groups whose command queue is nearly full on some node."""
     return {
         f"keyspace {picture.names.get(group.number, group.number)}": (
             f"{group.waiting:,} commands are queued on node {node}"
@@ -172,7 +178,7 @@ def queue_full_soon(picture: AlertInput) -> Found:
 
 
 def messages_lost(picture: AlertInput) -> Found:
-    """What is not answered in time is sent again."""
+    """Find nodes that frequently resend batches after a timeout."""
     found = {}
     for node, sight in picture.sights.items():
         last = picture.before.get(node)
@@ -185,13 +191,13 @@ def messages_lost(picture: AlertInput) -> Found:
 
 
 def busy(last: NodeStatus, sight: NodeStatus, passed_s: float) -> bool:
-    """Whether a node can do no more: it works, or waits for a processor, nearly all the time."""
+    """Return whether a node spent most of the interval running or waiting for a CPU."""
     worked_ns = sight.spent_ns - last.spent_ns + sight.lacked_ns - last.lacked_ns
     return last.incarnation == sight.incarnation and passed_s > 0 and worked_ns / 1e9 / passed_s > BUSY
 
 
 def hot_key(picture: AlertInput) -> Found:
-    """Much of the work of a node that can do no more is for one key."""
+    """Find CPU-saturated nodes on which one key receives a large share of the commands."""
     return {
         f"node {node}": f"CPU is saturated, and {key.share:.0%} of commands access one key"
         for node, sight in picture.sights.items()
@@ -202,7 +208,7 @@ def hot_key(picture: AlertInput) -> Found:
 
 
 def hot_shard(picture: AlertInput) -> Found:
-    """One group has most of the work of a node that can do no more."""
+    """Find groups that receive most of the commands on a CPU-saturated node."""
     found = {}
     for node, sight in picture.sights.items():
         last = picture.before.get(node)
@@ -222,7 +228,7 @@ def hot_shard(picture: AlertInput) -> Found:
 
 
 def backup_old(picture: AlertInput) -> Found:
-    """By what the node says that has heard of it last."""
+    """Report if the newest recovery point that any node knows of is too old."""
     told = [(sight.backup.age_ms, sight.backup.trouble) for sight in picture.sights.values() if sight.backup]
     age_ms, trouble = min(told, default=(0, ""))
     text = f"no complete recovery point in the last {age_ms // 1000} s: {trouble or 'the target is slow'}"
@@ -230,7 +236,7 @@ def backup_old(picture: AlertInput) -> Found:
 
 
 def backup_refuted(picture: AlertInput) -> Found:
-    """It was restored to see whether it can be."""
+    """Report if the last test restore of the backup failed."""
     reason = max((sight.backup.refuted for sight in picture.sights.values() if sight.backup), default="")
     return {"cluster": reason} if reason else {}
 
@@ -380,8 +386,11 @@ RULES = (
 
 
 def silences(text: str) -> dict[str, int]:
-    """Of which alerts nobody wants to hear, and until when (Unix seconds, 0 for ever), as in `slow-disk
-    node-away@1798125000`. What cannot be read is left out: a node of another version may know it."""
+    """Parse silenced alerts, such as `slow-disk node-away@1798125000`, into names and end times.
+
+    End times are Unix seconds, or 0 for no end. Invalid words are skipped, because a node of another version
+    may have written them.
+    """
     names = {rule.name for rule in RULES}
     found = {}
     for word in text.split():

@@ -1,5 +1,7 @@
-"""The entries that this node has applied and a back-up has not fetched. Every replica keeps them, so any can
-take the place of one that dies."""
+"""A buffer of applied log entries that the backup process has not fetched yet.
+
+Every replica keeps one, so the backup can continue from another replica if one fails.
+"""
 
 from __future__ import annotations
 
@@ -11,19 +13,22 @@ from comity.node.runtime.backup_messages import Position
 from comity.replica import Committed
 
 ENTRY_BYTES = 128
-"""Of memory, beside its payload."""
+"""The estimated memory overhead of an entry, in addition to its payload."""
 
 
 @dataclass(slots=True)
 class Tail:
-    """Of one log. base: the entry before the first."""
+    """The buffered entries of one log. They are consecutive, and `base` is the position before the first."""
 
     base: Position
     entries: deque[Committed] = field(default_factory=deque)
     size: int = 0
 
     def after(self, position: Position, last: int, most_bytes: int) -> list[Committed] | None:
-        """Some of those after an entry, up to an index; None where that entry is gone, or is another here."""
+        """Return about `max_bytes` of the entries after `position`, up to index `last`.
+
+        Return None if `position` was already trimmed, or has a different term in this log.
+        """
         known = position[1] - self.base[1]
         if known > len(self.entries):
             return []
@@ -39,7 +44,10 @@ class Tail:
 
 
 class BackupBuffer:
-    """Of all logs, within one bound. A back-up that comes too late needs a snapshot."""
+    """The unfetched entries of all logs, under one memory limit.
+
+    On overflow the largest tail is dropped, and the backup has to take a new snapshot of that group.
+    """
 
     def __init__(self, most_bytes: int) -> None:
         self.wanted = False
@@ -47,7 +55,7 @@ class BackupBuffer:
         self._room = most_bytes
 
     def keep(self, group: int, term_before: int, entry: Committed) -> None:
-        """An entry is applied."""
+        """Append an applied entry. `term_before` is the term of its predecessor."""
         tail = self.of.get(group)
         if tail is None:
             tail = self.of[group] = Tail((term_before, entry.index - 1))
@@ -59,7 +67,7 @@ class BackupBuffer:
             self.drop(max(self.of, key=lambda other: self.of[other].size))
 
     def trim(self, group: int, index: int) -> None:
-        """Those up to an index were fetched."""
+        """Discard a group's entries up to and including `index`."""
         tail = self.of.get(group)
         while tail is not None and tail.entries and tail.entries[0].index <= index:
             entry = tail.entries.popleft()
@@ -69,6 +77,6 @@ class BackupBuffer:
             self._room += size
 
     def drop(self, group: int) -> None:
-        """Forget all of a log."""
+        """Discard all entries of a group."""
         if (tail := self.of.pop(group, None)) is not None:
             self._room += tail.size

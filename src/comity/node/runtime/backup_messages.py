@@ -1,4 +1,4 @@
-"""What a back-up asks with COMITY.BACKUP, and what it is answered: msgpack, both."""
+"""The msgpack requests and responses that the backup process exchanges with a node through COMITY.BACKUP."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from comity.replica import Committed
 from comity.store.batches import Natural
 
 OF, RUN = "comity-backup-of", "comity-backup-run"
-"""Settings: the name that a cluster has in its back-ups, and the run that takes one now."""
+"""The names of the settings that hold the cluster's ID in its backups, and the ID of the running backup."""
 MOST_KEYS = 1000
 
 Position = tuple[Natural, Natural]
@@ -19,7 +19,9 @@ Text = Annotated[str, msgspec.Meta(max_length=1000)]
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """How a back-up does. age_ms: of the newest whole moment at the target; without one, of the run."""
+    """The status of a backup. `age_ms` is the age of the newest complete recovery point, or of the backup
+    session if it has none yet.
+    """
 
     target: Text = msgspec.field(name="target", default="")
     process: Text = msgspec.field(name="process", default="")
@@ -29,18 +31,21 @@ class Progress(msgspec.Struct, frozen=True):
     trouble: Text = msgspec.field(name="trouble", default="")
     verified_ms: Natural = msgspec.field(name="verified_ms", default=0)
     refuted: Text = msgspec.field(name="refuted", default="")
-    """Why the last verification has failed."""
+    """Why the last verification failed; empty if it succeeded."""
     warning: Text = msgspec.field(name="warning", default="")
     """Why the newest recovery point may miss acknowledged writes, although it is whole."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
-    """Any of them."""
+    """The base class of all backup requests."""
 
 
 class GetCatalogue(Request, frozen=True, tag="Greet"):
-    """Answered with a `Greeting`. version: the first of the catalogue that is news. fetched: by group, up to
-    which index nothing has to be kept."""
+    """A request for the cluster's groups and addresses, answered with a `Greeting`.
+
+    `version` is the first catalogue version that the sender does not know. `fetched` has, for each group, the
+    index up to which the node may discard buffered entries.
+    """
 
     run: Text
     version: int
@@ -49,9 +54,11 @@ class GetCatalogue(Request, frozen=True, tag="Greet"):
 
 
 class Group(msgspec.Struct, frozen=True, array_like=True):
-    """What has to be known of one to copy it. nodes: who counts, where the control group decides on that.
-    holders: on how many of them a key is, where it has registers; else 0. fixed: whether it is in no
-    catalogue."""
+    """The description of a replication group that a backup needs in order to copy it.
+
+    `nodes` are its replicas, if the metadata group assigns them. `holders` is the replication factor of a
+    leaderless group, otherwise 0. `fixed` is true for a group that is not in the catalogue.
+    """
 
     name: str
     replication: str
@@ -61,11 +68,11 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
     holders: int = 0
     fixed: bool = False
     write_quorum: int = 0
-    """How many holders have a write when it is acknowledged; 0 for a log, or if the node did not say."""
+    """The replicas that have a write when it is acknowledged; 0 for a log, or from an older node."""
 
 
 class Greeting(msgspec.Struct, frozen=True, array_like=True):
-    """groups: by number; None where the version is known."""
+    """The response to `GetCatalogue`. `groups` is keyed by group ID, and None if the sender is up to date."""
 
     node: int
     incarnation: int
@@ -78,16 +85,19 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PauseWrites(Request, frozen=True, tag="Hold"):
-    """Propose nothing until `ResumeWrites`."""
+    """A request to start a write barrier: the node proposes nothing until `ResumeWrites`."""
 
 
 class ResumeWrites(Request, frozen=True, tag="Release"):
-    """Go on; answered with a `LogPosition` of each log."""
+    """A request to end the write barrier, answered with the `LogPosition` of each log."""
 
 
 class LogPosition(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A replica of a log as a barrier ends. still: whether all commands up to its end were proposed before.
-    voters: sets of which a majority each has whatever is committed."""
+    """The state of a log replica at the end of a write barrier.
+
+    `still` is true if all commands up to `end` were proposed before the barrier. A majority of each set in
+    `voters` has every committed entry.
+    """
 
     end: Position
     applied: Position
@@ -97,8 +107,10 @@ class LogPosition(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Fetch(Request, frozen=True, tag="Fetch"):
-    """Answered, by group, with some applied entries; None where they are gone. wanted: after which entry, and
-    up to which index."""
+    """A request for applied entries, answered with a list for each group, or None if they were discarded.
+
+    `wanted` has, for each group, the position after which to start and the last index to include.
+    """
 
     wanted: dict[int, tuple[Position, Natural]]
 
@@ -107,7 +119,9 @@ Fetched = dict[int, list[Committed] | None]
 
 
 class ReadSnapshot(Request, frozen=True, tag="Lend"):
-    """Answered with a piece of a snapshot, None where there is no such one now: see `SnapshotSender`."""
+    """A request for one chunk of a snapshot, answered with None if it is unavailable. See
+    `SnapshotSender`.
+    """
 
     group: int
     cursor: bytes
@@ -115,21 +129,26 @@ class ReadSnapshot(Request, frozen=True, tag="Lend"):
 
 
 class Sample(Request, frozen=True, tag="Sample"):
-    """Answered with (the last entry applied, a digest of some keys as of it)."""
+    """A request for a group's last applied position and a digest of some keys at that position."""
 
     group: int
 
 
 class Changed(Request, frozen=True, tag="Changed"):
-    """Answered with the registers that were written since the request of the number before; None where that
-    is not known."""
+    """A request for the keys of a leaderless group that were written since request `number - 1`.
+
+    The response is None if the node does not know them.
+    """
 
     group: int
     number: Natural
 
 
 class ScanKeys(Request, frozen=True, tag="Walk"):
-    """Answered with (hash, key) of some registers from a hash on, and with the next hash, or None."""
+    """A request for a page of (hash, key) pairs of a leaderless group, starting at hash `position`.
+
+    The response also has the hash at which the next page starts, or None after the last.
+    """
 
     group: int
     position: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
@@ -139,7 +158,10 @@ Walked = tuple[list[tuple[bytes, bytes]], bytes | None]
 
 
 class Read(Request, frozen=True, tag="Read"):
-    """Answered with some of these registers, each as the commands that make it."""
+    """A request for the values of keys in a leaderless group, each as the commands that recreate it.
+
+    The response may cover only some of the keys.
+    """
 
     group: int
     keys: Annotated[list[bytes], msgspec.Meta(max_length=MOST_KEYS)]

@@ -1,4 +1,4 @@
-"""The settings of a node: its identity, its keyspaces, and every bound it keeps."""
+"""The static configuration of a node: its identity, initial keyspaces and resource limits."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CLUSTER_NAME_BYTES = 255
 
 
 class ConfigError(ValueError):
-    """A setting that cannot be: says which, why, and what would do."""
+    """An invalid configuration. The message names the setting and how to correct it."""
 
 
 class KeyspaceConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,45 +29,39 @@ class KeyspaceConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Every queue, buffer and wait of a host has its bound here; bytes, counts and nanoseconds.
+    """The limits on a node's queues, buffers and timeouts, in bytes, counts and nanoseconds."""
 
-    request_deadline_ns: how long a command may wait for its answer before it is refused (when it
-        certainly did not happen) or reported as indeterminate.
-    batch_bytes, batch_commands: a batch is closed at either.
-    batches_in_flight: batches of one keyspace sent and not yet applied; more wait their turn.
-    batch_ahead_commands: while a batch is in flight, another is sent once it has so many commands: small
-        ones cost more than the time they save.
-    apply_later_bytes: so much that is committed is applied after what the turn sends and writes has left.
-    unflushed_bytes: so much may be applied that the state engine has not taken over; more waits.
-    commands_waiting: commands of all clients not yet in a batch; beyond it -TRYAGAIN.
-    register_bytes: of values and answers that commands on registers make at a time; the next ones wait. For
-        peers a keyspace of registers reads and writes twice as much in one turn; the rest is asked for again.
-    backup_bytes: of applied entries that a back-up has not fetched; beyond it that needs a snapshot.
-    unwritten_bytes: of what waits for the log; beyond it registers take nothing new.
-    connection_commands: commands of one connection not yet answered; beyond it its socket is not
-        read. connection_output_bytes, output_patience_ns: answers a client has not taken; beyond it a
-        client that takes nothing for so long is closed. output_bytes: the same of all clients; beyond it the
-        one with most is closed. transaction_commands, transaction_bytes: what MULTI may queue.
-    """
-
+    # After this time a command is rejected if it certainly did not run, or else reported as indeterminate.
     request_deadline_ns: int = 5 * SECOND_NS
     resend_ns: int = 400 * MILLISECOND_NS
+    # A batch is closed when it reaches either of these two limits.
     batch_bytes: int = 1 << 20
     batch_commands: int = 1024
+    # Batches of one group that are sent but not yet applied. Further ones wait.
     batches_in_flight: int = 2
+    # While a batch is in flight, the next is sent only at this size: small batches cost more than they save.
     batch_ahead_commands: int = 256
+    # A commit backlog of this size is applied only after the turn's messages and WAL write have left.
     apply_later_bytes: int = 64 << 10
+    # Commands of all clients that are not yet in a batch. Further ones get -TRYAGAIN.
     commands_waiting: int = 200_000
     waiting_bytes: int = 256 << 20
+    # Values and replies that commands on leaderless groups produce at a time. Further commands wait. For its
+    # peers, such a group reads and writes twice as much per turn, and they request the rest again.
     register_bytes: int = 16 << 20
+    # Data queued for the WAL, above which leaderless groups accept no new work.
     unwritten_bytes: int = 64 << 20
     connections: int = 10_000
+    # Unanswered commands of one connection, above which its socket is not read.
     connection_commands: int = 4096
+    # A client with more unsent replies than this is disconnected if it reads none for `output_patience_ns`.
     connection_output_bytes: int = 64 << 20
     output_patience_ns: int = 10 * SECOND_NS
+    # Unsent replies of all clients, above which the client with the most is disconnected.
     output_bytes: int = 192 << 20
     request_bytes: int = 16 << 20
     request_arguments: int = 1 << 20
+    # These two limit the commands queued between MULTI and EXEC.
     transaction_commands: int = 10_000
     transaction_bytes: int = 16 << 20
     watched_keys: int = 10_000
@@ -77,8 +71,10 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     log_bytes: int = 128 << 20
     flush_bytes: int = 16 << 20
     flush_interval_ns: int = 5 * SECOND_NS
+    # Applied data that the storage engine has not flushed, above which applying pauses.
     unflushed_bytes: int = 128 << 20
     snapshot_chunk_bytes: int = 256 << 10
+    # Applied entries buffered for the backup, above which it needs a new snapshot.
     backup_bytes: int = 256 << 20
 
     def __post_init__(self) -> None:
@@ -89,53 +85,53 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The identity and settings of one node.
+    """The identity and static settings of one node."""
 
-    node: this node's number, 1 or more. cluster: a name; nodes of other clusters are refused.
-    members: the first membership, used only where the disk holds none.
-    joining: this node is not in the first membership; it waits to be added.
-    keyspaces: served from the start, "default" always among them. wanted: to be created, once, where the
-        control group's catalogue lacks them.
-    directory: what tells this node's data directory from any other it may ever have, "" where it keeps none.
-    admin: host:port of its admin port, "" where it has none; the host only tells it.
-    cluster_key: what this node proposes that nodes show one another, where there is nothing yet; "" for none.
-    formats: which this node reads, as it tells its peers.
-    embedded: whether it has no ports. Nobody could finalize an upgrade then, so it does that by itself.
-    users: with which a new cluster begins, by name, as `comity.security.users` describes them.
-    invitation: with which this node joins a cluster that has users.
-    audit: whether the shell writes an audit log.
-    insecure: whether it is said that anybody who reaches its ports may do everything.
-    entropy: that nobody can guess, from which passwords and keys are drawn.
-    machine: what the others are told of where it runs.
-    checks_clock: whether the system clock is checked against the peers, see `comity.node.control.clock`.
-    alerts: whether the cluster looks for what somebody should be told.
-    charters: of Byzantine keyspaces, as their files have them. signing_key: the secret of this node in them.
-    charters_only: whether it serves nothing else, and takes no part in the control group.
-    """
-
+    # The node ID, 1 or greater.
     node: int
+    # Peers with a different cluster name are rejected.
     cluster: str = "comity"
+    # The initial membership, used only if none is stored on disk.
     members: tuple[Member, ...] = ()
+    # Whether this node is outside the initial membership and waits to be added.
     joining: bool = False
+    # The keyspaces that are served from the start. Always includes "default".
     keyspaces: tuple[KeyspaceConfig, ...] = (KeyspaceConfig(name="default"),)
+    # Keyspaces to create once, if the catalogue lacks them.
     wanted: tuple[KeyspaceSpec, ...] = ()
     bounds: NodeLimits = NodeLimits()
     version: str = ""
+    # The unique ID of this node's data directory; empty if it has none.
     directory: str = ""
+    # The host:port of the admin port, which the node only advertises; empty if it has none.
     admin: str = ""
+    # The shared secret for peer handshakes that this node proposes if the cluster has none yet.
     cluster_key: str = ""
+    # The format versions that this node can read and advertises to its peers.
     formats: Formats = SUPPORTED
+    # Whether the node has no ports. No operator can finalize an upgrade then, so the node does it itself.
     embedded: bool = False
+    # The initial users of a new cluster by name, in the notation of `comity.security.users`.
     users: dict[bytes, bytes] = {}
+    # The join token for entering a cluster that has users.
     invitation: str = ""
+    # Whether the I/O driver writes an audit log.
     audit: bool = False
+    # Whether the operator has declared that anyone who can reach the ports may do everything.
     insecure: bool = False
+    # The secret seed from which passwords and keys are generated.
     entropy: bytes = b""
+    # Where this node runs, as advertised to its peers.
     machine: Machine = UNLABELLED
+    # Whether alert rules are evaluated.
     alerts: bool = False
+    # Whether the system clock is checked against the peers, see `comity.node.control.clock`.
     checks_clock: bool = True
+    # The contents of the charter files of Byzantine keyspaces.
     charters: tuple[bytes, ...] = ()
+    # This node's private key for those keyspaces.
     signing_key: bytes = b""
+    # Whether the node serves only Byzantine keyspaces and stays out of the metadata group.
     charters_only: bool = False
 
     def __post_init__(self) -> None:

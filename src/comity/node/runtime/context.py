@@ -1,4 +1,4 @@
-"""The context that a node lends its parts: time, numbers of requests, links to peers, notes and metrics."""
+"""The state that all components of a node share: time, request IDs, outgoing messages, logs and metrics."""
 
 from __future__ import annotations
 
@@ -24,77 +24,79 @@ Result = TypeVar("Result")
 
 
 class NodeContext:
-    """The surroundings of every part of one node. Parts are given this, never the host."""
+    """The shared state and services of one node. Components receive this instead of the host."""
 
     def __init__(
         self, config: HostConfig, incarnation: int, format_version: int, note: Callable[..., None]
     ) -> None:
         self.node = config.node
         self.incarnation = incarnation
-        """Which start of this node this is, counted from 1."""
+        """The number of times this node has started, including this start."""
         self.bounds = config.bounds
         self.format = format_version
-        """In which this node writes, see `comity.formats.versions`."""
+        """The format version that this node writes, see `comity.formats.versions`."""
         self.version = 0
-        """Of the catalogue that this node goes by."""
+        """The version of the catalogue that this node has adopted."""
         self.metrics = Metrics()
         self.timers = TimerQueue()
         self.settings = DynamicConfig()
-        """Those that may change while it runs."""
+        """The settings that can change at run time."""
         self.spikes = LatencyMonitor(self.settings)
         self.changes = ChangeFeed()
-        """What the logs of this node have done to keys, while somebody wants to know."""
+        """The key changes made by applied log entries, recorded only while there is a listener."""
         self.events = EventRecorder(config.node, self, note)
         self.note = self.events.note
-        """Called with the name of an event and its fields."""
+        """Logs an event, given its name and keyword fields."""
         self.now_ns = 0
-        """Monotonic nanoseconds. `Host.at` sets both clocks before any other stimulus."""
+        """Monotonic nanoseconds, constant during a turn. `Host.set_time` sets both clocks."""
         self.wall_ms = 0
         """Unix milliseconds: the system clock plus `clock_correction_ms`, see `comity.node.control.clock`."""
         self.clock_correction_ms = 0
         self.clock_unchecked = False
         """True while a new process waits for its peers' clocks. It writes no timestamp meanwhile."""
         self.began_ns = 0
-        """When this node was started, by the same clock as `now_ns`."""
+        """The value of `now_ns` when this node started."""
         self.moment = 0
-        """Counts turns, and whatever else changes which commands are refused: in one moment many may come."""
+        """The version of cached admission decisions. Incremented on every turn, and by anything else that
+        changes which commands are rejected.
+        """
         self.bootstrapping = False
         """Whether the driver holds client commands back until this new node has met the other members."""
         self.serving = False
-        """Whether the log is open: before, nothing is promised."""
+        """Whether the first WAL write is durable. Until then, commands get -LOADING."""
         self.fatal: str | None = None
         """Why this node must stop at once. The I/O driver checks it after every turn."""
         self.stopping = False
         self.refusing = False
-        """Whether it stops, and has waited for its clients long enough."""
+        """Whether shutdown has finished draining clients, so that new commands are rejected."""
         self.stirred: dict[int, None] = {}
-        """Keys of the keyspaces that have something to do this turn, in order."""
+        """The schedule keys of the groups that have work in this turn, as an ordered set."""
         self.barred: dict[int, None] | None = None
-        """Those that wait at a barrier, while there is one."""
+        """The groups that wait at the backup's write barrier; None while there is no barrier."""
         self.tails = BackupBuffer(config.bounds.backup_bytes)
         self.undecided: dict[int, None] = {}
-        """Groups led here that have voted on transactions, and have waited long for the outcome."""
+        """Groups led by this node that have voted on a transaction and are overdue for its outcome."""
         self.hindered = False
-        """Whether a client of this node has met a locked key."""
+        """Whether a client of this node has run into a key locked by a transaction."""
         self.unlocked = False
-        """Whether a group here has unlocked keys since somebody last looked who waits for some."""
+        """Whether a local group has released locks since the waiting commands were last retried."""
         self.frames: dict[NodeId, list[Envelope]] = {}
         """Messages that leave for each peer at the end of this turn."""
         self.leisure = CatchUpThrottle()
         self.making_bytes = 0
-        """Values and answers that commands on registers make now, in all keyspaces."""
+        """The bytes of values and replies that commands on leaderless groups are producing now."""
         self._requests = 0
         self.begun: list[tuple[int, Callable[[], object]]] = []
-        """Work that leaves with this turn, for other threads, by number."""
+        """The (task ID, function) pairs that this turn hands to the thread pool."""
         self.tasks: dict[int, Callable[[], None]] = {}
-        """What to call when that is done."""
+        """The completion callback of each unfinished thread pool task, by task ID."""
         self._tasks = 0
         self.errands: list[EngineCall] = []
-        """Calls of other engines that leave with this turn."""
+        """The calls to external backends that this turn hands to the I/O driver."""
         self._entropy = config.entropy or b"%d %d" % (config.node, incarnation)
         self._drawn = 0
         self.spans = Tracer(config.node, self, b"spans" + self._entropy)
-        """The steps of requests that are traced."""
+        """The spans of traced requests."""
 
     @property
     def system_ms(self) -> int:
@@ -106,18 +108,23 @@ class NodeContext:
         self.fatal = reason
 
     def defect(self, error: Exception, **fields: object) -> None:
-        """A command has shown a mistake of ours. The node goes on: whoever sends that may send it to all."""
+        """Log and count an internal error in a command.
+
+        The node keeps running. Otherwise a client that retries the command on each node would crash them all.
+        """
         self.metrics.defects += 1
         self.note("a command failed by a defect of comity: please report this", exc_info=error, **fields)
 
     def request(self) -> int:
-        """A number that no request of this node had since it started."""
+        """Return a request ID that is unique within this incarnation."""
         self._requests += 1
         return self._requests
 
     def work(self, work: Callable[[], object], then: Callable[[], None]) -> None:
-        """Have something done that takes long and needs nothing of this node, in another thread; then call
-        `then`, whatever became of it."""
+        """Run `work` in another thread, then call `then` on the event loop, even if `work` raised.
+
+        `work` must not touch the node's state.
+        """
         self._tasks += 1
         self.tasks[self._tasks] = then
         self.begun.append((self._tasks, work))
@@ -129,12 +136,12 @@ class NodeContext:
         done: Callable[[Result], None],
         failed: Callable[[EngineError], None],
     ) -> None:
-        """Have the shell call another engine."""
+        """Have the I/O driver run `call` on the external backend at `url`, then call `done` or `failed`."""
         # One queue holds calls with different result types. The signature has matched `done` to `call`.
         self.errands.append(EngineCall(url, call, cast("Callable[[object], None]", done), failed))
 
     def draw(self, size: int) -> bytes:
-        """So many bytes that nobody can guess, where this node was given some."""
+        """Return `size` pseudorandom bytes. They are unpredictable only if `HostConfig.entropy` is set."""
         found = b""
         while len(found) < size:
             self._drawn += 1
@@ -142,7 +149,7 @@ class NodeContext:
         return found[:size]
 
     def send(self, peer: NodeId, group: int, kind: int, body: bytes | memoryview) -> None:
-        """Put a message into this turn's frame to a peer."""
+        """Queue a message in this turn's frame to a peer."""
         frame = self.frames.get(peer)
         if frame is None:
             frame = self.frames[peer] = []

@@ -1,7 +1,7 @@
-"""Settings that can change while a cluster runs: CONFIG SET has them kept, on all nodes.
+"""Cluster-wide settings that CONFIG SET changes at run time.
 
-They are part of the catalogue, in the log of the control group. Each has the name, the default and the
-notation that Redis has for it. One of a keyspace has that before it, as a key: `sessions:maxmemory`.
+They are stored in the catalogue, which the metadata group replicates. Settings that Redis also has use its
+names and notation. A per-keyspace setting is prefixed like a key: `sessions:maxmemory`.
 """
 
 from __future__ import annotations
@@ -27,27 +27,27 @@ POLICIES = (
 
 
 class SettingError(ValueError):
-    """A value that a setting cannot have."""
+    """An invalid name or value for a setting."""
 
 
 class Setting(NamedTuple):
-    """A setting. read: the value as it is kept. Raises `SettingError`."""
+    """The definition of a setting. `parse` returns a value in canonical form, or raises `SettingError`."""
 
     default: str
     read: Callable[[str], str]
     summary: str
     of_keyspace: bool = False
-    """Whether each keyspace may have its own."""
+    """Whether each keyspace can have its own value."""
     of_node: bool = False
-    """Whether a node may have an exception. Not where all must agree, or where a leader acts for all."""
+    """Whether a node can override it. False if all nodes must agree, or a leader acts for all."""
     recorded: bool = True
-    """False for what a program keeps here: that is in no history, and never undone."""
+    """Whether changes appear in the history and can be undone. False for state that tools store here."""
     since: int = WITH_ELEMENTS
-    """The format from which on all nodes know it. It cannot be set before."""
+    """The cluster format version that introduced the setting. It cannot be set before."""
 
 
 def number(least: int = 0, most: int = 1 << 62) -> Callable[[str], str]:
-    """A whole number."""
+    """Return a parser for integers in an inclusive range."""
 
     def read(text: str) -> str:
         try:
@@ -62,7 +62,7 @@ def number(least: int = 0, most: int = 1 << 62) -> Callable[[str], str]:
 
 
 def memory(text: str) -> str:
-    """A size, such as 100mb."""
+    """Parse a size such as `100mb` into a number of bytes."""
     digits = text.rstrip("bkmgBKMG")
     if (
         not (digits.isascii() and digits.isdigit())
@@ -74,7 +74,7 @@ def memory(text: str) -> str:
 
 
 def one_of(*words: str) -> Callable[[str], str]:
-    """One of these words."""
+    """Return a parser that accepts one of `words`, ignoring case."""
 
     def read(text: str) -> str:
         if text.lower() not in words:
@@ -85,7 +85,7 @@ def one_of(*words: str) -> Callable[[str], str]:
 
 
 def events(text: str) -> str:
-    """The classes of events that are told of."""
+    """Validate and normalize the event classes of `notify-keyspace-events`."""
     if not set(text) <= set(EVENTS) | set("AKEnm"):
         raise SettingError("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
     wanted = set(text) | set(EVENTS if "A" in text else "")
@@ -94,13 +94,13 @@ def events(text: str) -> str:
 
 
 def addresses(text: str) -> str:
-    """Addresses and networks, such as `10.0.0.0/8 192.168.1.7`."""
+    """Validate a list of IP addresses and networks, such as `10.0.0.0/8 192.168.1.7`."""
     networks(text)
     return text
 
 
 def networks(text: str) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
-    """Those that a text names. Raises `SettingError`."""
+    """Parse space-separated IP addresses and networks, or raise `SettingError`."""
     try:
         return [ipaddress.ip_network(word, strict=False) for word in text.split()]
     except ValueError as error:
@@ -108,7 +108,7 @@ def networks(text: str) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
 
 
 def where_to_tell(text: str) -> str:
-    """Addresses of alerts."""
+    """Validate a list of webhook and SMTP URLs for alerts."""
     for address in text.split():
         parts = urlsplit(address)
         shown = redact_url(address) if "@" in parts.netloc or not parts.hostname else address
@@ -120,7 +120,7 @@ def where_to_tell(text: str) -> str:
 
 
 def collector(text: str) -> str:
-    """The address of one."""
+    """Validate the URL of an OpenTelemetry collector."""
     parts = urlsplit(text)
     if text and (parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc):
         raise SettingError("argument must be http(s)://host:port")
@@ -128,7 +128,7 @@ def collector(text: str) -> str:
 
 
 def alerts(text: str) -> str:
-    """Names of alerts."""
+    """Validate a list of alert names, each with an optional end time."""
     for word in text.split():
         if not silences(word):
             names = ", ".join(rule.name for rule in RULES)
@@ -137,7 +137,7 @@ def alerts(text: str) -> str:
 
 
 def anything(text: str) -> str:
-    """Whatever it is."""
+    """Accept any value."""
     return text
 
 
@@ -284,20 +284,20 @@ SETTINGS = {
 
 
 class DynamicConfig:
-    """The settings in force on one node."""
+    """The current values of the run-time settings on one node."""
 
     def __init__(self) -> None:
         self.given: Mapping[str, str] = {}
-        """Those that are not at their default."""
+        """The explicitly set values. All other settings have their default."""
         self._watchers: list[Callable[[], None]] = []
 
     def watch(self, changed: Callable[[], None]) -> None:
-        """Have this called now, and after each change."""
+        """Call `changed` now, and again after every change of the settings."""
         self._watchers.append(changed)
         changed()
 
     def adopt(self, given: Mapping[str, str]) -> bool:
-        """These settings are in force; whether they are others than before."""
+        """Replace the explicitly set values. If they differ, notify the watchers and return True."""
         if given == self.given:
             return False
         self.given = given
@@ -306,22 +306,22 @@ class DynamicConfig:
         return True
 
     def text(self, name: str, keyspace: str = "") -> str:
-        """The value of a setting."""
+        """Return the value of a setting."""
         full = f"{keyspace}:{name}" if keyspace else name
         return self.given.get(full, SETTINGS[name].default)
 
     def number(self, name: str, keyspace: str = "") -> int:
-        """The value of one that is a number."""
+        """Return the value of an integer setting."""
         return int(self.text(name, keyspace))
 
 
 def setting_of(name: str) -> Setting:
-    """The setting with a name as it is kept."""
+    """Return the definition for a canonical setting name, which may have a keyspace prefix."""
     return SETTINGS[name.rpartition(":")[2]]
 
 
 def read_setting(name: str, text: str | None) -> tuple[str, str | None]:
-    """(the name, the value) as they are kept; no value stays none. Raises `SettingError`."""
+    """Return a setting's name and value in canonical form, or raise `SettingError`. None stays None."""
     keyspace, colon, plain = name.rpartition(":")
     plain = plain.lower().replace("ziplist", "listpack")
     setting = SETTINGS.get(plain)

@@ -1,4 +1,4 @@
-"""Replies that say what is known of a command that could not be answered."""
+"""Error replies for failed commands. -INDETERMINATE means that the command may have taken effect."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ LOADING = b"-LOADING comity is starting: its write-ahead log is not open yet\r\n
 STOPPING = b"-TRYAGAIN this node is stopping: nothing was done; use another one\r\n"
 MOVED = b"-TRYAGAIN this keyspace is not what it was: nothing was done; try again\r\n"
 BEHIND = b"-TRYAGAIN this node has much to catch up with: nothing was done; ask another one\r\n"
-"""Only nodes are told so, and ask another one."""
+"""Sent only to a proxying node, which then tries another replica."""
 HELD = b"-TRYAGAIN these keys are on their way to another group: nothing was done; try again\r\n"
-"""Clients do not get it: their commands wait."""
+"""An internal signal: the client's command is parked and retried instead of failing."""
 WAITED = (
     b"-TRYAGAIN timed out waiting for keys that are migrating or locked by a transaction: nothing "
     b"was done; try again\r\n"

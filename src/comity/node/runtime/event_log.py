@@ -1,8 +1,7 @@
-"""What has happened at this node, and in which order with what has happened at others.
+"""A node's recent log events, with timestamps that order them causally across the cluster.
 
-An event has a hybrid logical time (`comity.clocks.hybrid`), and the first frame that leaves for a peer after
-it brings that time along. So whatever another node notes because of what it has heard comes later than its
-cause, also where the clocks of the two differ.
+Each event gets a hybrid logical time (`comity.clocks.hybrid`), which the next frame to each peer carries. An
+event caused by that frame therefore sorts after its cause, even if the two nodes' clocks differ.
 """
 
 from __future__ import annotations
@@ -17,38 +16,38 @@ from comity.node.runtime.turn import Envelope
 from comity.observe.log import EventRateLimiter, level_of
 
 KEPT = 1000
-"""Events that a node remembers."""
+"""The number of recent events that a node keeps in memory."""
 MOST_FIELDS, MOST_CHARACTERS = 16, 300
-"""Of each event."""
+"""The limits on the fields of one event, and on the length of each."""
 MOST_AHEAD_NS = 10_000_000_000
-"""A clock that is further ahead is not followed: one that is wrong would lead all others astray."""
+"""A peer's time that is further ahead is ignored, so that one wrong clock does not drag all others along."""
 AHEAD = "the clock of a peer is far ahead"
 
 
 class Clocks(Protocol):
-    """What time it is."""
+    """A source of monotonic and Unix time."""
 
     now_ns: int
     wall_ms: int
 
 
 class EventRecorder:
-    """Those of one node. further: who is told of each as well."""
+    """A ring buffer of one node's events. Every event is also passed to a sink, such as the log file."""
 
     def __init__(self, node: int, clocks: Clocks, further: Callable[..., None]) -> None:
         self.node = node
         self.kept: deque[Event] = deque(maxlen=KEPT)
         self.newest = 0
-        """The time of the last event that this node knows of, anywhere."""
+        """The hybrid time of the latest event that this node knows of, on any node."""
         self.untold = False
-        """Whether some peer may not have heard of it."""
+        """Whether some peer may not have received `newest` yet."""
         self._told: dict[int, int] = {}
         self._clocks = clocks
         self._further = further
         self._restraint = EventRateLimiter()
 
     def note(self, event: str, **fields: object) -> None:
-        """Something has happened."""
+        """Pass an event to the sink, and keep it in memory unless its name is rate-limited."""
         self._further(event, **fields)
         passes, missed = self._restraint.admit(event, self._clocks.now_ns)
         if not passes:
@@ -61,11 +60,11 @@ class EventRecorder:
         self.kept.append(Event(self.newest, self.node, level_of(event, fields), event, said))
 
     def since(self, time: int) -> list[Event]:
-        """Those that came later, the oldest first."""
+        """Return the events after hybrid time `time`, oldest first."""
         return list(reversed(list(_later(self.kept, time))))
 
     def announce(self, frames: dict[int, list[Envelope]], peers: Collection[int]) -> None:
-        """Put the time of the last event before what leaves for peers that have not heard of it."""
+        """Prepend the latest event time to the frames for peers that have not received it."""
         for peer, envelopes in frames.items():
             if self._told.get(peer) != self.newest:
                 self._told[peer] = self.newest
@@ -73,7 +72,7 @@ class EventRecorder:
                 self.untold = any(self._told.get(peer) != self.newest for peer in peers)
 
     def on_time(self, peer: int, number: int, message: EventTime) -> None:
-        """What a peer says next may be the consequence of an event of that time."""
+        """Advance the hybrid clock to a peer's, so that events caused by its next messages sort later."""
         at_ns = message.at
         if at_ns <= self.newest:
             return
@@ -93,7 +92,7 @@ def _later(kept: deque[Event], time: int) -> Iterator[Event]:
 
 
 def _shown(value: object) -> bool | int | float | str:
-    """What is kept of a field: whatever it is, it can be told to others, also as JSON, and is not long."""
+    """Convert an event field to a short value that both msgpack and JSON can represent."""
     if isinstance(value, int | float) and abs(value) < 1 << 53:
         return value
     text = value if isinstance(value, str) else repr(value)

@@ -1,4 +1,4 @@
-"""What took longer than people want to wait, by the second: LATENCY."""
+"""Latency spikes for the LATENCY command."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from collections import deque
 from comity.node.runtime.dynamic_config import DynamicConfig
 
 KEPT = 160
-"""Of each event, as Redis keeps them."""
+"""The samples kept for each event, as in Redis."""
 NEVER_NS = 1 << 62
 COMMAND = "command"
 DISK = "aof-fsync-always"
-"""A write of the log, by the name of Redis."""
+"""The name that Redis uses for a WAL fsync."""
 
 
 class LatencyMonitor:
-    """The worst of each second, where that was over the threshold."""
+    """The worst latency of each event in each second in which it reached the threshold."""
 
     def __init__(self, settings: DynamicConfig) -> None:
         self.settings = settings
         self.events: dict[str, deque[tuple[int, int]]] = {}
-        """(Unix seconds, milliseconds), the newest last."""
+        """The (Unix seconds, milliseconds) samples of each event, oldest first."""
         self.worst: dict[str, int] = {}
         self.least_ns = NEVER_NS
         settings.watch(self._configure)
@@ -29,7 +29,7 @@ class LatencyMonitor:
         self.least_ns = self.settings.number("latency-monitor-threshold") * 1_000_000 or NEVER_NS
 
     def note(self, event: str, took_ns: int, wall_ms: int) -> None:
-        """Something took so long."""
+        """Record a latency sample if it reaches the threshold."""
         if took_ns < self.least_ns:
             return
         second, took_ms = wall_ms // 1000, took_ns // 1_000_000
@@ -40,7 +40,7 @@ class LatencyMonitor:
         self.worst[event] = max(self.worst.get(event, 0), took_ms)
 
     def reset(self, events: list[str]) -> int:
-        """Forget some events, all where none is named; how many."""
+        """Delete the samples of `events`, or of all events if it is empty. Return how many were reset."""
         found = [event for event in events or list(self.events) if event in self.events]
         for event in found:
             del self.events[event], self.worst[event]

@@ -1,4 +1,4 @@
-"""The messages between nodes, beside those of the protocols that they carry."""
+"""The messages between nodes, other than those of the replication protocols."""
 
 from __future__ import annotations
 
@@ -13,60 +13,61 @@ Natural = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 Word = Annotated[str, msgspec.Meta(max_length=1000)]
 
 KIND_CORE = 0
-"""A message of the group's own protocol, opaque here."""
+"""A message of the group's replication protocol, opaque to this layer."""
 KIND_FORWARD = 1
-"""Batches of clients' commands for the leader to propose: a `Forward`."""
+"""Batches of client commands for the leader to propose: a `Forward`."""
 KIND_DECLINE = 2
-"""They were not taken: a `NotLeader`."""
+"""The rejection of a `Forward`: a `NotLeader`."""
 KIND_RELAY = 4
-"""Commands of a client for a keyspace that the receiver holds: a `Relay`."""
+"""Client commands proxied to a node that has a replica of their group: a `Relay`."""
 KIND_RELAYED = 5
-"""Their answers: a `Relayed`."""
+"""The replies to proxied commands: a `Relayed`."""
 KIND_REPORT = 3
-"""A node reports to the leader of the control group: a `NodeReport`."""
+"""A node's periodic report to the leader of the metadata group: a `NodeReport`."""
 KIND_ALIVE = 7
-"""A sign of life, empty. Any other message is one too."""
+"""An empty heartbeat. Any other message also counts as a heartbeat."""
 KIND_SCRIPT = 9
-"""A client has a script: a `Script`."""
+"""A script to add to the receiver's script cache: a `Script`."""
 KIND_PUBLICATION = 8
-"""A client has published a message: a `Publication`."""
+"""A Pub/Sub message: a `Publication`."""
 KIND_AUDIT = 10
-"""How far the sender's audit log is: an `AuditHead`."""
+"""The head of the sender's audit log: an `AuditHead`."""
 KIND_LEAVING_ASKED = 11
-"""Which keys are there, of registers that are to be in another group? A `DirtyKeysRequest`."""
+"""A request for the keys to migrate out of a leaderless replica: a `DirtyKeysRequest`."""
 KIND_LEAVING_TOLD = 12
-"""The answer, a `DirtyKeysResponse`."""
+"""The response to a `DirtyKeysRequest`: a `DirtyKeysResponse`."""
 KIND_TIME = 13
-"""What comes next may be the consequence of an event of that time: an `EventTime`."""
+"""The sender's hybrid logical time, which orders logged events across nodes: an `EventTime`."""
 KIND_LOOK = 14
-"""How is it at yours? A `StatusRequest`."""
+"""A request for the receiver's status: a `StatusRequest`."""
 KIND_SIGHT = 15
-"""The answer, a `NodeStatus`."""
+"""The response to a `StatusRequest`: a `NodeStatus`."""
 KIND_TRACED = 16
-"""An entry of a log that comes with this frame is followed: a `Traced`."""
+"""The trace context of a log entry in the same frame: a `Traced`."""
 KIND_SPANS_ASKED = 17
-"""What do you know of a trace? A `SpansRequest`."""
+"""A request for the receiver's spans of one trace: a `SpansRequest`."""
 KIND_SPANS_TOLD = 18
-"""The answer, a `SpansResponse`."""
+"""The response to a `SpansRequest`: a `SpansResponse`."""
 KIND_SYSTEM_CLOCK_REQUEST = 24
 """Asks for the receiver's clock: a `SystemClockRequest`. Sent only to nodes that read format 8."""
 KIND_SYSTEM_CLOCK_REPLY = 25
-"""The answer, a `SystemClockReply`."""
+"""The response to a `SystemClockRequest`: a `SystemClockReply`."""
 KIND_PAGE_REQUEST = 30
 """Asks for a page of a leaderless replica's keys: a `PageRequest`. Since format 8, like the next three."""
 KIND_PAGE_REPLY = 31
-"""The answer, a `PageReply`."""
+"""The response to a `PageRequest`: a `PageReply`."""
 KIND_CLOCK_REQUEST = 32
 """A request for the time of a leaderless replica. The body is empty."""
 KIND_CLOCK_REPLY = 33
-"""The answer, a `ClockReply`."""
+"""The response to a request for a leaderless replica's time: a `ClockReply`."""
 KIND_STRANGER = 6
-"""The receiver speaks as a member of the control group, and is none: a `NotAMember`."""
+"""A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
-    """Of one group on the reporting node. epoch: of the view it has adopted. settled, caught_up, position: as
-    its core says."""
+    """The state of one replica in a `NodeReport`. `epoch` identifies the view that the replica has adopted,
+    and the other fields come from its replication core.
+    """
 
     epoch: int
     settled: int
@@ -75,50 +76,62 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MigrationProgress(msgspec.Struct, frozen=True, array_like=True):
-    """Of one source of a move, by a node that sees to it, or could: of a log its leader. since: of the move's
-    stage that this is about. drives: whether it sees to it. done: whether that stage can end. brought: how
-    many keys. floors: by target, what has to be seen there. trouble: why it does not get on; impossible: why
-    it never will. compared: how many keys were found at the targets as they are here."""
+    """A node's report on one source group of a migration. For a log-replicated source, its leader reports."""
 
+    # Identifies the stage of the migration that this report is about.
     since: int
+    # Whether the sender runs the migration worker for this source.
     drives: bool
+    # Whether the stage can end.
     done: bool = False
+    # The number of keys copied.
     brought: int = 0
+    # For each target group, the session token that its reads must have reached.
     floors: dict[int, bytes] = {}
+    # Why the migration is stalled.
     trouble: str = ""
+    # Why the migration can never finish.
     impossible: str = ""
+    # The number of keys verified to be equal at their targets.
     compared: int = 0
 
 
 class DirtyKeysRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Which keys of registers have you written? move: to which group, for one may be given up. number: of the
-    question; the same is answered alike. since: the version of the catalogue from which on nothing is
-    taken. rewound: whether all keys are wanted a second time."""
+    """A request to a leaderless replica for the next keys that a migration has to copy."""
 
+    # The ID of the target group, which tells this migration from an abandoned one.
     move: int
+    # The sequence number of the request. A repeated request gets the same response.
     number: int
+    # The catalogue version from which the source accepts no more writes.
     since: int
+    # Whether all keys are requested a second time.
     rewound: bool = False
 
 
 class DirtyKeysResponse(msgspec.Struct, frozen=True, array_like=True):
-    """The next of them. more: whether there are more. over: whether there will be none. token: of all that
-    this replica has. lost: it was started anew, and does not know. changed: so many of the keys are told for
-    they were written; the others were there."""
+    """The next keys that a migration has to copy from a leaderless replica."""
 
     move: int
     number: int
     keys: list[bytes]
+    # Whether more keys are available now.
     more: bool
+    # Whether no further keys will ever follow.
     over: bool = False
+    # A session token that covers everything this replica has.
     token: bytes = b""
+    # Whether the replica has restarted and lost track of the written keys.
     lost: bool = False
+    # How many of `keys` are listed because they were written. The others come from the initial scan.
     changed: int = 0
 
 
 class PageRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for the keys that match a pattern among `count` cells from the hash `position` on. Only a replica
-    in the view `epoch` answers. incarnation, number: identify the request."""
+    """A request for the keys that match `pattern` among `count` records, starting at hash `position`.
+
+    Only a replica in the view `epoch` responds. `incarnation` and `number` identify the request.
+    """
 
     incarnation: Natural
     number: Natural
@@ -129,7 +142,7 @@ class PageRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ListedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A key as one replica has it. place: its hash. type_name: empty for a tombstone."""
+    """A key as one replica stores it. `place` is its hash, and `type_name` is empty for a tombstone."""
 
     place: int
     key: bytes
@@ -139,7 +152,7 @@ class ListedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PageReply(msgspec.Struct, frozen=True, array_like=True):
-    """A page of keys. following: the hash at which the next page starts, 0 after the last."""
+    """A page of keys. `following` is the hash at which the next page starts, or 0 after the last page."""
 
     incarnation: Natural
     number: Natural
@@ -154,8 +167,9 @@ class ClockReply(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Load(msgspec.Struct, frozen=True, array_like=True):
-    """What a node has to do. busy: thousandths of its time. commands: a second, by the number of the
-    group; bytes: that it has there."""
+    """A node's load. `busy` is its CPU utilization in thousandths. `commands` (per second) and `bytes`
+    (stored) are keyed by group ID.
+    """
 
     busy: int
     commands: dict[int, int]
@@ -163,48 +177,53 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeReport(msgspec.Struct, frozen=True, array_like=True):
-    """Also a sign of life. version: of the catalogue, confirmed: nothing is served here any more under an
-    older one. incarnation, sequence: of the sender's reports. fsync_ns: a high percentile of its last log
-    writes, 0 for none; heard: of every peer it heard, how long ago. behind: groups whose log it has, and much
-    of it yet to apply."""
+    """A node's periodic report to the cluster controller, which also serves as a heartbeat."""
 
+    # The confirmed catalogue version: the sender no longer serves anything under an older one.
     version: int
     groups: dict[int, Position]
+    # `incarnation` and `sequence` order the sender's reports.
     incarnation: int
     sequence: int
+    # A high percentile of recent WAL fsync latencies, or 0 if there were none.
     fsync_ns: int
+    # The time since the last contact with each peer.
     heard: dict[int, int]
     moves: dict[int, MigrationProgress] = {}
-    """By the number of the source."""
+    """The progress of migrations, by the ID of the source group."""
     machine: Machine = UNLABELLED
     load: Load | None = None
+    # The groups in which the sender has a large backlog of entries to apply.
     behind: tuple[int, ...] = ()
 
 
 class Relay(msgspec.Struct, frozen=True, array_like=True):
-    """Commands on keys of one keyspace. incarnation, request: the sender's, the latter higher with every
-    relay. protocol: the RESP version of the replies. level: what is asked for. token: what the session has
-    seen. quorums: of reads and writes, 0 for the keyspace's own. user: whose rights hold for what scripts do,
-    b"" where that is no matter; all else was looked at where it came. importing: whether these are keys that
-    are to be there, from another group. choosy: whether another holder can be asked, should this one have
-    much to apply first. trace: of what this is a part, see `comity.node.runtime`."""
+    """Client commands for one group, proxied to a node that has a replica of it."""
 
+    # `incarnation` and `request` identify the message. The sender increases `request` with each one.
     incarnation: int
     request: int
+    # The RESP version of the replies.
     protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
+    # The requested consistency level.
     level: str
+    # The client's session token.
     token: bytes
     commands: list[Annotated[list[bytes], msgspec.Meta(min_length=1)]]
+    # The read and write quorums, or 0 for the keyspace's default.
     quorums: tuple[int, int] = (0, 0)
+    # The user whose permissions apply inside scripts, if any. The sender has checked all other permissions.
     user: bytes = b""
+    # Whether these are internal commands, such as those that copy migrating keys.
     importing: bool = False
+    # Whether the sender can try another replica if the receiver is lagging.
     choosy: bool = False
+    # The W3C `traceparent` of the request, if it is traced.
     trace: Word = ""
 
 
 class Relayed(msgspec.Struct, frozen=True, array_like=True):
-    """Their answers, one a command. incarnation, request: of the relay. token: what the session has
-    seen now."""
+    """The replies to a `Relay`, one for each command, and the client's updated session token."""
 
     incarnation: int
     request: int
@@ -213,37 +232,39 @@ class Relayed(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Script(msgspec.Struct, frozen=True, array_like=True):
-    """What clients may send the SHA-1 of from now on."""
+    """The source of a script, which clients can then call on the receiver by its SHA-1."""
 
     text: bytes
 
 
 class Publication(msgspec.Struct, frozen=True, array_like=True):
-    """A message for whoever listens to the channel."""
+    """A Pub/Sub message for the subscribers of a channel."""
 
     channel: bytes
     message: bytes
     sharded: bool
     incarnation: int = 0
     number: int = 0
-    """Higher with each message of a node, so that none is told twice."""
+    """The sender's sequence number, for discarding duplicates."""
 
 
 class AuditHead(msgspec.Struct, frozen=True, array_like=True):
-    """The last line of an audit log, and its digest."""
+    """The number and the digest of the last line in the sender's audit log."""
 
     number: int
     digest: str
 
 
 class EventTime(msgspec.Struct, frozen=True, array_like=True):
-    """Of the last event that the sender knows of, see `comity.clocks.HybridTime`."""
+    """The time of the latest event that the sender knows of, see `comity.clocks.HybridTime`."""
 
     at: Natural
 
 
 class SystemClockRequest(msgspec.Struct, frozen=True, array_like=True):
-    """steps: how often the sender's system clock has been stepped. sent_ns: its monotonic clock."""
+    """A request for the receiver's system clock. `steps` counts how often the sender's system clock has been
+    stepped, and `sent_ns` is its monotonic time.
+    """
 
     incarnation: int
     steps: int
@@ -251,7 +272,9 @@ class SystemClockRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SystemClockReply(msgspec.Struct, frozen=True, array_like=True):
-    """system_ms: the sender's system clock. confirmed_ms: the time it uses, if a majority confirmed it."""
+    """A reading of the sender's system clock. `confirmed_ms` is the time that the sender uses, if a majority
+    has confirmed it.
+    """
 
     request: SystemClockRequest
     steps: int
@@ -260,8 +283,7 @@ class SystemClockReply(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True):
-    """Something that has happened at a node. at: a hybrid logical time; read as a number, nanoseconds since
-    1970."""
+    """An event logged on a node. `at` is a hybrid logical time, which also reads as Unix nanoseconds."""
 
     at: Natural
     node: int
@@ -271,14 +293,17 @@ class Event(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StatusRequest(msgspec.Struct, frozen=True, array_like=True):
-    """since: the time of the last event of the receiver that is known where it is asked."""
+    """A request for a `NodeStatus` that includes only the events after hybrid time `since`."""
 
     since: int = 0
 
 
 class GroupStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A group as the node that tells of it has it. lacks: by other node, how many entries of the log that
-    does not have yet. commands: how many clients have given to it here. trouble: why it cannot be served."""
+    """The status of one group on the reporting node.
+
+    `lacks` is the replication lag of each other node in entries, `commands` counts the client commands
+    received here, and `trouble` is the reason why the group is unavailable.
+    """
 
     number: int = msgspec.field(name="number")
     role: str = msgspec.field(name="role")
@@ -293,7 +318,7 @@ class GroupStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class SlowCommand(msgspec.Struct, frozen=True):
-    """As SLOWLOG has it, its words put together."""
+    """A SLOWLOG entry, with the command's arguments joined into one string."""
 
     at_s: int = msgspec.field(name="at_s")
     took_us: int = msgspec.field(name="took_us")
@@ -302,9 +327,11 @@ class SlowCommand(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What `comity watch` has found of a keyspace, since when, and as of when (Unix seconds). unavailable_ms:
-    how long in all it could not be written or read. stale_ms: how old an answer was, at most, where it may
-    be. history: where that of a broken promise is kept."""
+    """The result of the consistency probe for one keyspace, from `since_s` to `at_s` in Unix seconds.
+
+    `unavailable_ms` is the total time in which reads or writes failed. `stale_ms` is the greatest observed
+    staleness, at levels that allow it. `history` is the file that records a violation.
+    """
 
     keyspace: Word = msgspec.field(name="keyspace")
     level: Word = msgspec.field(name="level")
@@ -319,9 +346,11 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Span(msgspec.Struct, frozen=True, gc=False):
-    """A step of a request, as OpenTelemetry has it. trace, span, parent: hexadecimal. began_us: since 1970.
-    links: to other requests that it was a step of, each as a `traceparent`. failed: how, "" where it has
-    not."""
+    """A finished OpenTelemetry span.
+
+    `trace`, `span` and `parent` are hexadecimal IDs, and `began_us` is Unix time. `links` has the
+    `traceparent` of other requests that share this span. `failed` is the error, or empty on success.
+    """
 
     trace: Word = msgspec.field(name="trace")
     span: Word = msgspec.field(name="span")
@@ -336,27 +365,27 @@ class Span(msgspec.Struct, frozen=True, gc=False):
 
 
 class Traced(msgspec.Struct, frozen=True, array_like=True):
-    """index: of the entry. mark: of what its steps are a part, as a `traceparent`."""
+    """The trace context of the log entry at `index`. `mark` is the `traceparent` of its parent span."""
 
     index: Natural
     mark: Word
 
 
 class SpansRequest(msgspec.Struct, frozen=True, array_like=True):
-    """trace: its name."""
+    """A request for the spans with the trace ID `trace`."""
 
     trace: Word
 
 
 class SpansResponse(msgspec.Struct, frozen=True, array_like=True):
-    """What the sender has of it."""
+    """The sender's spans of one trace."""
 
     trace: Word
     spans: Annotated[list[Span], msgspec.Meta(max_length=1000)]
 
 
 class HotKey(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A key of which much is asked, or that is large. share: of the commands of a node."""
+    """A frequently accessed or large key. `share` is its fraction of the node's commands."""
 
     key: Word = msgspec.field(name="key")
     share: float = msgspec.field(name="share", default=0.0)
@@ -364,10 +393,13 @@ class HotKey(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How it is at a node. latency, sync: by command, and of writes of the log: the sum in nanoseconds, then
-    how many took up to each of `metrics.BUCKETS_NS`, and longer. resent: batches that nobody has
-    answered in time. spent_ns: how long it has had a processor; lacked_ns: how long it has waited for one.
-    keys: that are hot or large. requests: the last that were traced, the newest first."""
+    """A snapshot of one node's health and metrics.
+
+    `latency` (by command) and `sync` (WAL fsyncs) are histograms: the sum in nanoseconds, then the count of
+    each bucket in `metrics.BUCKETS_NS`, then the overflow count. `resent` counts resent batches. `spent_ns`
+    is CPU time, and `lacked_ns` the time spent waiting for a CPU. `keys` are the hot and large keys.
+    `requests` are the latest traced requests, newest first.
+    """
 
     node: int = msgspec.field(name="node")
     version: str = msgspec.field(name="version")
@@ -398,28 +430,32 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True):
-    """Batches, each encoded once by the node whose clients sent the commands. trace: of what they are a part,
-    see `comity.node.runtime`."""
+    """Batches for the leader to propose, already encoded by the node that received their commands.
+
+    `trace` is the `traceparent` of a traced request among them.
+    """
 
     batches: list[bytes]
     trace: Word = ""
 
 
 class NotLeader(msgspec.Struct, frozen=True, array_like=True):
-    """The receiver does not lead; who does, as far as it knows (0: nobody)."""
+    """The rejection of a `Forward` by a node that is not the leader. `leader` is a hint, or 0 if unknown."""
 
     leader: int
 
 
 class NotAMember(msgspec.Struct, frozen=True, array_like=True):
-    """The receiver was removed while it was away. index: up to where the sender has applied the
-    control group's log; a receiver that has applied more knows better."""
+    """A notice that the receiver was removed from the cluster while it was down.
+
+    `index` is the sender's applied index in the metadata group. A receiver that has applied more ignores it.
+    """
 
     index: int
 
 
 encode = msgspec.msgpack.Encoder().encode
-"""The body of an envelope."""
+"""Encodes a message as the body of an envelope."""
 
 _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
     kind: msgspec.msgpack.Decoder(kind)
@@ -443,7 +479,7 @@ Message = TypeVar("Message", bound=msgspec.Struct)
 
 
 def decode(kind: type[Message], body: bytes | memoryview) -> Message:
-    """The message of that kind. Raises `msgspec.DecodeError` (or its `ValidationError`) on anything else."""
+    """Decode a message of type `kind`, or raise `msgspec.DecodeError`."""
     try:
         return cast("Message", _decoders[kind].decode(body))
     except UnicodeDecodeError as error:

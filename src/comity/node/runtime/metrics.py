@@ -1,4 +1,4 @@
-"""Counters of one host: plain integers and fixed buckets, cheap enough for the busiest loop."""
+"""A node's metrics: plain integers and fixed-bucket histograms, cheap enough for the hot path."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ class Histogram:
         self.buckets = [0] * (len(BUCKETS_NS) + 1)
         self.count = 0
         self.failed = 0
-        """How many of these were errors, where somebody counts that."""
+        """The number of observations that were errors. Only the per-group histograms count them."""
         self.sum_ns = 0
 
     def observe(self, value_ns: int, times: int = 1) -> None:
-        """Add a value, as often as it was seen."""
+        """Record a value `times` times."""
         self.buckets[bisect_left(BUCKETS_NS, value_ns)] += times
         self.count += times
         self.sum_ns += value_ns * times
 
     def percentile(self, share: float) -> int:
-        """About how many nanoseconds that part of them did not take longer than."""
+        """Return the upper edge of the bucket that contains the quantile `share`, between 0 and 1."""
         left = share * self.count
         for edge_ns, count in zip(BUCKETS_NS, self.buckets, strict=False):
             left -= count
@@ -41,13 +41,13 @@ class Histogram:
 
 
 def counter(text: str) -> int:
-    """A number that only grows, and what it counts. It is served as `comity_` and its name."""
+    """Declare a counter field with its help text. It is exported as `comity_<field name>`."""
     return field(default=0, metadata={"text": text})
 
 
 @dataclass(eq=False, slots=True)
 class Metrics:
-    """Everything a host counts."""
+    """All counters and histograms of one node."""
 
     batches: int = counter("Batches of client commands created.")
     batched_commands: int = counter(
@@ -76,32 +76,32 @@ class Metrics:
     received_bytes: int = counter("Bytes received on client connections that have since closed.")
     sent_bytes: int = counter("Bytes sent on client connections that have since closed.")
     latency: dict[str, Histogram] = field(default_factory=dict)
-    """By command, from its arrival to its answer; a run of pipelined commands counts under its first."""
+    """The time from arrival to reply, by command name. A `CommandGroup` counts under its first command."""
     groups: dict[int, Histogram] = field(default_factory=dict)
-    """The same by the number of the group that has the keys."""
+    """The time from arrival to reply, by group ID."""
     errors: dict[str, int] = field(default_factory=dict)
-    """Answers, by the first word of the error."""
+    """The number of error replies, by error code."""
     sync: Histogram = field(default_factory=Histogram)
-    """One append and fdatasync of the journal."""
+    """The duration of a WAL append with its fdatasync."""
 
     def counters(self) -> list[tuple[str, str, int]]:
-        """The name, the meaning and the value of each."""
+        """Return the name, help text and value of every counter."""
         told = [(each.name, each.metadata.get("text")) for each in fields(self)]
         return [(name, text, getattr(self, name)) for name, text in told if text]
 
     def observe(self, command: str, latency_ns: int, times: int = 1) -> None:
-        """The latency of a run of commands."""
+        """Record the latency of `times` commands."""
         self.histogram(command).observe(latency_ns, times)
 
     def histogram(self, command: str) -> Histogram:
-        """The latencies of a command."""
+        """Return the latency histogram of a command, creating it if needed."""
         found = self.latency.get(command)
         if found is None:
             found = self.latency[command] = Histogram()
         return found
 
     def of_group(self, number: int) -> Histogram:
-        """The latencies of what a group was asked."""
+        """Return the latency histogram of a group. Creating one may evict the oldest."""
         found = self.groups.get(number)
         if found is None:
             found = self.groups[number] = Histogram()
@@ -110,11 +110,12 @@ class Metrics:
         return found
 
     def observe_sync(self, duration_ns: int) -> None:
-        """How long one append and fdatasync of the journal took."""
+        """Record the duration of a WAL append with its fdatasync."""
         self.sync.observe(duration_ns)
 
     def error(self, reply: bytes, times: int = 1) -> None:
         """Count an error reply under its first word."""
         word = reply[1:33].split(b" ", 1)[0].split(b"\r", 1)[0].decode("latin-1")
+        # Scripts can return arbitrary error codes, so the number of labels is capped.
         if word in self.errors or len(self.errors) < 64:
             self.errors[word] = self.errors.get(word, 0) + times

@@ -1,4 +1,4 @@
-"""The steps of traced requests at one node: those that are not over, and the last that are."""
+"""Distributed tracing on one node: the open spans, and a ring buffer of finished ones."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ import msgspec
 from comity.node.runtime.messages import Span
 
 KEPT = 4096
-"""Steps that a node remembers; and as many may wait to be brought elsewhere."""
+"""The capacity of the buffer of finished spans, and of the export queue."""
 MOST_OPEN, LONGEST_NS = 1000, 600_000_000_000
-"""So many steps can be under way, and for so long: what is older has been lost, as with a group that is
-gone."""
+"""The limits on the number and age of open spans. Beyond them the oldest is ended as lost, which happens, for
+example, when its group was dropped.
+"""
 MOST_LINKS = 32
 AT_ONCE = 128
 LOST = "span did not finish"
@@ -28,18 +29,18 @@ _TRACE = re.compile("[0-9a-f]{32}")
 
 
 class SpanContext(msgspec.Struct, frozen=True, gc=False):
-    """A step as others name it. trace, span: hexadecimal."""
+    """The hexadecimal trace ID and span ID that identify a span."""
 
     trace: str
     span: str
 
     def write(self) -> str:
-        """As a `traceparent`, see https://www.w3.org/TR/trace-context/."""
+        """Return the `traceparent` header, see https://www.w3.org/TR/trace-context/."""
         return f"00-{self.trace}-{self.span}-01"
 
 
 def read_mark(text: str) -> tuple[SpanContext, bool] | None:
-    """(what a `traceparent` names, whether that is traced); None where it is none."""
+    """Parse a `traceparent` header into its context and its sampled flag. Return None if it is invalid."""
     found = _WRITTEN.fullmatch(text)
     if found is None:
         return None
@@ -48,13 +49,15 @@ def read_mark(text: str) -> tuple[SpanContext, bool] | None:
 
 
 def is_trace(name: str) -> bool:
-    """Whether a trace may have that name."""
+    """Return whether `name` is a well-formed trace ID."""
     return _TRACE.fullmatch(name) is not None
 
 
 class ActiveSpan(msgspec.Struct, eq=False, gc=False):
-    """A step that is not over, or only just. until: of a client's request, how many answers it has had by
-    then."""
+    """A span that is open, or has ended but is not yet converted to a `Span`.
+
+    The span of a client request ends when `Connection.commands` reaches `until`.
+    """
 
     mark: SpanContext
     parent: str
@@ -69,14 +72,14 @@ class ActiveSpan(msgspec.Struct, eq=False, gc=False):
 
 
 class Clocks(Protocol):
-    """What time it is."""
+    """A source of monotonic and Unix time."""
 
     now_ns: int
     wall_ms: int
 
 
 def _names(seed: bytes) -> Iterator[list[str]]:
-    """Eight random bytes each, hexadecimal; many are drawn at once."""
+    """Yield batches of pseudorandom 8-byte IDs in hexadecimal."""
     draws = shake_128(seed)
     while True:
         draws.update(b".")
@@ -84,33 +87,33 @@ def _names(seed: bytes) -> Iterator[list[str]]:
 
 
 class Tracer:
-    """Those of one node."""
+    """The recorder of one node's spans."""
 
     def __init__(self, node: int, clocks: Clocks, seed: bytes) -> None:
         self.node = node
         self.open: dict[str, ActiveSpan] = {}
-        """Where there are none, nobody has to look whether what he does is traced."""
+        """The open spans by ID, oldest first. While it is empty, callers can skip all tracing."""
         self._ended: list[ActiveSpan] = []
         self._kept: deque[Span] = deque(maxlen=KEPT)
         self._unsent: deque[Span] | None = None
         self.dropped = 0
-        """Steps that no collector has got, for there were too many."""
+        """The number of spans dropped because the export queue was full."""
         self.unwritten: list[tuple[SpanContext, str, int]] = []
-        """Steps that are over with the next write of the log,"""
+        """The (parent, keyspace, start time) of the spans that wait for the next WAL write."""
         self.writing: list[tuple[SpanContext, str, int]] = []
-        """and with the one under way."""
+        """The spans that end when the WAL write in flight is durable, in the form of `unwritten`."""
         self._count = 0
         self._requests: deque[tuple[int, Span]] = deque(maxlen=KEPT)
-        """Those of clients, and which of all each was: a follower would look through all and find none."""
+        """The spans of client requests with their sequence numbers, so that listing them needs no scan."""
         self._clocks = clocks
         self._name = chain.from_iterable(_names(seed)).__next__
         self._ahead_ns = 0
-        """How far Unix time is ahead of the node's clock."""
+        """The estimated offset of Unix time from the monotonic clock."""
 
     def begin(
         self, name: str, parent: SpanContext | None = None, began_ns: int | None = None, **fields: str | int
     ) -> ActiveSpan:
-        """Something begins, or has begun. parent: of what it is a part."""
+        """Open a span, starting a new trace if there is no `parent`. `began_ns` defaults to now."""
         now_ns, draw = self._clocks.now_ns, self._name
         trace, above = (draw() + draw(), "") if parent is None else (parent.trace, parent.span)
         own = draw()
@@ -127,15 +130,14 @@ class Tracer:
     def join(
         self, name: str, requests: Sequence[SpanContext], began_ns: int | None = None, **fields: str | int
     ) -> ActiveSpan:
-        """Something begins that is done for several requests at once: it is a part of the first, and has
-        links to the others."""
+        """Open a span shared by several requests, as a child of the first with links to the others."""
         found = self.begin(name, requests[0], began_ns, **fields)
         if len(requests) > 1:
             found.links = list(requests[1 : MOST_LINKS + 1])
         return found
 
     def end(self, step: ActiveSpan, failed: str = "") -> None:
-        """It is over."""
+        """End a span, with an error message if it failed. Do nothing if it has already ended."""
         mark = step.mark
         if self.open.pop(mark.span, None) is None:
             return
@@ -146,7 +148,7 @@ class Tracer:
             self._keep()
 
     def note(self, name: str, parent: SpanContext, began_ns: int, **fields: str | int) -> None:
-        """Something is over that began then."""
+        """Record a span that started at `began_ns` and ends now."""
         clocks, mark = self._clocks, SpanContext(parent.trace, self._name())
         self._ended.append(
             ActiveSpan(mark, parent.span, name, began_ns, fields, clocks.now_ns, clocks.wall_ms)
@@ -155,12 +157,14 @@ class Tracer:
             self._keep()
 
     def _keep(self) -> None:
-        """Make spans of steps that are over, many at a time: code that runs seldom runs slowly."""
+        """Convert the ended spans to `Span` messages. Doing this in batches keeps the code warm in
+        the cache.
+        """
         ended, self._ended = self._ended, []
         for step in ended:
             ahead_ns = step.ended_ms * 1_000_000 - step.ended_ns
             if not 0 <= self._ahead_ns - ahead_ns < 2_000_000:
-                # Unix time is told in whole milliseconds: what is most ahead is nearest to the truth.
+                # Unix time is truncated to milliseconds, so the largest offset seen is the most accurate.
                 self._ahead_ns = ahead_ns
             span = Span(
                 step.mark.trace,
@@ -184,53 +188,53 @@ class Tracer:
 
     @property
     def kept(self) -> deque[Span]:
-        """The last that are over."""
+        """The most recent finished spans, oldest first."""
         self._keep()
         return self._kept
 
     @property
     def unsent(self) -> deque[Span] | None:
-        """What a shell is to bring to a collector; None where there is none."""
+        """The spans that wait for export to a collector; None if export is off."""
         self._keep()
         return self._unsent
 
     def of(self, trace: str) -> list[Span]:
-        """All that is remembered of one."""
+        """Return the finished spans of one trace that are still in the buffer."""
         return [span for span in self.kept if span.trace == trace]
 
     def export(self, *, wanted: bool) -> None:
-        """A shell will bring them to a collector, or there is none."""
+        """Turn the export queue on or off."""
         if wanted != (self.unsent is not None):
             self._unsent = deque(maxlen=KEPT) if wanted else None
 
     def take(self) -> list[Span]:
-        """What is to be brought there now."""
+        """Remove and return the spans that wait for export."""
         spans = list(self.unsent or ())
         if self.unsent:
             self.unsent.clear()
         return spans
 
     def newest(self, most: int) -> Iterable[Span]:
-        """The last requests of clients, the newest first."""
+        """Return the spans of the latest client requests, newest first."""
         self._keep()
         oldest = self._count - len(self._kept)
         return [span for number, span in islice(reversed(self._requests), most) if number > oldest]
 
-    # -- the disk
+    # -- WAL writes
 
     def write(self, parent: SpanContext, keyspace: str) -> None:
-        """The next write of the log has something in it that is traced."""
+        """Start a span for a traced record that goes into the next WAL write."""
         if len(self.unwritten) < MOST_OPEN:
             self.unwritten.append((parent, keyspace, self._clocks.now_ns))
 
     def write_begins(self, due: bool) -> None:
-        """due: whether there was anything to be written."""
+        """Attach the waiting spans to the WAL write that starts now, or drop them if `due` is false."""
         if due:
             self.writing += self.unwritten
         self.unwritten = []
 
     def written(self) -> None:
-        """The write under way is durable."""
+        """End the spans of the WAL write that has become durable."""
         done, self.writing = self.writing, []
         for parent, keyspace, began_ns in done:
             self.note("WAL write", parent, began_ns, keyspace=keyspace)

@@ -1,29 +1,30 @@
-"""Time for work that nobody waits for yet."""
+"""A duty cycle for background work that no client is waiting for."""
 
 from __future__ import annotations
 
 REST = 5
-"""So many times as long as it has worked it rests."""
+"""The pause after a turn of work, as a multiple of that turn's duration."""
 LONGEST_NS = 20_000_000
-"""A turn takes no longer: of what is beyond that, nothing was work."""
+"""The cap on the measured duration of a turn. Anything longer is assumed to be idle time."""
 
 
 class CatchUpThrottle:
-    """Shares a part of a node's time among replicas that catch up before anybody needs them here.
+    """A limit on the share of a node's time spent on replicas that catch up in the background.
 
-    One of them works in a turn, however many there are, and then all of them rest: the node's clients, and
-    the replicas that they need, have the rest of the time.
+    At most one such replica works in a turn, and then all of them pause. This leaves the remaining time to
+    the node's clients and the replicas that they use.
     """
 
     def __init__(self) -> None:
         self.until_ns = 0
-        """When there is some again."""
+        """The end of the current pause."""
         self._taken_ns = 0
 
     def take(self, now_ns: int) -> bool:
-        """Whether the caller may work in this turn."""
+        """Return whether the caller may work in this turn."""
         if self._taken_ns == now_ns:
             return False
+        # Time is constant within a turn, so the previous turn's duration is known only now.
         if self._taken_ns:
             self.until_ns = now_ns + REST * min(now_ns - self._taken_ns, LONGEST_NS)
             self._taken_ns = 0

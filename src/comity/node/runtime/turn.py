@@ -1,4 +1,4 @@
-"""The effects of a turn, which a host asks of its shell: that has a clock, links, a disk and threads."""
+"""The output of one event loop iteration: the I/O that a `Host` asks its driver to perform."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from comity.protocols.engine.contract import Engine, EngineError
 from comity.security.chain import Line
 
 Envelope = tuple[int, int, bytes | memoryview]
-"""(group, kind, body): one message of a peer frame; bodies are opaque to the shell."""
+"""One message in a peer frame, as (group ID, kind, body). The body is opaque to the I/O driver."""
 
 
 @dataclass(slots=True, frozen=True)
 class JournalWrite:
-    """Append data to a segment and make it durable, then call `Host.journal_written(sequence)`.
+    """A request to append `data` to a WAL segment, sync it, and call `Host.on_wal_written(sequence)`.
 
-    At most one is outstanding. creates: the segment is new, so its directory entry must become
-    durable too. removes: segments to delete once this write is durable (not before).
+    At most one is outstanding. If `creates` is true, the segment is new and its directory entry must be
+    synced too. The segments in `removes` must be deleted only after this write is durable.
     """
 
     sequence: int
@@ -30,8 +30,11 @@ class JournalWrite:
 
 @dataclass(slots=True, frozen=True)
 class Job:
-    """Disk work of the state engine. Run `run()` off the loop, one job at a time, in order, then
-    call `Host.job_done(number, error)`; error is None or what went wrong."""
+    """A disk operation of the storage engine.
+
+    The I/O driver runs jobs off the event loop, one at a time and in order, and reports each with
+    `Host.on_job_done`.
+    """
 
     number: int
     kind: str
@@ -39,8 +42,10 @@ class Job:
 
 
 class EngineCall(NamedTuple):
-    """Make a call of the engine at a URL, off the loop; then, as a stimulus, call `done` with its result or
-    `failed` with its error."""
+    """A call to the external backend at `url`, which the I/O driver makes off the event loop.
+
+    Back on the loop, the driver passes the result to `done`, or the error to `failed`.
+    """
 
     url: str
     call: Callable[[Engine], object]
@@ -50,26 +55,25 @@ class EngineCall(NamedTuple):
 
 @dataclass(slots=True)
 class Turn:
-    """The effects of one turn, to be carried out in any order.
+    """The I/O that results from one turn, like etcd's `Ready`. The fields may be handled in any order."""
 
-    frames: (peer, envelopes) one frame each; a peer without a link loses it, which is allowed.
-    replies: (connection, bytes), in order per connection. close: connections to close after their
-    replies are flushed. resume: connections to read from again.
-    work: (number, function) to be run in any thread but the loop's, in any order; then call
-    `Host.worked(number)`, also where it raised.
-    audit: lines to be written, then call `Host.audit.written`.
-    links: when not None, exactly the peers to keep a link with, node -> host:port. cluster_key: when not
-    empty, what nodes show one another from now on; to be kept.
-    """
-
+    # The (peer, envelopes) of each frame to send. A frame for a disconnected peer may be dropped.
     frames: list[tuple[int, list[Envelope]]] = field(default_factory=list)
     journal: JournalWrite | None = None
+    # The (connection, bytes) to send, in order for each connection.
     replies: list[tuple[int, bytes]] = field(default_factory=list)
+    # The connections to close once their replies are flushed.
     close: list[int] = field(default_factory=list)
+    # The paused connections to read from again.
     resume: list[int] = field(default_factory=list)
     jobs: list[Job] = field(default_factory=list)
+    # The (task ID, function) pairs to run off the loop in any order. Report each with `Host.on_task_done`,
+    # even if it raised.
     work: list[tuple[int, Callable[[], object]]] = field(default_factory=list)
     errands: Sequence[EngineCall] = ()
+    # The lines to append to the audit log. Report the result with `AuditTrail.on_written`.
     audit: list[Line] = field(default_factory=list)
+    # If not None, the complete set of peers to stay connected to, as node ID -> host:port.
     links: dict[int, str] | None = None
+    # If not empty, the new shared secret for peer handshakes, which the driver must store.
     cluster_key: str = ""

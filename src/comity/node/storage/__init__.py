@@ -1,11 +1,8 @@
-"""What a node keeps, without touching a disk: it says what to write, and the shell does.
+"""A node's durable state, without I/O: this layer decides what to write, and the I/O driver writes it.
 
-`journal.py` is the one log of all keyspaces: a turn's records are one frame and one fdatasync. `jobs.py` has
-the state engine follow it, one job at a time. `disk.py` knows what is in trouble, and refuses new writes
-meanwhile. `reclaimer.py` frees the space of deleted data.
+`wal.py` is the write-ahead log that all groups share. `health.py` tracks disk failures and rejects client
+writes while they last.
 
-What must hold: a message that a peer may count on leaves when everything written before it is durable. A
-segment goes when no keyspace needs it any more.
-
-What belongs here next: encryption, back-up.
+Two invariants hold. A message that promises durability is sent only after all earlier records are durable. A
+WAL segment is deleted only when no group needs it.
 """

@@ -1,10 +1,12 @@
-"""Trouble with the disk: new writes of clients are refused while it lasts.
+"""Disk health: client writes are rejected while the disk is failing or full.
 
-Three things can be wrong. The log cannot be written: its next write is tried until it succeeds. The room
-that the shell keeps in reserve is in use, because there is no other: there is enough for what is under way.
-The state engine cannot write, and the log must not run away from it. In each case new writes of clients are
-refused, reads go on, others lead, and all is as before once the disk is. While only the room is short,
-the dispatcher still accepts commands that remove data.
+There are three degraded conditions:
+- A WAL write has failed, and is retried until it succeeds.
+- The disk is full, and the reserve (a ballast file) was released so that work in progress can finish.
+- The storage engine cannot write, and the WAL must not grow further ahead of it.
+
+In each case the node rejects writes, keeps serving reads and transfers its leaderships, until the disk
+recovers. If only the reserve is in use, it still accepts commands that remove data.
 """
 
 from __future__ import annotations
@@ -28,36 +30,37 @@ LOG, STATE, ROOM = "log", "state", "room"
 
 @dataclass(eq=False)
 class DiskHealth:
-    """How the disk of one node does."""
+    """The degraded conditions and the WAL fsync latency of one node's disk."""
 
     context: NodeContext
     journal: WriteAheadLog
     hand_over: Callable[[], None]
     troubles: dict[str, str] = field(default_factory=dict)
-    """Why nothing new is written, by what is in trouble: the log, the state engine far behind it, or the
-    room of which only the reserve is left."""
+    """The reason for each current degraded condition. Empty while the disk is healthy."""
     fsyncs_ns: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=FSYNCS_REMEMBERED))
-    """When each of the last writes of the log ended, and how long it took."""
+    """The (end time, duration) of the most recent WAL writes."""
     _writing_since_ns: int = 0
 
     @property
     def stuck(self) -> str:
-        """Why nothing at all can be written to the log now."""
+        """The reason why nothing can be written to the WAL now, or an empty string."""
         return self.troubles.get(LOG) or self.troubles.get(STATE, "")
 
     @property
     def behind(self) -> str:
-        """Why the log waits for the state engine."""
+        """The reason why the WAL waits for the storage engine, or an empty string."""
         return self.troubles.get(STATE, "")
 
     @property
     def reason(self) -> str:
-        """Why clients may not write now."""
+        """The reason why client writes are rejected, or an empty string."""
         return self.stuck or self.troubles.get(ROOM, "")
 
     def refusal(self, write: bool, keyed: bool) -> bytes | None:
-        """The answer to a command that cannot be carried out, None for one that can. Registers cannot be read
-        either without writing to the log; the reserve is enough for that."""
+        """Return the error for a command that the disk's condition rules out, or None.
+
+        Reads of a leaderless (`keyed`) group may write to the WAL too, but the reserve is enough for that.
+        """
         reason = self.reason if write else self.stuck if keyed else ""
         if not reason:
             return None
@@ -65,21 +68,23 @@ class DiskHealth:
 
     @property
     def fsync_ns(self) -> int:
-        """A high percentile of the last writes of the log, 0 for none; where the one under way takes
-        longer, for the disk may be full, how long that is."""
+        """The 90th percentile of recent WAL fsync latencies, or 0 if there were none.
+
+        If the current write has already taken longer, as on a full disk, its duration so far is used instead.
+        """
         now = self.context.now_ns
-        # A node that is left out writes little: what its disk did long ago says nothing of it now.
+        # A node that the others avoid writes little, so old samples would keep it looking slow.
         fsyncs = sorted(took for ended_ns, took in self.fsyncs_ns if now - ended_ns < FSYNC_FRESH_NS)
         usual = fsyncs[len(fsyncs) * 9 // 10] if fsyncs else 0
         waits = self.journal.flying or STATE in self.troubles
         return max(usual, now - self._writing_since_ns) if waits else usual
 
     def writing(self) -> None:
-        """A write of the log leaves."""
+        """Record that a WAL write starts now."""
         self._writing_since_ns = self.context.now_ns
 
     def written(self) -> None:
-        """The log was written."""
+        """Record the latency of a completed WAL write, and clear an earlier WAL failure."""
         now = self.context.now_ns
         took_ns = now - self._writing_since_ns
         self.fsyncs_ns.append((now, took_ns))
@@ -88,22 +93,22 @@ class DiskHealth:
             self._over(LOG)
 
     def failed(self, reason: str) -> None:
-        """The log could not be written."""
-        # The others' disks would let this node lead on, and what it cannot write pile up here.
+        """Record a failed WAL write and transfer all leaderships."""
+        # A leader could keep committing on its followers' disks, while unwritten records pile up in memory.
         self._trouble(LOG, reason)
         self.hand_over()
 
     def fell_behind(self, reason: str) -> None:
-        """The state engine cannot write, and the log has run ahead as far as it may."""
+        """Record that the storage engine cannot write and the WAL is as far ahead of it as allowed."""
         if self._trouble(STATE, reason):
             self.hand_over()
 
     def caught_up(self) -> None:
-        """The state engine writes again."""
+        """Record that the storage engine can write again."""
         self._over(STATE)
 
     def ran_low(self, reason: str) -> None:
-        """The reserve is in use."""
+        """Record that the disk is full and the reserve is in use."""
         if self._trouble(ROOM, reason):
             self.context.note("disk full, reserve in use", reason=reason)
             self.hand_over()
@@ -116,7 +121,7 @@ class DiskHealth:
         return was_low
 
     def _trouble(self, what: str, reason: str) -> bool:
-        """Whether this is news."""
+        """Enter a degraded condition, and return whether it is new."""
         news = what not in self.troubles
         self.troubles[what] = reason
         self.context.moment += 1

@@ -1,12 +1,12 @@
-"""The node's one write-ahead log, shared by all groups: which segment gets what, and when it may go.
+"""The write-ahead log that all groups of a node share: batching, segment rotation and deletion.
 
-No I/O here: `WriteAheadLog` says what to append (`JournalWrite`) and the shell appends it. One frame holds
-all records of a turn, of every group, so one fdatasync serves them all. At most one write is
-outstanding; what comes meanwhile waits for the next (group commit).
+This module does no I/O. It produces `WalWrite` requests for the I/O driver. One frame holds all queued
+records of all groups, so they share one fdatasync. At most one write is in flight, and records that arrive
+meanwhile wait for the next (group commit).
 
-A segment begins with a checkpoint of every group (its hard state and compaction point), so older
-segments are needed only for the entries they hold and go once those are compacted. A checkpoint with
-entries has all that a group needs: then no older segment is needed for it.
+Each segment starts with a checkpoint of every group: its hard state and compaction point. Older segments are
+then needed only for their entries, and are deleted once those are compacted. If a group's checkpoint includes
+its entries, that group needs no older segment.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ HOST_GROUP = 0xFFFF_FFFF
 
 
 class Boot(msgspec.Struct, frozen=True, array_like=True, tag="boot"):
-    """The host's own record, first in every segment."""
+    """The node's own record, which starts every segment."""
 
     incarnation: int
-    """Which start of this node this is, counted from 1."""
+    """The number of times this node has started, including this start."""
     format: int = FIRST
-    """The newest in which anything here is written."""
+    """The newest format version of any data in the log."""
 
 
 class BootWithDirectories(Boot, frozen=True, array_like=True, tag="boot"):
@@ -72,33 +72,33 @@ class _Batch(msgspec.Struct, eq=False):
 
 
 class Written(msgspec.Struct, frozen=True):
-    """The result of a durable write: records written so far per group, and the messages it frees."""
+    """The result of a durable write: each group's total of durable records, and the messages now sendable."""
 
     counts: dict[int, int]
     freed: list[tuple[int, Envelope]]
 
 
 class WriteAheadLog:
-    """The segments of one node and the write in flight.
-
-    truncations: (segment, valid bytes) the shell has to cut to before anything is written; zero
-    bytes means the file goes. removable segments travel with the next write.
-    """
+    """The segments of one node's WAL, the records queued for it, and the write in flight."""
 
     def __init__(self, incarnation: int = 0) -> None:
+        # The (segment, size) truncations that the I/O driver must do before any write. Size 0 deletes the
+        # file.
         self.truncations: list[tuple[str, int]] = []
         self.cipher: RowCipher | None = None
-        """What is written, and read, where only who has the key may."""
+        """The cipher for encryption at rest, or None."""
         self.incarnation = incarnation
         self.format = 0
-        """In which this node writes, see `comity.formats.versions`; 0 until it first starts."""
+        """The format version that this node writes, see `comity.formats.versions`. 0 before its
+        first start.
+        """
         self.unnumbered = False
         """Whether the log has format 1 and belongs to a cluster that the first release began. That release
         wrote `Boot` without a format, and so does this node until the upgrade is finalized."""
         self.directories: dict[int, str] = {}
         """The name of the data directory of each other node that is or was a member."""
         self.pinned = False
-        """Whether no segment may go, for groups are not run that have records there."""
+        """Whether all segments must be kept, because they hold records of groups that are not running."""
         self.frames_recovered = 0
         self.bytes_written = 0
         self.frames_written = 0
@@ -117,10 +117,10 @@ class WriteAheadLog:
     def recover(
         cls, segments: Iterable[tuple[str, bytes]], durable: int = 0, cipher: RowCipher | None = None
     ) -> WriteAheadLog:
-        """Read what a data directory holds. Raises `formats.errors.CorruptLog`.
+        """Rebuild the log from the (name, contents) of its segments, or raise `formats.errors.CorruptLog`.
 
-        durable: the sequence of a frame that is known to have been, 0 where that is not known. What a crash
-        tears off is never that old; a log that ends before it was cut by something else.
+        `durable` is the sequence number of a frame known to have been synced, or 0. A crash cannot lose such
+        a frame, so a log that ends before it has been damaged.
         """
         journal = cls()
         journal.cipher = cipher
@@ -144,7 +144,7 @@ class WriteAheadLog:
             journal._segments.append(segment)
             journal._next_sequence = expected if expected is not None else 1
         if not journal._segments and ordered:
-            # Only torn first segments: never reuse a sequence that may have been seen.
+            # Every segment is torn. Do not go back to sequence numbers that may have been used.
             journal._next_sequence = max(wal.first_sequence(name) for name, _ in ordered)
         journal.unnumbered = journal.format == FIRST and any(each.unnumbered for each in journal._segments)
         end = journal._next_sequence - 1
@@ -167,15 +167,15 @@ class WriteAheadLog:
             self._recovered.setdefault(group, []).append(Record(index, record))
 
     def recovered(self, group: int) -> Sequence[Record]:
-        """The records of a group found on disk, oldest first; handed out once."""
+        """Return the recovered records of a group, oldest first. A second call returns nothing."""
         return self._recovered.pop(group, ())
 
     def unclaimed(self) -> Sequence[int]:
-        """Groups with records on disk that nobody has asked for."""
+        """Return the groups whose recovered records have not been claimed with `take_recovered`."""
         return tuple(sorted(self._recovered))
 
     def forget(self, group: int) -> None:
-        """A group is no more, nor will be: its records, those on their way too, pin no segment."""
+        """Forget a permanently dropped group, so that its records, even queued ones, retain no segment."""
         self._forgotten[group] = None
         self._recovered.pop(group, None)
         for segment in self._segments:
@@ -192,7 +192,7 @@ class WriteAheadLog:
         self._opening = True
 
     def change_format(self, number: int, unnumbered: bool = False) -> None:
-        """Write in another format from the next segment on, which begins now."""
+        """Switch to another format version, starting a new segment with the next write."""
         self.format, self.unnumbered = number, unnumbered
         self._current = None
         self._opening = True
@@ -203,7 +203,7 @@ class WriteAheadLog:
         self.add(HOST_GROUP, [Record(0, data) for data in self._boot_records()])
 
     def _boot_records(self) -> list[bytes]:
-        """The host's own records. In an unnumbered log, the last one must have the first release's form."""
+        """Return the encoded boot records. In an unnumbered log, the last has the first release's form."""
         records = []
         if self.directories:
             boot = BootWithDirectories(self.incarnation, self.format, self.directories)
@@ -218,8 +218,10 @@ class WriteAheadLog:
         self._opening = True
 
     def format_1_until(self, group: int) -> int:
-        """The last index of a group that is logged in unnumbered format 1: 0 for none, and beyond every
-        index while that format is still written."""
+        """Return the last index of a group that is logged in unnumbered format 1.
+
+        The result is 0 if there is none, and greater than any index while that format is still written.
+        """
         if self.unnumbered:
             return 1 << 62
         return max((each.highest.get(group, 0) for each in self._segments if each.unnumbered), default=0)
@@ -237,7 +239,7 @@ class WriteAheadLog:
         batch.counts[group] = total
 
     def gate(self, peer: int, envelope: Envelope) -> bool:
-        """Hold a message until every record queued so far is durable. False: nothing to wait for."""
+        """Hold a message until all records queued so far are durable. Return False if it can be sent now."""
         if self._open.records:
             self._open.gated.append((peer, envelope))
         elif self._flying is not None:
@@ -248,7 +250,7 @@ class WriteAheadLog:
 
     @property
     def idle(self) -> bool:
-        """Nothing queued and nothing in flight."""
+        """Whether no records are queued and no write is in flight."""
         return self._flying is None and not self._open.records
 
     @property
@@ -258,12 +260,12 @@ class WriteAheadLog:
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes that wait for the next write."""
+        """The size of the records queued for the next write."""
         return self._open.size
 
     @property
     def due(self) -> bool:
-        """Whether the next write can begin."""
+        """Whether there is something to write and no write is in flight."""
         return self._flying is None and bool(self._open.records or self._opening)
 
     def write(
@@ -272,10 +274,10 @@ class WriteAheadLog:
         checkpoint: Callable[[], Sequence[tuple[int, Record]]],
         compacted: Callable[[int], int],
     ) -> JournalWrite | None:
-        """The next write, if one is due and none is in flight.
+        """Start and return the next write, or return None if none is due.
 
-        checkpoint: every group's checkpoint records, asked for when a segment opens.
-        compacted: the compaction index of a group.
+        When a new segment is opened, `checkpoint` supplies the checkpoint records of all groups, and
+        `compacted` the compaction index of each group.
         """
         if not self.due:
             return None
@@ -293,6 +295,7 @@ class WriteAheadLog:
             head = [(HOST_GROUP, 0, boot) for boot in self._boot_records()]
             for group, record in checkpoint():
                 head.append((group, record.index, record.data))
+                # A checkpoint that includes entries replaces the group's records in older segments.
                 if record.index:
                     for segment in self._segments:
                         segment.highest.pop(group, None)
@@ -312,7 +315,7 @@ class WriteAheadLog:
         return JournalWrite(sequence, current.name, data, creates, removes)
 
     def written(self, sequence: int) -> Written | None:
-        """A write is durable; None for a sequence that is not in flight."""
+        """Complete the write in flight. Return None if `sequence` is not that write."""
         batch = self._flying
         if batch is None or sequence != self._flying_sequence:
             return None
@@ -320,13 +323,15 @@ class WriteAheadLog:
         return Written(batch.counts, batch.gated)
 
     def _removable(self, compacted: Callable[[int], int]) -> tuple[str, ...]:
-        """Oldest segments that no group needs. Only a prefix may go: replay needs the order."""
+        """Forget and return the segments that no group needs. Only a prefix goes, because replay allows no
+        gaps.
+        """
         names = tuple(segment.name for segment in self._unneeded(compacted))
         del self._segments[: len(names)]
         return names
 
     def removable_bytes(self, compacted: Callable[[int], int]) -> int:
-        """The size of the segments that a rotation would remove."""
+        """Return the size of the segments that a rotation would delete."""
         return 0 if self.pinned else sum(segment.size for segment in self._unneeded(compacted))
 
     def _unneeded(self, compacted: Callable[[int], int]) -> Iterable[_Segment]:
@@ -339,7 +344,7 @@ class WriteAheadLog:
                 break
             yield segment
 
-    # -- looking inside
+    # -- introspection
 
     @property
     def forgotten(self) -> Sequence[int]:
