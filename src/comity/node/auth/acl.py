@@ -39,7 +39,7 @@ STRANGER_BYTES, STRANGER_ARGUMENTS = 16 << 10, 10
 
 
 class AccessControl:
-    """This node's copy of the users, and the permission checks for its clients."""
+    """A node's copy of the users, and the permission checks for its clients."""
 
     def __init__(
         self,
