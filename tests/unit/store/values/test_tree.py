@@ -19,9 +19,10 @@ places = st.integers(0, 60)
 
 
 @pytest.fixture(autouse=True, scope="module")
-def _small_nodes() -> None:
-    patch = pytest.MonkeyPatch()
-    patch.setattr(trees, "MAX_LEAF_BYTES", 200)
+def _small_nodes():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(trees, "MAX_LEAF_BYTES", 200)
+        yield
 
 
 class Trees(RuleBasedStateMachine):
@@ -85,13 +86,12 @@ class Trees(RuleBasedStateMachine):
     def flush(self) -> None:
         """Alternately begin and complete a flush, so that other rules run while one is pending."""
         if self.flushing:
+            self.flushing_rows_are_unchanged()
             self.engine.write(puts(self.rows.family, self.rows.flushing, []))
             self.rows.end_flush()
         else:
             self.rows.begin_flush()
             self.written = dict(puts(self.rows.family, self.rows.flushing, []))
-        if self.flushing:
-            assert dict(self.written) == self.written
         self.flushing = not self.flushing
 
     @rule()
