@@ -1,4 +1,4 @@
-"""The real back-up of hosts in virtual time. A test decides what happens between any two of its requests."""
+"""Runs the real backup against an in-memory cluster. Tests can inject faults between its requests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from comity.store.engines.memory import MemoryEngine
 
 
 class Shelf:
-    """A target in memory."""
+    """An in-memory backup target. While `trouble` is set, writes fail with that message."""
 
     url = "shelf://"
 
@@ -57,7 +57,11 @@ def parsed(data: bytes) -> list[Any]:
 
 
 class BackedUp:
-    """Is the `Nodes` of its taker, too. unreached: nodes that work, and that it cannot ask."""
+    """A cluster with a running backup, which also serves as the node client of its `BackupCapture`.
+
+    `between` is called before each backup request. The nodes in `unreached` run, but the backup cannot
+    connect to them.
+    """
 
     last_error = ""
 
@@ -107,13 +111,13 @@ class BackedUp:
         self.cluster.run(round(1000 * seconds))
 
     def do(self, *command: bytes | str | int) -> Any:
-        """What a client is answered, which is no error."""
+        """Run a client command, assert that it succeeds, and return the parsed reply."""
         (reply,) = parsed(self.cluster.call(min(self.cluster.hosts), command, within_ms=6000))
         assert not isinstance(reply, Exception), command
         return reply
 
     def once(self) -> bool:
-        """Whether that gave a whole moment."""
+        """Attempt one capture, and return whether it produced a complete recovery point."""
         self.cluster.run(110)
         taken = self.taker.capture() and not self.taker.last_error
         for _ in range(50):
@@ -121,7 +125,7 @@ class BackedUp:
         return taken
 
     def moment(self) -> PackName:
-        """The next whole one."""
+        """Capture until there is a new complete recovery point, and return its name."""
         assert any(self.once() for _ in range(60)), self.taker.last_error
         name = newest(self.archive.listing(), NEVER, WHOLE)
         assert name is not None
@@ -132,7 +136,7 @@ class BackedUp:
 
 
 def held(image: Image) -> dict[bytes, Any]:
-    """All keys, each of which comes once."""
+    """Return the keys and values of an image, asserting that no key occurs twice."""
     pairs = [(key, cell[0]) for name in image.shard_maps for _, key, cell in image.cells(name)]
     assert len(pairs) == len(dict(pairs))
     return dict(pairs)

@@ -1,4 +1,4 @@
-"""Hosts with a Byzantine keyspace `vault`, and real signatures."""
+"""An in-memory cluster with a Byzantine keyspace `vault` and real signatures."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def replicas(*nodes: int, open_: bool = False) -> dict[int, Replica]:
 
 
 class Chartered(Cluster):
-    """Nodes 1 to 4 are its replicas. Logs are compacted all the time."""
+    """A cluster whose nodes 1 to 4 replicate `vault`, with limits so small that logs compact constantly."""
 
     def __init__(self, count: int = 4, open_: bool = False, **more: Any) -> None:
         first = Charter(
@@ -51,7 +51,7 @@ class Chartered(Cluster):
         return BftClient(self.versions[-1], secret, name)
 
     def amend(self, **fields: Any) -> bytes:
-        """Sign the next version, as COMITY.CHARTER takes it."""
+        """Sign the next version of the charter, and return it encoded for COMITY.CHARTER."""
         self.versions.append(
             replace(self.versions[-1], version=len(self.versions) + 1, **fields).signed(OPERATOR)
         )
@@ -59,7 +59,7 @@ class Chartered(Cluster):
         return msgspec.json.encode(self.versions[-1])
 
     def order(self, *commands: str, asking: BftClient | None = None) -> bytes | None:
-        """What enough replicas answer."""
+        """Send a signed request to all nodes, and return the reply that enough replicas confirm, or None."""
         asking = asking or self.asking
         words = tuple(asking.order([each.encode().split() for each in commands]))
         lines = {node: self.connect(node) for node in self.hosts}

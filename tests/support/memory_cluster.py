@@ -1,4 +1,4 @@
-"""Hosts joined by perfect links and disks, in one thread: the smallest shell there is."""
+"""A minimal single-threaded I/O driver that runs hosts with instant links and disks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MILLISECOND_NS = 1_000_000
 
 
 class Cluster:
-    """Nodes 1..count. `run` lets virtual time pass; everything else happens at once."""
+    """An in-memory cluster of nodes 1 to `count`. Only `run` advances virtual time; all I/O is instant."""
 
     def __init__(
         self,
@@ -35,16 +35,16 @@ class Cluster:
         zones: str = "",
     ) -> None:
         self.zones = zones
-        """In which each node says that it is, a letter each."""
+        """The zone of each node, one letter per node."""
         self.clustered = clustered
         """Whether nodes have a cluster port."""
         self.formats = formats
-        """What nodes read that are started from now on."""
+        """The formats supported by nodes that are started from now on."""
         self.limits = limits
         self.proposals = proposals or {}
-        """What each node proposes as the cluster's key."""
+        """The cluster key that each node proposes."""
         self.cluster_keys: dict[int, str] = {}
-        """What each node was told of it."""
+        """The cluster key that each node has adopted."""
         self.wanted = wanted or {}
         self.notes: list[tuple[int, str, dict[str, object]]] = []
         self.now_ns = 0
@@ -100,24 +100,24 @@ class Cluster:
         self.turn(node)
 
     def configured(self, config: HostConfig) -> HostConfig:
-        """For tests whose nodes have more settings."""
+        """Return the configuration with which a node starts. Subclasses override this to add settings."""
         return config
 
     def machine(self, node: int) -> Machine:
-        """What a node tells of itself."""
+        """Return the labels and addresses that a node advertises."""
         if self.zones:
             return Machine({"zone": self.zones[node - 1]})
         return Machine(cluster=f"host{node}:7") if self.clustered else UNLABELLED
 
     def kill(self, node: int) -> None:
-        """A crash: what was written to the journal stays, what the engine had not synced goes."""
+        """Crash a node. Its WAL survives, and the engine's unsynced writes are lost."""
         del self.hosts[node]
         self.engines[node] = self.engines[node].crashed()
         for other in self.hosts.values():
             other.peers.link_down(node, refused=True)
 
     def turn(self, node: int) -> None:
-        """One turn of a host, and everything it leads to at once."""
+        """Run one turn of a host, and then every turn that its output triggers on any node."""
         pending = deque([node])
         while pending:
             at = pending.popleft()
@@ -161,12 +161,12 @@ class Cluster:
                     pending.append(peer)
 
     def errand(self, node: int, errand: EngineCall) -> None:
-        """A call of the other engine, answered at once."""
+        """Execute a call to the simulated external backend and complete it immediately."""
         then, result = execute_call(self.foreign, errand)
         then(result)
 
     def turned(self, node: int, turn: Turn) -> None:
-        """For tests that look at what leaves a host."""
+        """Observe or modify the output of a turn before it is delivered. Subclasses override this."""
 
     def _run(self, host: Host, job: Job) -> None:
         error = None
@@ -177,7 +177,7 @@ class Cluster:
         host.job_done(job.number, error)
 
     def run(self, milliseconds: int) -> None:
-        """Let time pass."""
+        """Advance virtual time, firing the timers that become due."""
         for _ in range(milliseconds):
             self.now_ns += MILLISECOND_NS
             self.wall_ms += 1
@@ -189,7 +189,7 @@ class Cluster:
                     self.turn(node)
 
     def elect(self) -> int:
-        """Run until somebody leads every keyspace; who leads the default one."""
+        """Run until the groups have elected leaders, and return the leader of `default`."""
         for _ in range(300):
             self.run(10)
             hosts = self.hosts.values()
@@ -203,25 +203,25 @@ class Cluster:
         raise AssertionError("nobody was elected in 3 s")
 
     def connect(self, node: int, clustered: bool = False) -> int:
-        """A new client connection of a node, at its cluster port or the other."""
+        """Open a client connection and return its ID. With `clustered`, connect to the cluster port."""
         self.connections += 1
         self.hosts[node].at(self.now_ns, self.wall_ms)
         self.hosts[node].client_input.connected(self.connections, "test", clustered=clustered)
         return self.connections
 
     def send(self, node: int, connection: int, *commands: tuple[bytes | str | int, ...]) -> None:
-        """Commands of a client, pipelined."""
+        """Send commands as one pipeline."""
         data = b"".join(encode(command) for command in commands)
         self.hosts[node].at(self.now_ns, self.wall_ms)
         self.hosts[node].client_input.data(connection, data)
         self.turn(node)
 
     def received(self, node: int, connection: int) -> bytes:
-        """What the client got since it last looked."""
+        """Return and clear the bytes that a connection has received."""
         return self.replies.pop((node, connection), b"")
 
     def call(self, node: int, *commands: tuple[bytes | str | int, ...], within_ms: int = 50) -> bytes:
-        """Commands on a connection of their own; all replies that come within the time."""
+        """Send commands on a new connection, and return the first replies to arrive within `within_ms`."""
         connection = self.connect(node)
         self.send(node, connection, *commands)
         for _ in range(within_ms):
@@ -232,6 +232,6 @@ class Cluster:
 
 
 def encode(command: tuple[bytes | str | int, ...]) -> bytes:
-    """A command as a client sends it."""
+    """Encode a command in RESP."""
     words = [word if isinstance(word, bytes) else str(word).encode() for word in command]
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)

@@ -8,7 +8,7 @@ from comity.formats.versions import SUPPORTED
 
 
 def settled_cluster(cluster: Cluster) -> Cluster:
-    """Once all nodes may write what is new."""
+    """Complete the peer handshakes, and run the cluster until it has a leader and uses the newest format."""
     for one, host in cluster.hosts.items():
         for other in cluster.hosts.keys() - {one}:
             assert host.peers.introduced(other, "", 1, "", SUPPORTED) == ""

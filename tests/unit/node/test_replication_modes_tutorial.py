@@ -1,4 +1,4 @@
-"""The answers printed in docs/learning/replication-modes-tutorial.md are those that a cluster gives."""
+"""The output shown in docs/learning/replication-modes-tutorial.md matches a real cluster's replies."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.support.memory_cluster import Cluster
 PAGE = Path(__file__).parents[3] / "docs" / "learning" / "replication-modes-tutorial.md"
 CLIENT = "redis-cli -p 700"
 KILLED = "## 5."
-"""From here on nodes are killed, and what is printed depends on when."""
+"""The heading after which the tutorial kills nodes, so that its output depends on timing."""
 
 
 def commands() -> list[tuple[str, str]]:
-    """(command, what is printed) of the consoles on the page, lines of one answer joined."""
+    """Return each console command of the page with its output, joined into one line."""
     found: list[tuple[str, list[str]]] = []
     inside = False
     for line in PAGE.read_text().partition(KILLED)[0].splitlines():
@@ -30,7 +30,7 @@ def commands() -> list[tuple[str, str]]:
 
 
 def printed(answer: Any) -> str:
-    """As redis-cli prints it on a terminal, lines joined."""
+    """Format a reply as redis-cli does on a terminal, joined into one line."""
     if isinstance(answer, hiredis.ReplyError):
         return f"(error) {answer}"
     if isinstance(answer, int):
@@ -49,7 +49,7 @@ def replies(data: bytes) -> list[Any]:
     return found
 
 
-def test_what_the_page_prints_before_nodes_are_killed_is_what_is_answered() -> None:
+def test_tutorial_output_matches_the_cluster_until_nodes_are_killed() -> None:
     cluster = Cluster()
     cluster.elect()
     names = next(line for line, _ in commands() if line.startswith("ALL=")).removeprefix("ALL=").strip('"')

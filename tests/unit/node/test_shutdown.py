@@ -1,4 +1,4 @@
-"""A graceful stop: bounded, and quiet while the last state is written."""
+"""Graceful shutdown takes bounded time, drains clients, and does not busy-loop."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from comity.node.host import STOP_GRACE_NS
 from comity.node.runtime.errors import STOPPING
 
 
-def test_a_host_that_waits_for_its_last_job_does_not_ask_to_be_woken_at_once() -> None:
+def test_shutdown_does_not_busy_loop_during_final_sync() -> None:
     cluster = Cluster(1)
     cluster.elect()
     cluster.call(1, ("SET", "key", "value"))
@@ -29,7 +29,7 @@ def test_a_host_that_waits_for_its_last_job_does_not_ask_to_be_woken_at_once() -
     assert host.stopped
 
 
-def test_clients_get_all_their_answers_and_then_a_closed_connection_in_place_of_an_error() -> None:
+def test_shutdown_answers_pending_commands_and_closes_connections_without_errors() -> None:
     cluster = Cluster(3)
     follower = cluster.elect() % 3 + 1
     host = cluster.hosts[follower]
@@ -45,7 +45,7 @@ def test_clients_get_all_their_answers_and_then_a_closed_connection_in_place_of_
     assert host.stopped
 
 
-def test_a_client_that_never_ends_its_request_holds_up_a_stop_for_a_moment_only() -> None:
+def test_incomplete_request_delays_shutdown_only_until_the_drain_timeout() -> None:
     cluster = Cluster(1)
     cluster.elect()
     host, connection, request = cluster.hosts[1], cluster.connect(1), encode(("SET", "key", "value"))
@@ -60,7 +60,7 @@ def test_a_client_that_never_ends_its_request_holds_up_a_stop_for_a_moment_only(
     assert cluster.received(1, connection) == STOPPING
 
 
-def test_clients_of_other_nodes_wait_while_the_holder_of_their_keys_stops() -> None:
+def test_proxied_command_waits_while_its_only_replica_restarts() -> None:
     cluster = Cluster(3)
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICAS", 1), within_ms=2000) == b"+OK\r\n"

@@ -1,4 +1,4 @@
-"""Keyspaces in an engine whose every call a test can hold back, or spoil."""
+"""Keyspaces in a simulated external backend whose calls a test can delay or fail."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OK = b"+OK\r\n"
 
 class Far(Cluster):
     held: list[EngineCall] | None = None
-    """The calls of node 3, while they are held back."""
+    """The backend calls of node 3 that are being delayed, or None if calls run immediately."""
 
     def errand(self, node: int, errand: EngineCall) -> None:
         if node == 3 and self.held is not None:
@@ -62,7 +62,7 @@ def far() -> Far:
     return cluster
 
 
-def test_a_write_that_reaches_the_engine_after_the_switch_is_done_where_the_key_is_now(far: Far) -> None:
+def test_write_delayed_past_the_cutover_executes_at_the_new_location(far: Far) -> None:
     connection, far.held = far.connect(3), []
     far.send(3, connection, ("SET", "far:a", "late"))
     assert far.change("ALTER far REPLICATION raft")["replication"] == "raft"
@@ -72,7 +72,7 @@ def test_a_write_that_reaches_the_engine_after_the_switch_is_done_where_the_key_
     assert far.ask("GET far:a") == b"$4\r\nlate\r\n"
 
 
-def test_a_read_does_not_get_what_was_read_before_it_came(far: Far) -> None:
+def test_read_does_not_share_a_backend_call_that_began_before_it(far: Far) -> None:
     first, second, far.held = far.connect(3), far.connect(3), []
     far.send(3, first, ("GET", "far:a"))
     early = far.held.pop()
@@ -91,7 +91,7 @@ def test_a_read_does_not_get_what_was_read_before_it_came(far: Far) -> None:
         (Unavailable, b"-CLUSTERDOWN external backend of keyspace 'far': broken"),
     ],
 )
-def test_a_failed_write_is_told_as_what_is_known(
+def test_failed_backend_write_is_indeterminate_unless_the_backend_was_unavailable(
     far: Far, monkeypatch: pytest.MonkeyPatch, error: type[EngineError], told: bytes
 ) -> None:
     def write(*_: object) -> None:
@@ -102,9 +102,7 @@ def test_a_failed_write_is_told_as_what_is_known(
 
 
 @pytest.mark.parametrize("kind", ["raft", "chain", "paxos", "quorum", "gossip", "primary-backup"])
-def test_keys_come_from_every_kind_and_go_there_compared_and_leave_nothing_behind(
-    far: Far, kind: str
-) -> None:
+def test_migration_to_and_from_every_mode_is_verified_and_drop_leaves_no_rows(far: Far, kind: str) -> None:
     for number in range(9):
         far.ask(f"SET far:{number} {number}")
     for words in (f"REPLICATION {kind} REPLICAS 2", f"{ENGINE} SHARDS 2"):
@@ -118,7 +116,7 @@ def test_keys_come_from_every_kind_and_go_there_compared_and_leave_nothing_behin
     assert not far.hosts[1].control.catalogue.leftovers
 
 
-def test_there_is_no_switch_to_an_engine_that_drops_a_key(far: Far, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_migration_aborts_if_the_backend_loses_a_key(far: Far, monkeypatch: pytest.MonkeyPatch) -> None:
     def write(space: Space, rows: Sequence[Row]) -> list[bool]:
         return [True] * len(rows)
 
@@ -129,7 +127,7 @@ def test_there_is_no_switch_to_an_engine_that_drops_a_key(far: Far, monkeypatch:
     assert far.ask("GET far:a") == b"$1\r\n1\r\n"
 
 
-def test_a_move_is_given_up_by_the_name_of_a_key_that_the_engine_cannot_hold(far: Far) -> None:
+def test_migration_aborts_and_names_a_key_too_large_for_the_backend(far: Far) -> None:
     far.change("ALTER far REPLICATION raft")
     far.ask("SETRANGE far:large 100000 x")
     told = far.change(f"ALTER far {ENGINE}")
@@ -137,7 +135,7 @@ def test_a_move_is_given_up_by_the_name_of_a_key_that_the_engine_cannot_hold(far
     assert "far:large' is too large" in told["trouble"]
 
 
-def test_an_engine_that_was_emptied_does_not_pass_for_an_empty_keyspace(far: Far) -> None:
+def test_wiped_backend_is_an_error_and_not_an_empty_keyspace(far: Far) -> None:
     far.foreign.fences.clear()
     far.run(2100)
     assert b"backend was emptied" in far.ask("KEYSPACE INFO far"), "before any client has asked"
@@ -147,7 +145,7 @@ def test_an_engine_that_was_emptied_does_not_pass_for_an_empty_keyspace(far: Far
 
 
 @pytest.mark.parametrize("value", [b"", b"junk", b"\x01" + bytes(16) + b"junk", b"\xee" * 40])
-def test_a_row_that_somebody_has_spoiled_stops_nothing_and_can_be_overwritten(far: Far, value: bytes) -> None:
+def test_corrupt_row_returns_an_error_and_can_be_overwritten(far: Far, value: bytes) -> None:
     place = place_of(b"far:a")
     far.rows[place] = Row(place, value, 99)
     assert far.ask("HGETALL far:a")[:1] == b"-"
@@ -163,7 +161,7 @@ def test_a_row_that_somebody_has_spoiled_stops_nothing_and_can_be_overwritten(fa
         ([[[b"12345678a"], [b"1"], None]], (1 << 64) - 1),
     ],
 )
-def test_a_row_that_only_looks_like_a_hash_stops_no_node(far: Far, roots: list[Any], held: int) -> None:
+def test_malformed_hash_row_does_not_crash_the_node(far: Far, roots: list[Any], held: int) -> None:
     place = place_of(b"far:a")
     far.rows[place] = Row(place, b"\x02" + bytes(16) + msgspec.msgpack.encode([1, 1, roots, None, held]), 99)
     assert far.ask("DBSIZE") == b":1\r\n"
@@ -171,13 +169,13 @@ def test_a_row_that_only_looks_like_a_hash_stops_no_node(far: Far, roots: list[A
     assert "was not written by comity" in far.change("ALTER far REPLICATION gossip")["trouble"]
 
 
-def test_a_key_that_is_too_long_for_a_pattern_fails_the_listing_and_not_the_node(far: Far) -> None:
+def test_pattern_too_costly_for_a_long_key_fails_only_the_command(far: Far) -> None:
     place = place_of(b"far:" + b"a" * 60_000)
     far.rows[place] = Row(place, b"junk", 99)
     assert b"too many character classes" in far.ask(f"KEYS far:*{'[ab]' * 500}*")
 
 
-def test_a_relayed_write_between_two_fenced_listings_is_done_once(far: Far) -> None:
+def test_proxied_write_between_two_fenced_listings_executes_once(far: Far) -> None:
     far.change("ALTER far REPLICAS 1 NODES 3")
     connection, far.held = far.connect(1), []
     far.send(1, connection, ("KEYS", "far:*"), ("INCR", "far:a"), ("KEYS", "far:*"))
@@ -192,7 +190,7 @@ def test_a_relayed_write_between_two_fenced_listings_is_done_once(far: Far) -> N
     assert far.ask("GET far:a") == b"$1\r\n2\r\n"
 
 
-def test_a_keyspace_whose_engine_is_gone_can_be_dropped_after_a_move_was_tried(
+def test_keyspace_with_an_unreachable_backend_can_be_dropped_during_a_migration(
     far: Far, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(far, "errand", lambda _, errand: errand.failed(Unavailable("gone")))
@@ -202,20 +200,20 @@ def test_a_keyspace_whose_engine_is_gone_can_be_dropped_after_a_move_was_tried(
 
 
 @pytest.mark.parametrize("reached", [True, False])
-def test_a_node_that_is_cut_off_serves_no_keyspace_that_was_dropped(
+def test_partitioned_node_does_not_serve_a_dropped_keyspace(
     far: Far, monkeypatch: pytest.MonkeyPatch, reached: bool
 ) -> None:
     leader = far.elect()
     alone = leader % 3 + 1
     far.cut = {pair for node in far.hosts for pair in ((node, alone), (alone, node))}
-    if not reached:  # That does not keep it for ever.
+    if not reached:  # An unreachable backend does not block the drop.
         monkeypatch.setattr(far, "errand", lambda _, errand: errand.failed(Unavailable("gone")))
     assert far.ask("KEYSPACE DROP far DELETE", leader) == OK
     assert far.ask("SET far:a new", leader) == OK
     assert far.ask("GET far:a", alone)[:1] in (b"", b"-")
 
 
-def test_keys_that_have_expired_leave_the_engine_unasked(far: Far) -> None:
+def test_expired_keys_are_deleted_from_the_backend_in_the_background(far: Far) -> None:
     for number in range(10):
         far.ask(f"SET far:{number} v PX 100")
     far.ask("HSET far:hash f v")
@@ -225,7 +223,7 @@ def test_keys_that_have_expired_leave_the_engine_unasked(far: Far) -> None:
     assert len(far.rows) == 1
 
 
-def test_only_a_cluster_that_takes_the_place_of_the_old_one_gets_its_space(far: Far) -> None:
+def test_restore_adopts_external_data_only_when_replacing_the_old_cluster(far: Far) -> None:
     image, _ = salvage([far.hosts[1]], MemoryEngine())
     assert (list(image.shard_maps), list(image.external)) == (["default"], ["far"])
     assert restored_catalogue(image, 1, 1000).groups_of("far")[0].space in far.foreign.rows
@@ -233,7 +231,7 @@ def test_only_a_cluster_that_takes_the_place_of_the_old_one_gets_its_space(far: 
     assert not restored_catalogue(image, 1, 1000).keyspaces
 
 
-def test_engines_wait_until_no_node_can_go_back_to_a_version_without_them() -> None:
+def test_external_backends_require_finalize() -> None:
     cluster = Far(formats=Formats(1, 6))
     cluster.elect()
     cluster.run(500)
@@ -241,7 +239,7 @@ def test_engines_wait_until_no_node_can_go_back_to_a_version_without_them() -> N
 
 
 @pytest.mark.parametrize("times", [1, 200])
-def test_a_password_in_a_url_is_shown_to_nobody(far: Far, times: int) -> None:
+def test_password_in_a_url_appears_in_neither_error_nor_slowlog(far: Far, times: int) -> None:
     far.ask("CONFIG SET slowlog-log-slower-than 0")
     refusal = far.ask(f"KEYSPACE CREATE other REPLICATION engine URL etcd://me:{'hunter2' * times}@host")
     shown = far.ask("SLOWLOG GET")

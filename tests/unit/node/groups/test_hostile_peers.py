@@ -1,4 +1,4 @@
-"""What a peer sends that no peer of ours would: it is dropped or refused, and nothing breaks."""
+"""Malformed or false peer messages are dropped or rejected, and the cluster keeps working."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ from comity.replica.members import encode_members
 from comity.store.batches import encode_batch
 
 
-def test_a_hello_that_is_not_text_is_refused() -> None:
+def test_handshake_with_invalid_utf8_is_rejected() -> None:
     hello = msgspec.msgpack.encode(Hello(cluster="name", node=2, incarnation=1))
     with pytest.raises(FrameError, match="cannot be read"):
         decode_hello([(0, HELLO_KIND, hello.replace(b"name", b"\xff\xfe\xff\xfe"))])
 
 
-def test_a_membership_that_is_not_text_does_not_stop_the_node() -> None:
+def test_membership_entry_with_invalid_utf8_does_not_crash_the_node() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     host = cluster.hosts[leader % 3 + 1]
@@ -52,7 +52,7 @@ def test_a_membership_that_is_not_text_does_not_stop_the_node() -> None:
     host.check()
 
 
-def test_a_snapshot_that_comes_faster_than_the_disk_takes_it_is_held_up_and_goes_on() -> None:
+def test_snapshot_transfer_pauses_for_a_slow_disk_and_resumes() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     host = cluster.hosts[leader % 3 + 1]
@@ -60,7 +60,7 @@ def test_a_snapshot_that_comes_faster_than_the_disk_takes_it_is_held_up_and_goes
     jobs: list[Job] = []
 
     def offer(first: int, count: int) -> list[bytes]:
-        """Chunks, whatever is answered; what was."""
+        """Send snapshot chunks without waiting for replies, and return the cursors that were acknowledged."""
         cursors = []
         term = core.elections.term
         for number in range(first, first + count):
@@ -88,7 +88,7 @@ def test_a_snapshot_that_comes_faster_than_the_disk_takes_it_is_held_up_and_goes
     assert offer(following, 2) == [b"%d" % (following + 1), b"%d" % (following + 2)]
 
 
-def test_a_snapshot_that_cannot_be_read_is_refused_and_a_good_one_taken_later() -> None:
+def test_unreadable_snapshot_is_rejected_and_the_node_keeps_serving() -> None:
     cluster = Cluster(3, bounds=NodeLimits(log_bytes=1000, segment_bytes=1000, flush_bytes=1000))
     leader = cluster.elect()
     late = leader % 3 + 1
@@ -108,7 +108,7 @@ def test_a_snapshot_that_cannot_be_read_is_refused_and_a_good_one_taken_later() 
     assert cluster.call(late, ("SET", "k", "v")) == b"+OK\r\n"
 
 
-def test_nobody_can_say_that_another_node_has_started_a_million_times() -> None:
+def test_forwarded_batch_with_a_forged_incarnation_does_not_block_its_origin() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     liar, other = (node for node in cluster.hosts if node != leader)
@@ -143,7 +143,7 @@ def test_replica_that_is_asked_to_discard_committed_entries_stops_and_keeps_them
 
 
 @pytest.mark.parametrize("kind", ["raft", "chain", "primary-backup"])
-def test_a_member_that_claimed_to_hold_what_it_never_got_is_sent_it_again(kind: str) -> None:
+def test_follower_that_falsely_acknowledged_entries_is_sent_them_again(kind: str) -> None:
     cluster = Cluster(3)
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", kind), within_ms=3000) == b"+OK\r\n"
@@ -183,9 +183,7 @@ def test_a_member_that_claimed_to_hold_what_it_never_got_is_sent_it_again(kind: 
     ],
 )
 @pytest.mark.parametrize("kind", ["raft", "gossip"])
-def test_keys_that_are_brought_by_commands_that_there_are_not_are_refused(
-    kind: str, commands: list[list[bytes]]
-) -> None:
+def test_migration_import_with_invalid_commands_is_rejected(kind: str, commands: list[list[bytes]]) -> None:
     cluster, number = _with_keyspace(kind)
     host = cluster.hosts[1]
     before = host.context.metrics.peer_messages_refused
@@ -196,7 +194,7 @@ def test_keys_that_are_brought_by_commands_that_there_are_not_are_refused(
     assert cluster.call(1, ("SET", "o:1", "b"), within_ms=500) == b"+OK\r\n"
 
 
-def test_who_asks_for_keys_that_do_not_leave_has_nothing_remembered() -> None:
+def test_dirty_keys_request_without_a_migration_starts_no_tracking() -> None:
     cluster, number = _with_keyspace("gossip")
     host = cluster.hosts[1]
     host.peer_input.frame(2, [(number, KIND_LEAVING_ASKED, encode(DirtyKeysRequest(7, 1, 0)))])
@@ -206,7 +204,7 @@ def test_who_asks_for_keys_that_do_not_leave_has_nothing_remembered() -> None:
 
 
 def _with_keyspace(kind: str) -> tuple[Cluster, int]:
-    """A cluster with a keyspace `o`, and its number."""
+    """Return a cluster with a keyspace `o`, and the group ID of that keyspace."""
     cluster = Cluster(3)
     cluster.elect()
     words = ("KEYSPACE", "CREATE", "o", "REPLICATION", kind)

@@ -1,4 +1,4 @@
-"""A member with a defect says numbers that cannot be: nobody follows, and every key is written as before."""
+"""Impossibly high version numbers from a faulty member are ignored, and every key stays writable."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ EACH = 7
 
 
 class Deceived(Cluster):
-    """While `deceived`, each message of node 3 about a keyspace comes in some false versions first."""
+    """A cluster that, while `deceived` is set, precedes each keyspace message of node 3 with corrupted
+    copies.
+    """
 
     def __init__(self) -> None:
         self.kind = 0
@@ -44,7 +46,7 @@ class Deceived(Cluster):
 
 
 def lies(value: Any) -> Iterator[Any]:
-    """The same with one number in it as high as can be, also in bytes that hold a message's own."""
+    """Yield copies of a value with one integer made huge, including integers in nested msgpack."""
     if isinstance(value, int) and not isinstance(value, bool):
         yield from LIES
     elif isinstance(value, list):
@@ -61,7 +63,7 @@ def lies(value: Any) -> Iterator[Any]:
 
 
 def used(cluster: Cluster, value: str) -> None:
-    """Every node writes every key, and all read it."""
+    """Write every key at every node, and assert that all nodes read each write."""
     for node in cluster.hosts:
         for key in KEYS:
             written = f"{value}{node}"
@@ -73,7 +75,7 @@ def used(cluster: Cluster, value: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
-def test_whatever_number_a_member_names_every_key_can_be_written_afterwards(kind: str) -> None:
+def test_keys_stay_writable_after_a_peer_sends_huge_numbers(kind: str) -> None:
     cluster = Deceived()
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", kind), within_ms=3000) == b"+OK\r\n"

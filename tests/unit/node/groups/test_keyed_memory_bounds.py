@@ -1,7 +1,7 @@
-"""Short commands that make long values and long answers: what is made at a time has a bound, all is served.
+"""Short commands that produce large values or replies in leaderless keyspaces use bounded memory.
 
-Bounds are small here and values large beside them. Every frame to a peer and every write of the log is looked
-at, and what waits in memory.
+The limits here are small relative to the values. The tests check every peer frame, every WAL write, and the
+bytes buffered in memory.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ COUNT = 60
 
 
 class Watched(Cluster):
-    """A cluster that remembers the largest of everything."""
+    """A cluster that records the peak size of frames, WAL writes, replies and buffers."""
 
     def __init__(self, nodes: int = 3, bounds: NodeLimits = BOUNDS) -> None:
         self.largest = {"frame": 0, "write": 0, "made": 0, "replies": 0, "unsynced": 0}
@@ -60,7 +60,7 @@ def cluster_with(*words: str, nodes: int = 3, bounds: NodeLimits = BOUNDS) -> Wa
 
 
 def answers(cluster: Cluster, node: int, connection: int, count: int, within_ms: int = 20_000) -> list[Any]:
-    """So many replies; of strings their lengths, of errors their first words."""
+    """Wait for `count` replies, and return them with strings reduced to lengths and errors to codes."""
     reader = hiredis.Reader()
     found: list[Any] = []
     for _ in range(within_ms):
@@ -76,7 +76,7 @@ def answers(cluster: Cluster, node: int, connection: int, count: int, within_ms:
 
 
 def check_bounds(cluster: Watched, most: int = VALUE) -> None:
-    """most: that one command makes."""
+    """Assert that the peaks stayed within the limits. One command produces at most `command_bytes`."""
     largest = cluster.largest
     assert largest["made"] <= MAKING + most + 10_000, largest
     assert largest["frame"] <= BOUNDS.frame_bytes, largest
@@ -87,7 +87,7 @@ def check_bounds(cluster: Watched, most: int = VALUE) -> None:
 
 
 @pytest.mark.parametrize("kind", ["paxos"])
-def test_short_commands_that_make_long_values_wait_for_one_another(kind: str) -> None:
+def test_pipelined_commands_that_create_large_values_are_throttled(kind: str) -> None:
     cluster = cluster_with(kind)
     connection = cluster.connect(1)
     cluster.send(1, connection, *(("SETRANGE", f"k:{i}", VALUE - 1, "x") for i in range(COUNT)))
@@ -95,7 +95,7 @@ def test_short_commands_that_make_long_values_wait_for_one_another(kind: str) ->
     check_bounds(cluster)
 
 
-def test_many_clients_at_once_are_served_in_turn() -> None:
+def test_large_values_created_by_many_clients_are_throttled() -> None:
     cluster = cluster_with("paxos")
     connections = [cluster.connect(1) for _ in range(COUNT)]
     for number, connection in enumerate(connections):
@@ -107,7 +107,7 @@ def test_many_clients_at_once_are_served_in_turn() -> None:
 
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
-def test_a_long_value_asked_for_many_times_is_answered_a_few_times_at_once(kind: str) -> None:
+def test_repeated_reads_of_a_large_value_are_throttled(kind: str) -> None:
     cluster = cluster_with(kind)
     assert cluster.call(1, ("SET", "k:a", "x" * VALUE), within_ms=500) == b"+OK\r\n"
     connection = cluster.connect(1)
@@ -118,7 +118,7 @@ def test_a_long_value_asked_for_many_times_is_answered_a_few_times_at_once(kind:
 
 
 @pytest.mark.parametrize("kind", ["paxos", "gossip"])
-def test_small_changes_of_a_long_value_write_it_a_few_times_at_once(kind: str) -> None:
+def test_small_updates_of_a_large_value_are_throttled(kind: str) -> None:
     cluster = cluster_with(kind)
     assert cluster.call(1, ("SET", "k:a", "x" * VALUE), within_ms=500) == b"+OK\r\n"
     connection = cluster.connect(1)
@@ -127,7 +127,7 @@ def test_small_changes_of_a_long_value_write_it_a_few_times_at_once(kind: str) -
     check_bounds(cluster)
 
 
-def test_copies_of_a_turn_that_are_too_much_for_one_message_leave_in_several() -> None:
+def test_replication_messages_of_one_turn_are_split_at_the_frame_limit() -> None:
     bounds = NodeLimits(frame_bytes=1 << 20)
     cluster = cluster_with("quorum", bounds=bounds)
     connections = [cluster.connect(1) for _ in range(8)]
@@ -139,8 +139,8 @@ def test_copies_of_a_turn_that_are_too_much_for_one_message_leave_in_several() -
     assert cluster.largest["frame"] <= 1 << 20
 
 
-def test_values_that_only_others_hold_are_served_without_being_all_in_memory() -> None:
-    """How large they are shows only when they come: too many of them are refused, and nothing is done."""
+def test_reads_of_large_remote_values_succeed_or_get_tryagain() -> None:
+    """The sizes are unknown until the values arrive, so excess reads are rejected without effect."""
     cluster = cluster_with("quorum", "OPTION", "n", "1", nodes=3)
     for number in range(COUNT):
         assert cluster.call(2, ("SET", f"k:{number}", "x" * VALUE), within_ms=500) == b"+OK\r\n"
@@ -153,7 +153,7 @@ def test_values_that_only_others_hold_are_served_without_being_all_in_memory() -
     assert cluster.largest["frame"] <= BOUNDS.frame_bytes
 
 
-def test_an_answer_of_many_long_values_is_refused_before_it_is_made() -> None:
+def test_oversized_mget_is_rejected_before_its_reply_is_built() -> None:
     cluster = cluster_with("gossip")
     for number in range(50):
         assert cluster.call(1, ("SET", f"k:{number}", "x" * VALUE), within_ms=500) == b"+OK\r\n"
@@ -164,7 +164,7 @@ def test_an_answer_of_many_long_values_is_refused_before_it_is_made() -> None:
     check_bounds(cluster, most=30 * VALUE)
 
 
-def test_what_waits_longer_than_the_deadline_was_not_begun() -> None:
+def test_throttled_command_that_times_out_is_a_definite_failure() -> None:
     cluster = cluster_with("paxos", bounds=NodeLimits(register_bytes=1))
     cluster.cut = {(1, 2), (1, 3), (2, 1), (3, 1)}
     first, second = cluster.connect(1), cluster.connect(1)
@@ -180,8 +180,8 @@ def test_what_waits_longer_than_the_deadline_was_not_begun() -> None:
     assert cluster.hosts[1].context.making_bytes == 0
 
 
-def test_a_log_that_nobody_writes_to_keeps_none_of_what_registers_have_written() -> None:
-    """Else the disk fills, and a start reads all that was ever written."""
+def test_idle_log_group_does_not_pin_leaderless_records_in_the_wal() -> None:
+    """Otherwise the disk would fill up, and a restart would replay every write ever made."""
     cluster = cluster_with("paxos")
     assert cluster.call(1, ("SET", "kept", "1"), within_ms=500) == b"+OK\r\n"
     for number in range(10 * BOUNDS.log_bytes // VALUE):

@@ -1,4 +1,4 @@
-"""Registers take two writes of a key in any order, and answer two reads so: a move has one under way."""
+"""A migration keeps one import per key in flight, because leaderless replicas may reorder requests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from comity.node.groups.keyed.requests import KeyedSubRequest
 from comity.simulator.generate import case_of, run_case
 
 
-def test_a_key_is_not_brought_again_while_it_is_on_its_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_is_not_imported_again_while_a_request_for_it_is_in_flight(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     ask, overlaps = KeyedReplica._execute, list[bool]()
 
     def watched(served: KeyedReplica, part: KeyedSubRequest) -> None:

@@ -1,4 +1,4 @@
-"""Commands for keyspaces that other nodes hold: carried out there once, and answered once, with the truth."""
+"""Commands for a keyspace without a local replica are proxied, executed once, and answered truthfully."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def cluster_with(*words: str, nodes: int = 3) -> Cluster:
 
 
 def away(cluster: Cluster) -> tuple[int, GroupProxy]:
-    """A node that does not hold the keyspace, and what it knows of it."""
+    """Return a node without a replica of the keyspace, and its proxy for the group."""
     for node, host in cluster.hosts.items():
         group = host.directory.by_name[b"k"]
         if isinstance(group, GroupProxy):
@@ -43,7 +43,7 @@ def relayed_of(turn: Turn) -> list[Relayed]:
     ]
 
 
-def test_an_answer_to_what_was_asked_before_a_restart_answers_nothing_asked_since() -> None:
+def test_reply_addressed_to_an_earlier_incarnation_is_ignored() -> None:
     cluster = cluster_with("REPLICATION", "gossip", "REPLICAS", "1")
     node, _ = away(cluster)
     cluster.kill(node)
@@ -67,7 +67,7 @@ def test_an_answer_to_what_was_asked_before_a_restart_answers_nothing_asked_sinc
     assert cluster.received(node, connection) == b"$5\r\nright\r\n"
 
 
-def test_a_relay_that_is_not_text_stops_no_node() -> None:
+def test_malformed_proxy_messages_do_not_crash_the_node() -> None:
     cluster = cluster_with("REPLICATION", "gossip", "REPLICAS", "1")
     _, remote = away(cluster)
     host = cluster.hosts[remote.replica_nodes[0]]
@@ -82,7 +82,7 @@ def test_a_relay_that_is_not_text_stops_no_node() -> None:
     host.check()
 
 
-def test_who_does_not_hold_a_keyspace_says_so_at_once() -> None:
+def test_node_without_a_replica_answers_a_proxy_request_with_moved() -> None:
     cluster = cluster_with("REPLICATION", "gossip", "REPLICAS", "1")
     node, remote = away(cluster)
     host = cluster.hosts[node]
@@ -91,7 +91,7 @@ def test_who_does_not_hold_a_keyspace_says_so_at_once() -> None:
     assert relayed_of(host.turn()) == [Relayed(1, 7, [MOVED, MOVED], b"")]
 
 
-def test_a_session_that_asks_one_holder_after_the_other_reads_its_writes() -> None:
+def test_proxied_write_updates_the_session_token() -> None:
     cluster = cluster_with("REPLICATION", "chain", "REPLICAS", "2")
     node, remote = away(cluster)
     connection = cluster.connect(node)
@@ -104,7 +104,7 @@ def test_a_session_that_asks_one_holder_after_the_other_reads_its_writes() -> No
         for holder in remote.replica_nodes
     )
     assert 0 < int.from_bytes(token, "big") <= applied
-    # It goes with the next command, to whomever that is sent, and with the session to other nodes.
+    # The token accompanies the next command to any replica, and can be passed to another connection.
     other = cluster.connect(node)
     cluster.send(node, connection, ("COMITY.SESSION",))
     given = cluster.received(node, connection).split(b"\r\n")[1]
@@ -113,7 +113,7 @@ def test_a_session_that_asks_one_holder_after_the_other_reads_its_writes() -> No
     assert cluster.hosts[node].clients.connections[other].tokens[remote.number] == token
 
 
-def test_an_answer_too_large_for_a_frame_is_not_sent_in_one() -> None:
+def test_proxied_reply_over_the_frame_limit_becomes_an_error() -> None:
     cluster = cluster_with("REPLICATION", "chain", "REPLICAS", "1")
     node, _ = away(cluster)
     cluster.call(node, ("SETRANGE", "k:a", 40 << 20, "x"), within_ms=2000)
@@ -132,7 +132,7 @@ def exchange(cluster: Cluster, node: int, connection: int, *command: bytes | str
 
 
 @pytest.mark.parametrize("kind", ["raft", "chain", "primary-backup"])
-def test_a_transaction_is_carried_out_where_its_keyspace_is_held(kind: str) -> None:
+def test_proxied_transaction_executes_at_the_replica(kind: str) -> None:
     cluster = cluster_with("REPLICATION", kind, "REPLICAS", "1")
     node, remote = away(cluster)
     connection = cluster.connect(node)
@@ -146,7 +146,7 @@ def test_a_transaction_is_carried_out_where_its_keyspace_is_held(kind: str) -> N
     assert cluster.call(holder, ("GET", "k:a")) == b"$1\r\n2\r\n"
 
 
-def test_a_transaction_whose_watched_key_changed_does_nothing_wherever_it_was_sent() -> None:
+def test_proxied_transaction_aborts_if_a_watched_key_changed() -> None:
     cluster = cluster_with("REPLICATION", "raft", "REPLICAS", "1")
     node, remote = away(cluster)
     connection = cluster.connect(node)
@@ -159,7 +159,7 @@ def test_a_transaction_whose_watched_key_changed_does_nothing_wherever_it_was_se
     assert cluster.call(remote.replica_nodes[0], ("GET", "k:a")) == b"$6\r\ntheirs\r\n"
 
 
-def test_a_transaction_that_gets_no_answer_may_have_happened_and_a_watch_has_not() -> None:
+def test_lost_reply_is_indeterminate_for_exec_and_a_definite_failure_for_watch() -> None:
     cluster = cluster_with("REPLICATION", "raft", "REPLICAS", "1")
     node, remote = away(cluster)
     connection = cluster.connect(node)
@@ -173,7 +173,7 @@ def test_a_transaction_that_gets_no_answer_may_have_happened_and_a_watch_has_not
     assert cluster.received(node, connection).startswith(b"-CLUSTERDOWN ")
 
 
-def test_registers_have_no_transactions_wherever_they_are_held() -> None:
+def test_leaderless_keyspace_rejects_transactions_on_every_node() -> None:
     cluster = cluster_with("REPLICATION", "paxos", "REPLICAS", "1")
     for node in cluster.hosts:
         connection = cluster.connect(node)
@@ -187,7 +187,7 @@ def test_registers_have_no_transactions_wherever_they_are_held() -> None:
         )
 
 
-def test_relayed_commands_leave_nothing_for_the_collector_which_would_stop_the_node() -> None:
+def test_proxied_commands_create_no_reference_cycles() -> None:
     cluster = cluster_with("SHARDS", "4", nodes=5)
     gc.collect()
     gc.disable()

@@ -1,4 +1,4 @@
-"""Who asks a node that has no replica is answered although the node that was asked for it dies."""
+"""Proxied commands are retried safely when their replica crashes or their keys migrate."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.node.runtime.errors import INDETERMINATE, MOVED, STOPPING
 
 
 @pytest.mark.parametrize("replication", ["raft", "chain"])
-def test_an_increment_whose_relay_met_a_death_is_done_once(replication: str) -> None:
+def test_proxied_increment_executes_once_when_a_replica_crashes(replication: str) -> None:
     cluster = Cluster(5)
     leader = cluster.elect()
     assert leader == 1
@@ -35,7 +35,7 @@ def test_an_increment_whose_relay_met_a_death_is_done_once(replication: str) -> 
     assert cluster.call(1, ("GET", "o:count"), within_ms=1000).endswith(b"\r\n%d\r\n" % done)
 
 
-def test_commands_that_meet_a_seal_on_their_way_are_carried_out_where_the_keys_are_then() -> None:
+def test_commands_that_hit_a_migration_freeze_execute_at_the_target() -> None:
     cluster = Cluster(5)
     cluster.elect()
     create = ("KEYSPACE", "CREATE", "o", "REPLICAS", "3", "NODES", "3,4,5")
@@ -52,7 +52,7 @@ def test_commands_that_meet_a_seal_on_their_way_are_carried_out_where_the_keys_a
         assert cluster.received(2, connection) == b"+OK\r\n" * 60
 
 
-def test_commands_that_fail_elsewhere_do_not_fill_the_memory_of_clients_there() -> None:
+def test_failed_proxied_commands_do_not_grow_the_deduplication_table() -> None:
     cluster = Cluster(5)
     cluster.elect()
     create = ("KEYSPACE", "CREATE", "o", "REPLICAS", "3", "NODES", "3,4,5")
@@ -65,8 +65,8 @@ def test_commands_that_fail_elsewhere_do_not_fill_the_memory_of_clients_there() 
     assert len(served.machine.context.clients) <= 2
 
 
-def test_what_a_log_may_have_done_before_its_keys_went_to_registers_is_said_to_be_unknown() -> None:
-    """A node repeats a command under its name, and the keys have no log any more that knows it."""
+def test_proxy_retry_after_a_migration_to_a_leaderless_mode_is_indeterminate() -> None:
+    """The node retries under its own client ID, but no log remains that could deduplicate the request."""
     cluster = Cluster(3)
     cluster.elect()
     create = ("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos")
@@ -77,7 +77,7 @@ def test_what_a_log_may_have_done_before_its_keys_went_to_registers_is_said_to_b
     assert said[1].startswith(b"-ERR CLIENT is not supported in keyspace 'k' (paxos)")
 
 
-def test_a_refusal_of_what_another_node_was_given_before_says_nothing_of_that() -> None:
+def test_rejection_of_a_retried_write_becomes_indeterminate() -> None:
     cluster = Cluster(1)
     cluster.elect()
     host = cluster.hosts[1]
@@ -93,7 +93,7 @@ def test_a_refusal_of_what_another_node_was_given_before_says_nothing_of_that() 
     assert asked.checked_replies([MOVED] * 3) == [MOVED] * 3
 
 
-def test_what_comes_back_from_two_nodes_is_not_refused_for_certain_by_a_third() -> None:
+def test_command_returned_by_other_nodes_is_indeterminate_when_rejected_locally() -> None:
     cluster = Cluster(1)
     cluster.elect()
     host, number = cluster.hosts[1], cluster.connect(1)
@@ -109,12 +109,12 @@ def test_what_comes_back_from_two_nodes_is_not_refused_for_certain_by_a_third() 
     first, second = cluster.received(1, number).splitlines()
     assert first.startswith(b"-INDETERMINATE")
     assert second.startswith(b"-TRYAGAIN")
-    for _ in range(100):  # Nothing is remembered of commands that are answered.
+    for _ in range(100):  # Completed commands leave no record.
         connection.returned_by_others([once])
     assert len(connection.given) == 1
 
 
-def test_a_command_that_was_sent_to_others_and_came_back_is_never_refused_for_certain() -> None:
+def test_rejected_command_with_a_node_client_id_is_indeterminate() -> None:
     cluster = Cluster(1)
     cluster.elect()
     context = cluster.hosts[1].context

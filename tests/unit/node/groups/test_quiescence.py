@@ -1,4 +1,4 @@
-"""Idle keyspaces of Raft cost nothing, and whatever happens to them wakes them."""
+"""Idle Raft groups quiesce and send no messages, and any activity wakes them."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from comity.replica import TransferLeadership
 
 QUIET_MS = 1500
 SILENT_MS = 2500
-"""Until a silent node is noticed, and another leads."""
+"""The time to detect a silent node and elect another leader."""
 IDLE = "idle"
 
 
 class Watched(Cluster):
-    """A cluster with an idle keyspace, that counts the messages of each."""
+    """A cluster with an idle keyspace that records the group and kind of each message."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[int, int]] = []
@@ -35,7 +35,7 @@ class Watched(Cluster):
 
     @property
     def leader(self) -> int:
-        """Of the idle keyspace, as all nodes that run and reach one another know it."""
+        """The leader of the idle keyspace, on which all running nodes must agree."""
         (leader,) = {self.core(node).leader for node in self.hosts}
         return int(leader)
 
@@ -47,7 +47,7 @@ class Watched(Cluster):
         self.cut |= {pair for other in (1, 2, 3) for pair in ((node, other), (other, node))}
 
 
-def test_nodes_give_signs_of_life_and_idle_keyspaces_none() -> None:
+def test_quiesced_group_sends_nothing_while_node_heartbeats_continue() -> None:
     cluster = Watched()
     assert cluster.quiet
     cluster.sent.clear()
@@ -79,7 +79,7 @@ def restarts(cluster: Watched, node: int) -> None:
 
 
 def is_cut_off(cluster: Watched, node: int) -> None:
-    """Until all have noticed, and while the others go on."""
+    """Partition the node until the others have noticed and continued without it, then heal."""
     cluster.isolate(node)
     cluster.run(SILENT_MS)
     other = node % 3 + 1
@@ -92,7 +92,7 @@ def is_cut_off(cluster: Watched, node: int) -> None:
 
 
 def blinks(cluster: Watched, node: int) -> None:
-    """It misses a write, and is back before anybody holds it silent."""
+    """Partition the node so that it misses a write, and heal before it is considered silent."""
     cluster.isolate(node)
     other = node % 3 + 1
     cluster.call(other, ("SET", f"{IDLE}:key", "x"), within_ms=300)
@@ -102,7 +102,7 @@ def blinks(cluster: Watched, node: int) -> None:
 
 @pytest.mark.parametrize("happens", [writes, reads, hands_over, restarts, is_cut_off, blinks])
 @pytest.mark.parametrize("leads", [True, False])
-def test_whatever_happens_to_a_node_wakes_its_keyspaces_and_then_they_are_quiet_again(
+def test_group_wakes_on_an_event_and_quiesces_again(
     happens: Callable[[Watched, int], None], leads: bool
 ) -> None:
     cluster = Watched()
@@ -114,7 +114,7 @@ def test_whatever_happens_to_a_node_wakes_its_keyspaces_and_then_they_are_quiet_
     assert len({cluster.hosts[node].directory.by_name[IDLE.encode()].digest() for node in (1, 2, 3)}) == 1
 
 
-def test_a_process_that_stood_still_holds_nobody_silent() -> None:
+def test_paused_process_does_not_consider_its_peers_silent() -> None:
     cluster = Watched()
     others = cluster.hosts
     cluster.hosts = {1: others[1]}

@@ -1,4 +1,4 @@
-"""What a client is told when its deadline passes is true, then and later."""
+"""Timed-out and lost proposals: a command reported as not executed never runs, and expiry resumes."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from comity.replica import TransferLeadership
 NOTHING_DONE = b"-CLUSTERDOWN no quorum: nothing was done"
 
 
-def test_a_command_refused_as_not_done_is_not_done_later_with_what_shared_its_batch() -> None:
+def test_timed_out_command_is_not_executed_later_with_the_rest_of_its_batch() -> None:
     cluster = Cluster(3, bounds=NodeLimits(request_deadline_ns=200 * MILLISECOND_NS))
     leader = cluster.elect()
     absent = leader % 3 + 1
     cluster.cut |= {(leader, absent), (absent, leader)}
     cluster.call(leader, ("SET", "before", "x"))
     host = cluster.hosts[leader]
-    # A leader that waits for a successor to catch up takes nothing, for half a second.
+    # During a leadership transfer to a lagging node, the leader accepts no proposals for half a second.
     host.administer("default", TransferLeadership(absent), lambda outcome: None)
     cluster.run(230)
     filler, early, late = (cluster.connect(leader) for _ in range(3))
@@ -33,14 +33,14 @@ def test_a_command_refused_as_not_done_is_not_done_later_with_what_shared_its_ba
     assert cluster.call(leader, ("MGET", "early", "late")) == b"*2\r\n$-1\r\n$1\r\n1\r\n"
 
 
-def test_keys_expire_on_an_idle_cluster_though_an_earlier_expiry_was_lost_with_its_leader() -> None:
+def test_keys_expire_on_an_idle_cluster_after_an_expiry_entry_was_lost() -> None:
     cluster = Cluster(3, bounds=NodeLimits(batches_in_flight=50, batch_ahead_commands=1))
     leader = cluster.elect()
     cluster.call(leader, ("SET", "key", "x", "PX", 3000), ("SET", "soon", "x", "PX", 100))
     others = [node for node in (1, 2, 3) if node != leader]
     away = {(leader, node) for node in others} | {(node, leader) for node in others}
     cluster.cut |= away
-    # Its log grows by entries that never commit, the last of them an expiry.
+    # The partitioned leader appends entries that never commit. The last one is an expiry.
     for _ in range(30):
         cluster.call(leader, ("INCR", "lost"), within_ms=1)
     cluster.run(3000)

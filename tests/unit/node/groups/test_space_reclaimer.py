@@ -19,7 +19,7 @@ KEYS, VALUE_BYTES = 40, 200_000
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """One node that stores its state in RocksDB."""
+    """Yield a single-node cluster that stores its state in RocksDB."""
     cluster = Cluster(1)
     cluster.kill(1)
     engine = cluster.engines[1] = RocksEngine(str(tmp_path))

@@ -1,4 +1,4 @@
-"""Settings and functions are the same on all nodes, and outlive them; caches stay small."""
+"""Settings and functions are replicated and durable, and `maxmemory` is enforced."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def cluster() -> Cluster:
     return settled_cluster(Cluster(3))
 
 
-def test_a_setting_holds_on_every_node_and_after_a_restart(cluster: Cluster) -> None:
+def test_setting_applies_on_every_node_and_survives_a_restart(cluster: Cluster) -> None:
     assert cluster.call(2, ("CONFIG", "SET", "maxmemory", "100mb", "maxmemory-policy", "allkeys-lru")) == OK
     cluster.run(500)
     cluster.kill(3)
@@ -40,7 +40,7 @@ def test_a_setting_holds_on_every_node_and_after_a_restart(cluster: Cluster) -> 
         (("notify-keyspace-events", "Kq"), b"Invalid event class character"),
     ],
 )
-def test_a_setting_that_cannot_be_changes_nothing(
+def test_config_set_with_one_invalid_setting_changes_nothing(
     cluster: Cluster, words: tuple[str | int, ...], why: bytes
 ) -> None:
     answer = cluster.call(1, ("CONFIG", "SET", "slowlog-max-len", 7, *words))
@@ -49,7 +49,7 @@ def test_a_setting_that_cannot_be_changes_nothing(
     assert cluster.call(1, ("CONFIG", "GET", "slowlog-max-len")) == encode(("slowlog-max-len", 128))
 
 
-def test_functions_are_called_on_every_node_and_kept(cluster: Cluster) -> None:
+def test_functions_are_replicated_and_survive_restart_dump_and_restore(cluster: Cluster) -> None:
     add = "function(by) return function(KEYS) return redis.call('INCRBY', KEYS[1], by) end end"
     code = f"#!lua name=counts\nlocal add = {add}\nserver.register_function('one', add(1))\n"
     code += "server.register_function{function_name='ten', callback=add(10)}"
@@ -72,7 +72,7 @@ def test_functions_are_called_on_every_node_and_kept(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     "policy", ["allkeys-lru", "allkeys-lfu", "allkeys-random", "volatile-ttl", "volatile-lru"]
 )
-def test_a_cache_lets_go_of_keys_on_all_replicas_alike(cluster: Cluster, policy: str) -> None:
+def test_eviction_removes_the_same_keys_on_all_replicas(cluster: Cluster, policy: str) -> None:
     assert cluster.call(1, ("CONFIG", "SET", "maxmemory", "200kb", "maxmemory-policy", policy)) == OK
     for start in range(0, 2000, 50):
         words = [("SET", f"k{number}", "x" * 300, "EX", 1000 + number) for number in range(start, start + 50)]
@@ -85,7 +85,7 @@ def test_a_cache_lets_go_of_keys_on_all_replicas_alike(cluster: Cluster, policy:
     assert len({host.directory.default.digest() for host in cluster.hosts.values()}) == 1
 
 
-def test_where_nothing_may_go_nothing_more_comes(cluster: Cluster) -> None:
+def test_noeviction_rejects_writes_with_oom_until_keys_are_deleted(cluster: Cluster) -> None:
     assert cluster.call(1, ("MSET", *[word for number in range(100) for word in (number, "x" * 1000)])) == OK
     assert cluster.call(1, ("CONFIG", "SET", "maxmemory", "50kb")) == OK
     cluster.run(500)
@@ -98,7 +98,9 @@ def test_where_nothing_may_go_nothing_more_comes(cluster: Cluster) -> None:
     assert cluster.call(2, ("SET", "more", 1)) == OK
 
 
-def test_a_cache_with_room_lets_go_of_nothing_and_one_without_refuses_at_every_node(cluster: Cluster) -> None:
+def test_volatile_policy_evicts_nothing_under_the_limit_and_replies_oom_without_ttl_keys(
+    cluster: Cluster,
+) -> None:
     assert cluster.call(1, ("CONFIG", "SET", "maxmemory", "3mb", "maxmemory-policy", "volatile-lru")) == OK
     assert cluster.call(1, ("MSET", *[word for number in range(4000) for word in (number, "x")])) == OK
     assert cluster.call(1, ("SET", "large", "x" * (1 << 20), "EX", 100)) == OK
@@ -116,7 +118,7 @@ def test_a_cache_with_room_lets_go_of_nothing_and_one_without_refuses_at_every_n
     assert {host.directory.default.size() for host in cluster.hosts.values()} == {8 << 10}
 
 
-def test_libraries_that_were_refused_take_no_room_and_there_are_only_so_many(cluster: Cluster) -> None:
+def test_rejected_libraries_use_no_memory_and_the_library_count_is_limited(cluster: Cluster) -> None:
     def library(name: str, text: str = "") -> str:
         code = f"#!lua name={name}\nlocal held = string.rep('x', 3000000) .. '{text}'\n"
         return f"{code}redis.register_function('{name}', function() return #held end)"

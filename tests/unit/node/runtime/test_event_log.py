@@ -1,4 +1,4 @@
-"""Events of all nodes come in an order in which no cause follows its effect, whatever their clocks say."""
+"""The event log orders events of all nodes causally, despite clock skew."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def node(number: int, wall_ms: int) -> tuple[EventRecorder, Any]:
 
 
 def send(sender: EventRecorder, receiver: EventRecorder) -> None:
-    """A frame with a message in it."""
+    """Deliver one frame, with the event timestamp that is piggybacked on it."""
     frames: dict[int, list[Envelope]] = {receiver.node: [(0, 0, b"anything")]}
     if sender.untold:
         sender.announce(frames, [receiver.node])
@@ -32,14 +32,14 @@ def send(sender: EventRecorder, receiver: EventRecorder) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("nms"), st.integers(0, 2), st.integers(0, 2)), max_size=40))
-def test_what_follows_from_an_event_is_later_though_the_clock_there_is_behind(steps: Any) -> None:
+def test_effect_has_a_later_timestamp_than_its_cause_despite_clock_skew(steps: Any) -> None:
     nodes = [node(1, 10_000), node(2, 7_000), node(3, 13_000)]
     causes: list[set[tuple[int, int]]] = [set(), set(), set()]
     seen: dict[tuple[int, int], set[tuple[int, int]]] = {}
     for what, one, other in steps:
         events, clocks = nodes[one]
         if what == "n":
-            clocks.now_ns += 20 * 10**9  # Not too many of a kind at once.
+            clocks.now_ns += 20 * 10**9  # Stay below the rate limit for one kind of event.
             events.note("something")
             name = (events.kept[-1].at, one)
             seen[name] = set(causes[one])
@@ -50,7 +50,7 @@ def test_what_follows_from_an_event_is_later_though_the_clock_there_is_behind(st
     assert all(cause[0] < name[0] for name, before in seen.items() for cause in before)
 
 
-def test_a_clock_that_is_far_ahead_leads_nobody_astray() -> None:
+def test_timestamp_far_in_the_future_is_reported_and_not_adopted() -> None:
     (right, _), (wrong, _) = node(1, 10_000), node(2, 10_000 + 61 * SECOND_MS)
     wrong.note("something")
     send(wrong, right)
@@ -59,7 +59,7 @@ def test_a_clock_that_is_far_ahead_leads_nobody_astray() -> None:
     assert right.newest // 1_000_000 <= 10_000
 
 
-def test_a_time_is_told_once_to_each_peer() -> None:
+def test_timestamp_is_sent_once_to_each_peer() -> None:
     events, _ = node(1, 10_000)
     events.note("something")
     first: dict[int, list[Envelope]] = {2: [(0, 0, b"")]}
@@ -72,7 +72,7 @@ def test_a_time_is_told_once_to_each_peer() -> None:
     assert not events.untold
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_event_count_and_field_size_are_bounded() -> None:
     events, clocks = node(1, 10_000)
     for number in range(KEPT + 50):
         clocks.now_ns += 10**9
@@ -93,7 +93,7 @@ def test_what_is_remembered_is_bounded() -> None:
     assert events.since(events.kept[-3].at) == list(events.kept)[-2:]
 
 
-def test_a_flood_of_one_event_leaves_room_for_others() -> None:
+def test_flood_of_one_event_is_rate_limited_and_evicts_no_others() -> None:
     events, clocks = node(1, 10_000)
     events.note("peer lost", peer=2)
     for _ in range(2 * KEPT):
@@ -104,7 +104,7 @@ def test_a_flood_of_one_event_leaves_room_for_others() -> None:
     assert events.kept[-1].fields == {"held_back": 2 * KEPT - 20}
 
 
-def test_an_older_time_changes_nothing() -> None:
+def test_older_timestamp_is_ignored() -> None:
     events, _ = node(1, 10_000)
     events.note("something")
     newest = events.newest

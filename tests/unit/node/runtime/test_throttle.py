@@ -1,4 +1,4 @@
-"""Work that nobody waits for yet has its share of the time: no more, and no less."""
+"""Background work is throttled to its share of the time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from comity.replica import SnapshotRead
 FIRST_NS = 1_000_000_000
 
 
-def test_one_works_in_a_turn_and_then_all_rest_longer_than_it_has_worked() -> None:
+def test_throttle_grants_one_permit_per_turn_and_pauses_in_proportion_to_the_work() -> None:
     leisure = CatchUpThrottle()
     assert leisure.take(FIRST_NS)
     assert not leisure.take(FIRST_NS), "another had this turn"
@@ -21,7 +21,7 @@ def test_one_works_in_a_turn_and_then_all_rest_longer_than_it_has_worked() -> No
     assert leisure.take(leisure.until_ns)
 
 
-def test_snapshots_rest_between_pieces_unless_a_voter_needs_them_or_the_log_presses() -> None:
+def test_snapshot_reads_pause_between_chunks_unless_urgent_or_for_a_voter() -> None:
     host = Cluster().hosts[1]
     took_ns = 1_000_000
 
@@ -44,7 +44,7 @@ def test_snapshots_rest_between_pieces_unless_a_voter_needs_them_or_the_log_pres
     assert read() == 1
 
 
-def test_a_time_without_work_is_no_work() -> None:
+def test_idle_time_does_not_count_as_work() -> None:
     leisure = CatchUpThrottle()
     assert leisure.take(FIRST_NS)
     later_ns = 60 * FIRST_NS

@@ -56,7 +56,7 @@ def test_writes_to_a_settled_cluster_do_not_poll_the_reconciler(monkeypatch: pyt
         return deadline_ns(reconciler)
 
     monkeypatch.setattr(CatalogueReconciler, "_deadline_ns", counted)
-    monkeypatch.setattr(TimerQueue, "check", lambda _: None)  # It computes every deadline.
+    monkeypatch.setattr(TimerQueue, "check", lambda _: None)  # `check` would compute every deadline.
     cluster = Cluster(3)
     cluster.elect()
     for _ in range(2):  # The first round lets the cluster settle.

@@ -1,4 +1,4 @@
-"""Somebody is told of what is wrong: the right thing, once, also when leaders change."""
+"""Alert rules fire on the right conditions, and each alert is sent once, also across leader changes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ BROKEN = Verdict(
 
 
 def found(now: NodeStatus, before: NodeStatus = WELL, **others: Any) -> set[str]:
-    """What is wrong, with which subject, 10 s after all was well."""
+    """Return the name and subject of each alert that fires for two statuses taken 10 s apart."""
     given: dict[str, Any] = {"members": (1,), "sights": {1: now}, "before": {1: before}, "ahead_ms": {1: 0}}
     rest = {
         "passed_s": {1: 10.0},
@@ -89,22 +89,25 @@ def found(now: NodeStatus, before: NodeStatus = WELL, **others: Any) -> set[str]
         ({"keys": (HotKey("a", 0.4),), "spent_ns": 4 * 10**9}, set()),
     ],
 )
-def test_each_rule_finds_what_it_is_for_and_nothing_else(changes: dict[str, Any], expected: set[str]) -> None:
+def test_each_rule_fires_only_on_its_condition(changes: dict[str, Any], expected: set[str]) -> None:
     assert found(msgspec.structs.replace(WELL, **changes)) == expected
 
 
-def test_a_node_that_is_away_and_one_with_a_wrong_clock() -> None:
+def test_missing_node_and_clock_skew_fire_alerts() -> None:
     assert found(WELL, members=(1, 2), ahead_ms={1: -3000}) == {"node-away node 2", "clocks-differ node 1"}
 
 
-def test_what_a_node_counted_before_it_was_started_anew_does_not_matter() -> None:
+def test_counters_from_before_a_restart_are_ignored() -> None:
     before = msgspec.structs.replace(WELL, incarnation=0, sync=SLOW, resent=10_000, spent_ns=10**12)
     assert found(WELL, before) == set()
 
 
 @pytest.fixture
 def watched(request: pytest.FixtureRequest) -> tuple[Cluster, list[dict[str, Any]]]:
-    """A cluster that looks for what is wrong, and what it has told; so many attempts fail."""
+    """Return a cluster with alerting enabled, and the list of notifications that it delivers.
+
+    The fixture's parameter is the number of delivery attempts that fail first.
+    """
     failures = getattr(request, "param", 0)
     attempts: list[bytes] = []
     cluster, told = Cluster(), []
@@ -125,7 +128,7 @@ def watched(request: pytest.FixtureRequest) -> tuple[Cluster, list[dict[str, Any
 
 
 @pytest.mark.parametrize("watched", [0, 3], indirect=True)
-def test_a_node_that_is_away_is_told_once_and_that_it_is_back(watched: tuple[Cluster, list[Any]]) -> None:
+def test_node_down_alert_is_sent_once_and_resolved_once(watched: tuple[Cluster, list[Any]]) -> None:
     cluster, told = watched
     away = next(node for node in (1, 2, 3) if node != cluster.elect())
     cluster.kill(away)
@@ -141,7 +144,7 @@ def test_a_node_that_is_away_is_told_once_and_that_it_is_back(watched: tuple[Clu
     assert cluster.hosts[away].control.catalogue.alerts == {}
 
 
-def test_the_next_leader_does_not_tell_again(watched: tuple[Cluster, list[Any]]) -> None:
+def test_new_leader_does_not_resend_an_alert(watched: tuple[Cluster, list[Any]]) -> None:
     cluster, told = watched
     leader = cluster.elect()
     now_s = cluster.wall_ms // 1000
@@ -155,7 +158,9 @@ def test_the_next_leader_does_not_tell_again(watched: tuple[Cluster, list[Any]])
     assert [each["alert"] for each in told] == ["promise-broken", "node-away"]
 
 
-def test_each_node_tells_by_itself_that_nobody_leads(watched: tuple[Cluster, list[Any]]) -> None:
+def test_node_sends_its_own_alert_when_the_metadata_group_has_no_leader(
+    watched: tuple[Cluster, list[Any]],
+) -> None:
     cluster, told = watched
     for node in [node for node in (1, 2, 3) if node != cluster.elect()]:
         cluster.kill(node)
@@ -164,7 +169,7 @@ def test_each_node_tells_by_itself_that_nobody_leads(watched: tuple[Cluster, lis
     assert [each["alert"] for each in told] == ["no-control-group"]
 
 
-def test_what_nobody_wants_to_hear_of_is_not_told(watched: tuple[Cluster, list[Any]]) -> None:
+def test_silenced_alert_is_not_sent(watched: tuple[Cluster, list[Any]]) -> None:
     cluster, told = watched
     cluster.call(1, ("CONFIG", "SET", "comity-alerts-off", "node-away hot-shard"), within_ms=2000)
     cluster.kill(next(node for node in (1, 2, 3) if node != cluster.elect()))
@@ -173,12 +178,12 @@ def test_what_nobody_wants_to_hear_of_is_not_told(watched: tuple[Cluster, list[A
 
 
 @pytest.mark.parametrize("address", ["ftp://example.org", "smtp://mail.example.org", "nobody"])
-def test_an_address_that_cannot_be_told_is_refused(watched: tuple[Cluster, list[Any]], address: str) -> None:
+def test_invalid_alert_address_is_rejected(watched: tuple[Cluster, list[Any]], address: str) -> None:
     cluster, _ = watched
     assert cluster.call(1, ("CONFIG", "SET", "comity-alert-to", address)).startswith(b"-ERR ")
 
 
-def test_a_silence_ends_by_itself(watched: tuple[Cluster, list[Any]]) -> None:
+def test_silence_expires_at_its_end_time(watched: tuple[Cluster, list[Any]]) -> None:
     cluster, told = watched
     until_s = cluster.wall_ms // 1000 + 60
     cluster.call(1, ("CONFIG", "SET", "comity-alerts-off", f"node-away@{until_s}"), within_ms=2000)
@@ -190,6 +195,6 @@ def test_a_silence_ends_by_itself(watched: tuple[Cluster, list[Any]]) -> None:
 
 
 @pytest.mark.parametrize("text", ["node-gone", "node-away@", "node-away@soon", "node-away@" + "9" * 40])
-def test_a_silence_that_cannot_be_is_refused(watched: tuple[Cluster, list[Any]], text: str) -> None:
+def test_invalid_silence_is_rejected(watched: tuple[Cluster, list[Any]], text: str) -> None:
     cluster, _ = watched
     assert cluster.call(1, ("CONFIG", "SET", "comity-alerts-off", text)).startswith(b"-ERR ")

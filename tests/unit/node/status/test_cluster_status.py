@@ -1,4 +1,4 @@
-"""Any node tells how the whole cluster is."""
+"""Any node reports the status of the whole cluster."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def told(cluster: Cluster, node: int, *words: str) -> Any:
     return json.loads(reader.gets())
 
 
-def test_who_asks_again_hears_of_all_nodes_and_of_what_is_new(cluster: Cluster) -> None:
+def test_repeated_poll_returns_all_nodes_and_only_new_events(cluster: Cluster) -> None:
     cluster.call(3, ("SET", "a", "1"))
     first = told(cluster, 1, "COMITY.CLUSTER")
     assert [each["node"] for each in first["nodes"]] == [1, 2, 3]
@@ -40,11 +40,11 @@ def test_who_asks_again_hears_of_all_nodes_and_of_what_is_new(cluster: Cluster) 
     assert third["events"] == []
     whole = told(
         cluster, 1, "COMITY.CLUSTER", str(second["heard"] + 1000)
-    )  # Told by an earlier life of the node.
+    )  # A cursor beyond the end, as from before a restart of the node.
     assert len(whole["events"]) == second["heard"]
 
 
-def test_keyspaces_are_told_with_their_shards(cluster: Cluster) -> None:
+def test_status_lists_keyspaces_with_their_shards(cluster: Cluster) -> None:
     cluster.call(1, ("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip"), within_ms=3000)
     keyspaces = {each["name"]: each for each in told(cluster, 1, "COMITY.CLUSTER")["keyspaces"]}
     assert list(keyspaces) == ["default", "carts"]
@@ -53,7 +53,7 @@ def test_keyspaces_are_told_with_their_shards(cluster: Cluster) -> None:
     assert {each["number"] for each in keyspaces["carts"]["shards"]} <= {group["number"] for group in groups}
 
 
-def test_a_verdict_is_told_by_every_node_and_a_broken_promise_is_an_event(cluster: Cluster) -> None:
+def test_failed_verdict_is_visible_on_other_nodes_and_logged_as_an_event(cluster: Cluster) -> None:
     verdict = {"keyspace": "default", "level": "linearizable", "holds": False, "operations": 12}
     verdict |= {"since_s": 1, "at_s": 2, "history": "broken/default.jsonl"}
     assert cluster.call(2, ("COMITY.VERDICT", json.dumps(verdict))) == b"+OK\r\n"
@@ -77,11 +77,11 @@ def test_a_verdict_is_told_by_every_node_and_a_broken_promise_is_an_event(cluste
         ("COMITY.VERDICT", json.dumps({**VERDICT, "history": "x" * 10_000})),
     ],
 )
-def test_what_cannot_be_read_is_refused(cluster: Cluster, words: tuple[str, ...]) -> None:
+def test_malformed_status_commands_are_rejected(cluster: Cluster, words: tuple[str, ...]) -> None:
     assert cluster.call(1, words).startswith(b"-ERR ")
 
 
-def test_what_nodes_tell_of_themselves_is_read_by_all(cluster: Cluster) -> None:
+def test_all_nodes_accept_each_others_status_messages(cluster: Cluster) -> None:
     cluster.call(1, ("KEYSPACE", "CREATE", "hist", "REPLICATION", "chain"), within_ms=3000)
     cluster.call(1, ("SET", "hist:a", "1"), ("SET", "a", "1"))
     for node in (1, 2, 3, 1, 2, 3):
@@ -92,7 +92,7 @@ def test_what_nodes_tell_of_themselves_is_read_by_all(cluster: Cluster) -> None:
     assert "peer message refused" not in refused
 
 
-def test_a_peer_that_counts_in_other_buckets_is_not_believed(cluster: Cluster) -> None:
+def test_peer_status_with_other_histogram_buckets_is_rejected(cluster: Cluster) -> None:
     host = cluster.hosts[1]
     sight = cluster.hosts[2].sights.mine()
     for wrong in ({"sync": (1, 2)}, {"latency": {"get": ()}}):

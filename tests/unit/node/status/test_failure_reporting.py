@@ -1,4 +1,4 @@
-"""A killed leader, a lost peer and a lost quorum are said and counted, each once."""
+"""The loss of a leader, a peer or the quorum is logged and counted once."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.support.memory_cluster import Cluster
 from comity.observe.log import level_of
 
 
-def test_losses_are_warnings_and_metrics_and_their_end_is_said_too() -> None:
+def test_lost_leader_peer_and_quorum_are_logged_and_counted() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     other, last = (node for node in cluster.hosts if node != leader)

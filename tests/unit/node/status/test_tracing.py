@@ -1,4 +1,4 @@
-"""A traced request shows where its time went, over all nodes; the others cost nothing."""
+"""Distributed tracing: a traced request has spans on all nodes, and other requests have none."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def create(cluster: Cluster, name: str, *words: str) -> None:
 
 
 def traced(cluster: Cluster, node: int, *command: str) -> list[dict[str, Any]]:
-    """The steps of a command, in the order in which they began."""
+    """Run a command with tracing, and return its spans in order of their start."""
     connection = cluster.connect(node)
     cluster.send(node, connection, ("COMITY.TRACE", PARENT), command)
     cluster.run(200)
@@ -44,17 +44,17 @@ def told(cluster: Cluster, node: int, trace: str = TRACE) -> list[dict[str, Any]
 
 
 def requests(cluster: Cluster, node: int) -> list[str]:
-    """What was traced of the clients of a node, the newest first."""
+    """Return the names of the requests that a node has traced, newest first."""
     return [span.name for span in cluster.hosts[node].context.spans.newest(100)]
 
 
 def path(steps: list[dict[str, Any]], step: dict[str, Any]) -> list[str]:
-    """The names from the request to a step."""
+    """Return the span names on the path from the root span to `step`."""
     above = [each for each in steps if each["span"] == step["parent"]]
     return [*(path(steps, above[0]) if above else []), step["name"]]
 
 
-def test_a_write_is_followed_to_the_disk_of_every_node(cluster: Cluster) -> None:
+def test_write_has_a_wal_span_on_every_node(cluster: Cluster) -> None:
     for node in (1, 2, 3):
         steps = traced(cluster, node, "SET", "a", "1")
         writes = [step for step in steps if step["name"] == "WAL write"]
@@ -64,7 +64,7 @@ def test_a_write_is_followed_to_the_disk_of_every_node(cluster: Cluster) -> None
             host.context.spans.kept.clear()
 
 
-def test_a_transaction_over_two_shards_relayed_by_a_third_node_is_one_tree(cluster: Cluster) -> None:
+def test_proxied_cross_shard_transaction_forms_one_span_tree(cluster: Cluster) -> None:
     create(cluster, "a", "REPLICATION", "raft", "REPLICAS", "1")
     create(cluster, "b", "REPLICATION", "chain", "REPLICAS", "1")
     holders = {node for node, host in cluster.hosts.items() if set(host.directory.replicas) - {0}}
@@ -81,9 +81,7 @@ def test_a_transaction_over_two_shards_relayed_by_a_third_node_is_one_tree(clust
 
 
 @pytest.mark.parametrize("replication", ["quorum", "paxos", "gossip", "chain", "primary-backup"])
-def test_commands_of_every_kind_of_keyspace_are_traced_and_none_stays_open(
-    cluster: Cluster, replication: str
-) -> None:
+def test_every_replication_mode_is_traced_and_leaves_no_open_span(cluster: Cluster, replication: str) -> None:
     create(cluster, "k", "REPLICATION", replication)
     for command in (("SET", "k:a", "1"), ("GET", "k:a"), ("DEL", "k:a"), ("LPUSH", "k:a")):
         for host in cluster.hosts.values():
@@ -97,7 +95,7 @@ def test_commands_of_every_kind_of_keyspace_are_traced_and_none_stays_open(
         assert not host.context.spans.open
 
 
-def test_one_in_so_many_is_traced(cluster: Cluster) -> None:
+def test_sampling_traces_one_request_in_n(cluster: Cluster) -> None:
     cluster.call(1, ("CONFIG", "SET", "comity-trace-one-in", "10"))
     before = len(requests(cluster, 2))
     for _ in range(200):
@@ -105,7 +103,7 @@ def test_one_in_so_many_is_traced(cluster: Cluster) -> None:
     assert 18 <= len(requests(cluster, 2)) - before <= 22
 
 
-def test_what_fails_or_is_slow_is_traced_although_nobody_has_asked(cluster: Cluster) -> None:
+def test_failed_and_slow_requests_are_traced_without_sampling(cluster: Cluster) -> None:
     cluster.call(2, ("SET", "a", "1"))
     assert requests(cluster, 2) == []
     cluster.call(2, ("LPUSH", "a", "1"))
@@ -123,7 +121,7 @@ def test_what_fails_or_is_slow_is_traced_although_nobody_has_asked(cluster: Clus
     assert slow.took_us > 100_000
 
 
-def test_a_context_that_is_not_sampled_or_no_context_is_not_traced(cluster: Cluster) -> None:
+def test_unsampled_traceparent_is_not_traced_and_an_invalid_one_is_rejected(cluster: Cluster) -> None:
     connection = cluster.connect(2)
     cluster.send(2, connection, ("COMITY.TRACE", PARENT[:-1] + "0"), ("GET", "a"))
     cluster.run(50)
@@ -141,7 +139,7 @@ def test_a_context_that_is_not_sampled_or_no_context_is_not_traced(cluster: Clus
 
 
 @pytest.mark.slow
-def test_hot_and_large_keys_are_told(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hot_and_large_keys_are_reported(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.clients.trace_sampler.LOOK_AT", 61)
     cluster.call(1, ("CONFIG", "SET", "comity-trace-one-in", "61"))
     cluster.call(2, ("SET", "large", "x" * 100_000))
@@ -156,7 +154,7 @@ def test_hot_and_large_keys_are_told(cluster: Cluster, monkeypatch: pytest.Monke
     assert not any(key.startswith("cold") for key in found)
 
 
-def test_a_client_that_wants_a_trace_and_says_no_more_has_nobody_else_looked_at(cluster: Cluster) -> None:
+def test_idle_client_with_a_pending_trace_does_not_cause_sampling_of_others(cluster: Cluster) -> None:
     idle = cluster.connect(2)
     cluster.send(2, idle, ("COMITY.TRACE", PARENT))
     seen: list[object] = []
@@ -167,7 +165,7 @@ def test_a_client_that_wants_a_trace_and_says_no_more_has_nobody_else_looked_at(
     assert len(seen) < 6
 
 
-def test_each_command_of_a_pipeline_has_its_own_steps(cluster: Cluster) -> None:
+def test_each_pipelined_command_has_its_own_spans(cluster: Cluster) -> None:
     connection, other = cluster.connect(2), PARENT.replace("0af7", "1af7")
     cluster.send(
         2, connection, ("COMITY.TRACE", PARENT), ("GET", "a"), ("COMITY.TRACE", other), ("SET", "b", "1")
@@ -180,7 +178,7 @@ def test_each_command_of_a_pipeline_has_its_own_steps(cluster: Cluster) -> None:
     assert {"SET", "batch", "entry"} <= {step["name"] for step in steps}
 
 
-def test_nothing_stays_open_of_a_client_that_is_gone(cluster: Cluster) -> None:
+def test_disconnected_client_leaves_no_open_span(cluster: Cluster) -> None:
     leader = cluster.elect()
     cluster.cut = {(leader, peer) for peer in cluster.hosts} | {(peer, leader) for peer in cluster.hosts}
     connection = cluster.connect(leader)
@@ -192,13 +190,13 @@ def test_nothing_stays_open_of_a_client_that_is_gone(cluster: Cluster) -> None:
     assert not cluster.hosts[leader].context.spans.open
 
 
-def test_no_key_gets_into_a_trace_through_the_error_of_a_script(cluster: Cluster) -> None:
+def test_script_error_does_not_leak_a_key_into_the_trace(cluster: Cluster) -> None:
     cluster.call(2, ("EVAL", "return {err=KEYS[1]}", 1, "patient:18"))
     (failed,) = cluster.hosts[2].context.spans.newest(1)
     assert failed.failed == "ERR"
 
 
-def test_marks_of_a_node_whose_disk_hangs_are_bounded(cluster: Cluster) -> None:
+def test_pending_wal_spans_are_bounded_when_the_disk_hangs(cluster: Cluster) -> None:
     spans = cluster.hosts[2].context.spans
     for _ in range(3000):
         spans.write(spans.begin("x").mark, "k")

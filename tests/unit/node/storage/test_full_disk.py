@@ -1,4 +1,4 @@
-"""A disk that is full: what the node does while it waits for room."""
+"""How a node behaves while its disk is full."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.support.memory_cluster import Cluster
 from comity.node import NodeLimits
 
 
-def test_a_leader_that_cannot_write_its_log_hands_over_and_does_not_gather_the_log_in_memory() -> None:
+def test_leader_that_cannot_write_its_wal_steps_down() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     other = leader % 3 + 1
@@ -25,7 +25,7 @@ def test_a_leader_that_cannot_write_its_log_hands_over_and_does_not_gather_the_l
 SMALL = NodeLimits(log_bytes=40_000, flush_bytes=5_000, flush_interval_ns=100_000_000)
 
 
-def test_a_state_engine_that_cannot_write_is_tried_until_it_can_and_the_log_waits_for_it() -> None:
+def test_failed_engine_flush_is_retried_and_limits_log_growth() -> None:
     cluster = Cluster(1, bounds=SMALL)
     cluster.elect()
     host = cluster.hosts[1]
@@ -52,7 +52,7 @@ def test_a_state_engine_that_cannot_write_is_tried_until_it_can_and_the_log_wait
     assert cluster.call(1, ("DBSIZE",)) == b":%d\r\n" % (acknowledged + 1)
 
 
-def test_a_node_whose_state_engine_cannot_write_is_not_waited_for() -> None:
+def test_cluster_continues_without_a_leader_whose_engine_is_full() -> None:
     cluster = Cluster(3, bounds=SMALL)
     leader = cluster.elect()
     other = leader % 3 + 1
@@ -69,7 +69,7 @@ def test_a_node_whose_state_engine_cannot_write_is_not_waited_for() -> None:
     assert len(digests) == 1, "it has caught up"
 
 
-def test_damage_stops_the_node() -> None:
+def test_engine_failure_other_than_a_full_disk_is_fatal() -> None:
     cluster = Cluster(1)
     cluster.elect()
     cluster.engines[1].close()
@@ -78,7 +78,7 @@ def test_damage_stops_the_node() -> None:
     assert "the storage engine failed: " in (cluster.hosts[1].fatal or "")
 
 
-def test_a_node_that_has_only_its_reserve_takes_no_writes_and_serves_every_read() -> None:
+def test_node_on_its_disk_reserve_rejects_writes_and_serves_reads() -> None:
     cluster = Cluster(1)
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos"), within_ms=3000) == b"+OK\r\n"

@@ -12,7 +12,7 @@ OK = b"+OK\r\n"
 
 
 def full_cluster(*options: str | int) -> Cluster:
-    """Three nodes with full disks. The keyspace `k` and `default` each hold the keys 0 to 19."""
+    """Return three nodes with full disks. The keyspaces `k` and `default` each hold the keys 0 to 19."""
     cluster = Cluster(3)
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", *options), within_ms=3000) == OK
@@ -29,7 +29,7 @@ def full_cluster(*options: str | int) -> Cluster:
 
 
 def replies(cluster: Cluster, node: int, *commands: tuple[str | int, ...]) -> list[bytes]:
-    """The first word of each line that a pipeline gets."""
+    """Send a pipeline, and return the first word of each reply line."""
     connection = cluster.connect(node)
     cluster.send(node, connection, *commands)
     cluster.run(200)
@@ -63,7 +63,7 @@ def test_a_transaction_is_accepted_only_if_it_adds_nothing(layout: tuple[str | i
     assert replies(cluster, 1, ("DEL", *(f"k:{number}" for number in range(4, 10)))) == [b":6"]
 
 
-def test_client_once_is_judged_by_the_command_that_it_carries() -> None:
+def test_client_once_is_admitted_according_to_its_inner_command() -> None:
     cluster = full_cluster()
     assert replies(cluster, 1, ("CLIENT", "ONCE", "c", 1, "DEL", "0")) == [b":1"]
     assert replies(cluster, 1, ("CLIENT", "ONCE", "c", 2, "SET", "0", 1)) == [b"-MISCONF"]

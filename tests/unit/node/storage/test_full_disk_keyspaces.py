@@ -1,4 +1,4 @@
-"""A node that cannot write its log: keyspaces do without it, and nothing piles up in its memory."""
+"""Keyspaces continue without a node that cannot write its WAL, and that node's memory stays bounded."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ OK = b"+OK\r\n"
 
 
 def cluster_with(kind: str, bounds: NodeLimits | None = None) -> tuple[Cluster, int, int]:
-    """A cluster; a node with a full disk that does not lead it; another node."""
+    """Return a cluster, a follower whose disk is full, and the leader."""
     cluster = Cluster(3, bounds=bounds)
     leader = cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", kind), within_ms=3000) == OK
@@ -22,7 +22,7 @@ def cluster_with(kind: str, bounds: NodeLimits | None = None) -> tuple[Cluster, 
 
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
-def test_what_peers_say_of_registers_does_not_pile_up(kind: str) -> None:
+def test_leaderless_replication_does_not_pile_up_in_memory(kind: str) -> None:
     cluster, victim, other = cluster_with(kind, NodeLimits(unwritten_bytes=50_000))
     for number in range(300):
         assert cluster.call(other, ("SET", f"k:{number}", "x" * 1000), within_ms=500) == OK
@@ -35,10 +35,11 @@ def test_what_peers_say_of_registers_does_not_pile_up(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["chain", "primary-backup"])
-def test_who_cannot_write_leaves_the_view(kind: str) -> None:
+def test_replica_with_a_full_disk_is_removed_from_the_view(kind: str) -> None:
     cluster, victim, other = cluster_with(kind)
     for host in cluster.hosts.values():
-        host.disk.fsyncs_ns.extend([(host.context.now_ns, 1_000_000)] * 32)  # Disks here take no time.
+        # Supply fsync latencies, since the in-memory disks have none.
+        host.disk.fsyncs_ns.extend([(host.context.now_ns, 1_000_000)] * 32)
     connection = cluster.connect(other)
     cluster.send(other, connection, ("SET", "k:a", 1))
     for _ in range(100):

@@ -1,4 +1,4 @@
-"""The node's log: what becomes durable together, what waits for it, when segments go."""
+"""The write-ahead log: group commit, messages that wait for fsync, segment removal, and recovery."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SEGMENT_BYTES = 1 << 20
 
 
 class Disk:
-    """Segments as a shell would keep them."""
+    """WAL segments as the I/O driver would store them."""
 
     def __init__(self) -> None:
         self.segments: dict[str, bytes] = {}
@@ -41,7 +41,7 @@ def begun() -> tuple[WriteAheadLog, Disk]:
     return journal, disk
 
 
-def test_records_of_all_groups_are_one_write_and_come_back_in_order() -> None:
+def test_records_of_all_groups_share_one_write_and_are_recovered_in_order() -> None:
     journal, disk = begun()
     journal.add(5, [Record(1, b"a"), Record(2, b"b")])
     journal.add(6, [Record(1, b"c")])
@@ -70,7 +70,7 @@ def test_only_one_write_is_in_flight_and_the_rest_waits_for_the_next() -> None:
     assert second.sequence == first.sequence + 1
 
 
-def test_a_gated_message_leaves_only_when_the_records_before_it_are_durable() -> None:
+def test_gated_message_is_released_once_earlier_records_are_durable() -> None:
     journal, _ = begun()
     message = (5, 0, b"vote")
     assert not journal.gate(2, message), "nothing to wait for"
@@ -103,7 +103,7 @@ def test_each_start_has_a_higher_incarnation() -> None:
         disk.carry_out(first)
 
 
-def test_segments_go_once_every_group_has_compacted_what_they_hold() -> None:
+def test_segments_are_removed_once_every_group_has_compacted_them() -> None:
     journal, disk = begun()
     for index in range(1, 6):
         journal.add(5, [Record(index, b"x" * 100)])
@@ -123,7 +123,7 @@ def test_segments_go_once_every_group_has_compacted_what_they_hold() -> None:
     assert kept == [4, 5, 6]
 
 
-def test_a_torn_end_is_cut_and_the_next_start_writes_behind_it() -> None:
+def test_torn_tail_is_truncated_on_recovery() -> None:
     journal, disk = begun()
     journal.add(5, [Record(1, b"kept")])
     at = write(journal)
@@ -141,7 +141,7 @@ def test_a_torn_end_is_cut_and_the_next_start_writes_behind_it() -> None:
         assert [record.data for record in again.recovered(5)] == [b"checkpoint", b"kept"]
 
 
-def test_damage_before_the_end_is_refused_by_name_and_offset() -> None:
+def test_corruption_before_the_tail_is_reported_with_segment_and_offset() -> None:
     journal, disk = begun()
     for index in (1, 2):
         journal.add(5, [Record(index, b"x")])
@@ -157,7 +157,7 @@ def test_damage_before_the_end_is_refused_by_name_and_offset() -> None:
     assert caught.value.offset == 0
 
 
-def test_a_log_that_ends_before_what_was_durable_is_refused_wherever_it_was_cut() -> None:
+def test_log_truncated_below_the_durable_frame_is_rejected() -> None:
     journal, disk = begun()
     ends = {}
     for index in (1, 2, 3):

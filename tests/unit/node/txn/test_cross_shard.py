@@ -1,4 +1,4 @@
-"""MULTI and EXEC over keys of several groups: all of it is done, or nothing, whoever dies meanwhile."""
+"""Transactions across groups are atomic, whichever node crashes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def cluster_of(*names: str, count: int = 3) -> Cluster:
 
 
 def ledgers(cluster: Cluster) -> list[TxnTable]:
-    """Of all groups on all nodes."""
+    """Return the transaction tables of all groups on all nodes."""
     return [
         served.machine.context.txns
         for host in cluster.hosts.values()
@@ -44,7 +44,7 @@ def multi(*commands: tuple[Any, ...]) -> tuple[tuple[Any, ...], ...]:
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
-def test_commands_on_keys_of_several_keyspaces_are_done_together(node: int) -> None:
+def test_transaction_across_keyspaces_commits_on_all_of_them(node: int) -> None:
     cluster = cluster_of(*NAMES)
     assert cluster.call(node, ("SET", "a:x", 100)) == OK
     commands = multi(("DECRBY", "a:x", 30), ("INCRBY", "b:x", 30), ("SET", "plain", "z"), ("GET", "a:x"))
@@ -57,8 +57,7 @@ def test_commands_on_keys_of_several_keyspaces_are_done_together(node: int) -> N
 
 
 def prepared(cluster: Cluster, node: int) -> Callable[[], None]:
-    """Have a node begin a transfer from a:x to b:x, and hold it up once both have voted; what lets it go
-    on."""
+    """Start a transfer from a:x to b:x, pause it after both votes, and return a function that resumes it."""
     across = cluster.hosts[node].across
     send = across._send
     held: list[Request] = []
@@ -87,7 +86,7 @@ def open_ones(cluster: Cluster) -> list[TxnTable]:
     ]
 
 
-def test_when_the_coordinator_dies_after_the_votes_the_others_go_on_within_a_second() -> None:
+def test_participants_commit_within_a_second_after_the_coordinator_crashes() -> None:
     cluster = cluster_of(*NAMES)
     assert cluster.call(1, ("SET", "a:x", 100)) == OK
     prepared(cluster, 2)
@@ -100,7 +99,7 @@ def test_when_the_coordinator_dies_after_the_votes_the_others_go_on_within_a_sec
     assert not any(ledger.votes for ledger in ledgers(cluster))
 
 
-def test_a_read_of_a_locked_key_waits_for_the_outcome_and_others_do_not() -> None:
+def test_only_commands_on_locked_keys_wait_for_the_outcome() -> None:
     cluster = cluster_of(*NAMES)
     prepared(cluster, 2)
     for level in ("linearizable", "sequential", "session"):
@@ -113,7 +112,7 @@ def test_a_read_of_a_locked_key_waits_for_the_outcome_and_others_do_not() -> Non
     assert cluster.call(3, ("SET", "a:y", 1)) == OK
 
 
-def test_commands_behind_one_that_waits_for_a_lock_keep_their_order() -> None:
+def test_commands_behind_a_lock_wait_keep_their_order() -> None:
     cluster = cluster_of(*NAMES)
     leader = cluster.hosts[1].directory.by_name[b"a"].core.leader
     node = leader % 3 + 1
@@ -131,7 +130,7 @@ def test_commands_behind_one_that_waits_for_a_lock_keep_their_order() -> None:
     assert cluster.call(1, ("GET", "a:x")) == b"$5\r\nfirst\r\n"
 
 
-def test_of_two_transactions_on_the_same_keys_both_are_done_one_after_the_other() -> None:
+def test_conflicting_transactions_all_commit_serially() -> None:
     cluster = cluster_of(*NAMES)
     clients = [(node, cluster.connect(node)) for node in (1, 2, 3) for _ in range(8)]
     for node, connection in clients:
@@ -142,7 +141,7 @@ def test_of_two_transactions_on_the_same_keys_both_are_done_one_after_the_other(
 
 
 def asked(cluster: Cluster, *commands: tuple[Any, ...], node: int = 1) -> bytes:
-    """The answers of several commands of one client."""
+    """Send the commands one by one on a new connection, and return the concatenated replies."""
     connection = cluster.connect(node)
     found = b""
     for command in commands:
@@ -156,7 +155,7 @@ def asked(cluster: Cluster, *commands: tuple[Any, ...], node: int = 1) -> bytes:
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
-def test_commands_that_look_at_keys_of_several_keyspaces_are_possible(node: int) -> None:
+def test_multi_key_commands_work_across_keyspaces(node: int) -> None:
     cluster = cluster_of(*NAMES)
     assert asked(cluster, ("MSET", "a:x", 1, "b:x", 2, "c", 3), node=node) == OK
     assert asked(cluster, ("MSETNX", "a:new", 1, "b:x", 9), node=node) == b":0\r\n"
@@ -173,7 +172,7 @@ def test_commands_that_look_at_keys_of_several_keyspaces_are_possible(node: int)
     assert asked(cluster, ("RENAME", "a:no", "b:no"), node=node) == b"-ERR no such key\r\n"
 
 
-def test_later_commands_of_a_transaction_see_what_earlier_ones_have_done() -> None:
+def test_transaction_reads_its_own_writes_across_keyspaces() -> None:
     cluster = cluster_of(*NAMES)
     assert asked(cluster, ("RPUSH", "a:l", "x", "y"), ("SET", "b:n", 1)) == b":2\r\n" + OK
     commands = (("INCR", "b:n"), ("RENAME", "a:l", "b:l"), ("RPUSH", "b:l", "z"), ("INCR", "b:n"), ("PING",))
@@ -185,7 +184,7 @@ def test_later_commands_of_a_transaction_see_what_earlier_ones_have_done() -> No
 
 
 @pytest.mark.parametrize("last", [("RENAME", "a:y", "b:y"), ("SET", "b:y", 2)])
-def test_a_transaction_over_several_keyspaces_fails_if_a_watched_key_of_any_has_changed(
+def test_transaction_aborts_if_a_watched_key_of_any_keyspace_changed(
     last: tuple[str, ...],
 ) -> None:
     cluster = cluster_of(*NAMES)
@@ -211,7 +210,7 @@ return redis.call('INCRBY', KEYS[2], ARGV[1])
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
-def test_a_script_has_keys_of_several_keyspaces_also_such_as_it_has_not_named(node: int) -> None:
+def test_script_accesses_declared_and_undeclared_keys_across_keyspaces(node: int) -> None:
     cluster = cluster_of(*NAMES)
     assert asked(cluster, ("SET", "a:x", 100)) == OK
     script = ("EVAL", TRANSFER, 2, "a:x", "c", 60)
@@ -221,8 +220,8 @@ def test_a_script_has_keys_of_several_keyspaces_also_such_as_it_has_not_named(no
     assert asked(cluster, ("GET", "b:transfers")) == b"$1\r\n1\r\n"
 
 
-def test_a_vote_that_is_asked_for_again_after_the_outcome_does_nothing_twice() -> None:
-    """The coordinator does not hear of the votes for so long that others see to the rest."""
+def test_prepare_retried_after_the_outcome_is_not_applied_twice() -> None:
+    """The coordinator misses the votes for so long that the participants resolve the transaction."""
     cluster = Cluster(5)
     cluster.elect()
     for name in NAMES:
@@ -243,7 +242,7 @@ def test_a_vote_that_is_asked_for_again_after_the_outcome_does_nothing_twice() -
     assert asked(cluster, ("MGET", "a:x", "b:x")) == b"*2\r\n$1\r\n1\r\n$1\r\n1\r\n"
 
 
-def test_an_entry_of_a_stream_keeps_values_that_end_with_a_star() -> None:
+def test_xadd_in_a_transaction_keeps_values_that_end_with_a_star() -> None:
     cluster = cluster_of(*NAMES)
     for options in ((), ("NOMKSTREAM",), ("MAXLEN", "~", 100, "LIMIT", 10), ("MINID", 1)):
         words = ("XADD", "a:s", *options, "*", "note", "hello*")
@@ -252,7 +251,7 @@ def test_an_entry_of_a_stream_keeps_values_that_end_with_a_star() -> None:
     assert asked(cluster, ("XRANGE", "a:s", "-", "+")).count(b"$6\r\nhello*\r\n") == 4
 
 
-def test_what_cannot_be_in_a_transaction_is_refused_in_one_over_several_keyspaces_too() -> None:
+def test_commands_forbidden_in_a_transaction_are_also_rejected_across_keyspaces() -> None:
     cluster = cluster_of(*NAMES)
     once = ("CLIENT", "ONCE", "c", 1, "SET", "x", 1)
     answers = asked(cluster, *multi(once, ("SET", "a:y", 1), ("SET", "b:x", 2)))
@@ -264,7 +263,7 @@ def test_what_cannot_be_in_a_transaction_is_refused_in_one_over_several_keyspace
     assert asked(cluster, ("GET", "a:y")) == b"$1\r\n1\r\n"
 
 
-def test_sorting_by_other_keys_waits_for_their_outcome() -> None:
+def test_sort_waits_for_locks_on_the_keys_that_it_looks_up() -> None:
     cluster = cluster_of(*NAMES)
     assert asked(cluster, ("SET", "a:x", 100), ("RPUSH", "a:l", "x")) == OK + b":1\r\n"
     go_on = prepared(cluster, 2)
@@ -277,7 +276,7 @@ def test_sorting_by_other_keys_waits_for_their_outcome() -> None:
     assert cluster.received(1, connection) == b"*1\r\n$2\r\n70\r\n"
 
 
-def test_scripts_over_keyspaces_publish_and_take_turns() -> None:
+def test_concurrent_scripts_across_keyspaces_run_serially_and_publish_once() -> None:
     cluster = cluster_of(*NAMES)
     listener = cluster.connect(1)
     cluster.send(1, listener, ("SUBSCRIBE", "news"))
@@ -295,7 +294,7 @@ def test_scripts_over_keyspaces_publish_and_take_turns() -> None:
 
 
 @pytest.mark.slow
-def test_a_keyspace_moves_while_transactions_go_on_with_it() -> None:
+def test_transactions_continue_during_a_migration() -> None:
     cluster = Cluster(3)
     cluster.elect()
     for name in NAMES:
@@ -315,13 +314,13 @@ def test_a_keyspace_moves_while_transactions_go_on_with_it() -> None:
 
 
 def logged(cluster: Cluster) -> list[int]:
-    """How long the logs of the keyspaces are."""
-    cluster.run(1500)  # Outcomes are told, and forgotten.
+    """Return the last log index of each keyspace."""
+    cluster.run(1500)  # Let the outcomes be delivered and garbage-collected.
     return [cluster.hosts[1].directory.by_name[name.encode()].core.log.last for name in NAMES]
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
-def test_a_transaction_that_only_reads_logs_nothing(node: int) -> None:
+def test_read_only_transaction_writes_no_log_entry(node: int) -> None:
     cluster = cluster_of(*NAMES)
     assert asked(cluster, ("MSET", "a:x", 1, "b:x", 2), ("SADD", "a:s", 1), ("SADD", "b:s", 2)).endswith(
         b":1\r\n"
@@ -334,7 +333,7 @@ def test_a_transaction_that_only_reads_logs_nothing(node: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_transaction_that_only_reads_sees_all_of_another_or_nothing() -> None:
+def test_read_only_transaction_never_sees_a_partial_transaction() -> None:
     cluster = cluster_of(*NAMES)
     assert asked(cluster, ("MSET", "a:x", 50, "b:x", 50)) == OK
     writers = [(node, cluster.connect(node)) for node in (1, 2, 3)]
@@ -354,7 +353,7 @@ def test_a_transaction_that_only_reads_sees_all_of_another_or_nothing() -> None:
     assert set(totals) == {100}
 
 
-def test_a_watched_key_that_has_changed_fails_a_transaction_that_only_reads() -> None:
+def test_read_only_transaction_aborts_if_a_watched_key_changed() -> None:
     cluster = cluster_of(*NAMES)
     connection = cluster.connect(1)
     cluster.send(1, connection, ("WATCH", "a:x"))
@@ -366,7 +365,7 @@ def test_a_watched_key_that_has_changed_fails_a_transaction_that_only_reads() ->
     assert cluster.received(1, connection).endswith(b"*-1\r\n")
 
 
-def test_a_transaction_that_reads_much_is_answered() -> None:
+def test_read_only_transaction_returns_large_replies() -> None:
     cluster = cluster_of(*NAMES)
     for name in NAMES:
         assert asked(cluster, ("SET", f"{name}:large", "x" * 3_000_000)) == OK
@@ -374,7 +373,7 @@ def test_a_transaction_that_reads_much_is_answered() -> None:
     assert len(asked(cluster, *multi(*reads))) > 24_000_000
 
 
-def test_a_transaction_with_a_name_is_carried_out_once_however_often_it_is_sent() -> None:
+def test_client_once_transaction_executes_once_across_retries() -> None:
     cluster = cluster_of(*NAMES)
 
     def sent(number: int, *commands: tuple[Any, ...], node: int = 1) -> bytes:
@@ -387,7 +386,7 @@ def test_a_transaction_with_a_name_is_carried_out_once_however_often_it_is_sent(
         assert sent(1, *both, node=node) == b"*3\r\n:1\r\n+PONG\r\n:1\r\n"
     assert sent(2, *both) == b"*3\r\n:2\r\n+PONG\r\n:2\r\n"
     assert sent(1, *both) == b"*3\r\n:1\r\n+PONG\r\n:1\r\n"
-    for node in (1, 2):  # One group is enough.
+    for node in (1, 2):  # The same holds for a transaction within one group.
         assert sent(3, ("INCR", "a:x"), ("GET", "a:x"), node=node) == b"*2\r\n:3\r\n$1\r\n3\r\n"
     assert sent(4, ("PING",)) == b"*1\r\n+PONG\r\n"
     assert b"cannot be in a transaction with CLIENT ONCE" in sent(5, ("RENAME", "a:x", "b:x"))
@@ -395,7 +394,7 @@ def test_a_transaction_with_a_name_is_carried_out_once_however_often_it_is_sent(
     assert asked(cluster, ("MGET", "a:x", "b:x")) == b"*2\r\n$1\r\n3\r\n$1\r\n2\r\n"
 
 
-def test_a_named_transaction_that_is_sent_again_after_its_coordinator_died_is_done_once() -> None:
+def test_client_once_transaction_retried_after_a_coordinator_crash_executes_once() -> None:
     cluster = cluster_of(*NAMES)
     words = (("MULTI",), ("INCR", "a:x"), ("INCR", "b:x"), ("CLIENT", "ONCE", "me", 1, "EXEC"))
     cluster.send(2, cluster.connect(2), *words)
@@ -410,12 +409,12 @@ def test_a_named_transaction_that_is_sent_again_after_its_coordinator_died_is_do
     assert asked(cluster, ("MGET", "a:x", "b:x")) == b"*2\r\n$1\r\n1\r\n$1\r\n1\r\n"
 
 
-def test_what_many_clients_want_of_the_same_keys_is_one_transaction_to_the_groups() -> None:
+def test_transactions_on_the_same_keys_are_batched() -> None:
     cluster = cluster_of(*NAMES)
     assert asked(cluster, ("MSET", "a:x", 0, "b:x", 0)) == OK
     across = cluster.hosts[1].across
     clients = [cluster.connect(1) for _ in range(20)]
-    cluster.cut = {(1, 2), (1, 3)}  # Nothing is decided meanwhile: they gather.
+    cluster.cut = {(1, 2), (1, 3)}  # Nothing commits during the partition, so the transactions queue up.
     for client in clients:
         cluster.send(1, client, *multi(("INCR", "a:x"), ("INCR", "b:x")))
     cluster.run(5)
@@ -427,7 +426,7 @@ def test_what_many_clients_want_of_the_same_keys_is_one_transaction_to_the_group
     assert across.core.floor - before <= 3
 
 
-def test_who_has_a_mistake_in_a_transaction_spoils_no_other() -> None:
+def test_error_in_one_transaction_does_not_affect_its_batch() -> None:
     cluster = cluster_of(*NAMES)
     assert asked(cluster, ("SET", "a:text", "x")) == OK
     clients = [cluster.connect(1) for _ in range(9)]
@@ -442,7 +441,7 @@ def test_who_has_a_mistake_in_a_transaction_spoils_no_other() -> None:
     assert asked(cluster, ("MGET", "a:n", "b:n")) == b"*2\r\n$1\r\n6\r\n$1\r\n9\r\n"
 
 
-def test_who_makes_too_much_at_once_is_refused_whole_and_no_other_with_it() -> None:
+def test_oversized_transaction_is_rejected_without_affecting_its_batch() -> None:
     cluster = cluster_of(*NAMES)
     clients = [cluster.connect(1) for _ in range(6)]
     cluster.cut = {(1, 2), (1, 3)}
@@ -460,7 +459,7 @@ def test_who_makes_too_much_at_once_is_refused_whole_and_no_other_with_it() -> N
     assert asked(cluster, ("MGET", "a:n", "b:n")) == b"*2\r\n$1\r\n5\r\n$1\r\n5\r\n"
 
 
-def test_who_asks_for_an_outcome_that_is_forgotten_is_not_told_that_it_was_refused() -> None:
+def test_vote_query_for_a_forgotten_outcome_does_not_report_an_abort() -> None:
     ledger, name = TxnTable(), (1, 1, 7)
     group: Any = SimpleNamespace(txns=ledger, now_ms=0)
     ledger.end(name, True, [1, 2], 0)
@@ -471,7 +470,7 @@ def test_who_asks_for_an_outcome_that_is_forgotten_is_not_told_that_it_was_refus
     assert two_phase.query_vote(group, two_phase.encode_ask((1, 1, 8), [1, 2])) == two_phase.REFUSED
 
 
-def test_a_key_is_left_to_others_for_a_moment_however_many_are_left_after_it() -> None:
+def test_backoff_of_a_key_is_not_extended_by_other_keys() -> None:
     turns, begun = TxnWaitQueue(list), list[bytes]()
     for key in (b"x", b"y"):
         turns.wait(QueuedTxn([key], 0, partial(begun.append, key), lambda: None))
@@ -484,7 +483,7 @@ def test_a_key_is_left_to_others_for_a_moment_however_many_are_left_after_it() -
     assert begun == [b"x"]
 
 
-def test_a_group_whose_keys_have_left_tells_nothing_of_them_to_who_goes_by_the_map_of_before() -> None:
+def test_reads_with_a_stale_shard_map_version_get_moved() -> None:
     cluster = Cluster()
     cluster.elect()
     cluster.call(1, ("SET", "a", "1"))
@@ -496,7 +495,7 @@ def test_a_group_whose_keys_have_left_tells_nothing_of_them_to_who_goes_by_the_m
         assert machine.read([command], 2)[0].startswith(b"$")
 
 
-def test_votes_are_written_also_by_a_node_that_has_not_heard_of_their_format_yet() -> None:
+def test_transaction_table_is_flushed_also_in_an_older_format() -> None:
     cluster = Cluster()
     cluster.elect()
     cluster.call(1, ("SET", "a", "1"))

@@ -1,4 +1,4 @@
-"""Scripts are carried out whole, once, whoever changes their keys meanwhile; and none holds up a node."""
+"""Lua scripts run atomically and once under concurrent writes, and cannot hang a node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def evaluated(cluster: Cluster, text: str, *rest: str | int, node: int = 1) -> b
     return cluster.call(node, ("EVAL", text, *(rest or (0,))))
 
 
-def test_a_script_reads_what_it_has_written_and_all_nodes_have_it(cluster: Cluster) -> None:
+def test_script_reads_its_own_writes_and_is_replicated(cluster: Cluster) -> None:
     cluster.call(2, ("SET", "a", 10))
     assert evaluated(cluster, TRANSFER, 2, "a", "b", 7) == b":7\r\n"
     assert evaluated(cluster, TRANSFER, 2, "a", "b", 7) == b"-POOR not enough\r\n"
@@ -75,7 +75,7 @@ def test_a_script_reads_what_it_has_written_and_all_nodes_have_it(cluster: Clust
         ),
     ],
 )
-def test_answers_are_those_of_redis(cluster: Cluster, text: str, reply: bytes | None) -> None:
+def test_script_replies_match_redis(cluster: Cluster, text: str, reply: bytes | None) -> None:
     expected = {
         "cmsg": b"*1\r\n*5\r\n:1\r\n:-200\r\n$1\r\nx\r\n:1\r\n*0\r\n",
         "bit.": b"*4\r\n:15\r\n$4\r\nffff\r\n:-1\r\n:-2147483648\r\n",
@@ -123,13 +123,13 @@ def test_answers_are_those_of_redis(cluster: Cluster, text: str, reply: bytes | 
         "redis.call('SETRANGE', 'k', 9e7, 'x') while true do redis.call('APPEND', 'k', 'x') end",
     ],
 )
-def test_no_script_goes_on_for_ever_or_gets_out(cluster: Cluster, text: str) -> None:
+def test_script_cannot_run_forever_or_escape_the_sandbox(cluster: Cluster, text: str) -> None:
     assert evaluated(cluster, text).startswith((b"-", b"$-1", b"*0"))
     assert cluster.call(1, ("PING",)) == b"+PONG\r\n"
     assert evaluated(cluster, "return 1") == b":1\r\n"
 
 
-def test_scripts_on_one_key_lose_nothing_wherever_they_run(cluster: Cluster) -> None:
+def test_concurrent_scripts_on_one_key_lose_no_update(cluster: Cluster) -> None:
     text = (
         "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1) return redis.call('GET', KEYS[1])"
     )
@@ -142,7 +142,7 @@ def test_scripts_on_one_key_lose_nothing_wherever_they_run(cluster: Cluster) -> 
     assert len({answer.split(b"\r\n")[1] for answer in answers}) == 30
 
 
-def test_what_is_random_or_of_the_moment_is_the_same_everywhere(cluster: Cluster) -> None:
+def test_random_and_time_dependent_results_are_the_same_on_all_replicas(cluster: Cluster) -> None:
     cluster.call(1, ("SADD", "s", *range(100)))
     popped = evaluated(cluster, "return redis.call('SPOP', 's', 3)")
     added = evaluated(cluster, "return redis.call('XADD', 't', '*', 'f', 'v')")
@@ -153,7 +153,7 @@ def test_what_is_random_or_of_the_moment_is_the_same_everywhere(cluster: Cluster
     assert added in cluster.call(3, ("XRANGE", "t", "-", "+"))
 
 
-def test_a_script_is_called_by_its_sha_on_every_node(cluster: Cluster) -> None:
+def test_loaded_script_is_callable_by_sha_on_every_node(cluster: Cluster) -> None:
     sha = cluster.call(1, ("SCRIPT", "LOAD", "return ARGV[1]")).split(b"\r\n")[1]
     assert cluster.call(2, ("EVALSHA", sha, 0, "x")) == b"$1\r\nx\r\n"
     assert cluster.call(2, ("EVALSHA", "0" * 40, 0)) == b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
@@ -163,7 +163,7 @@ def test_a_script_is_called_by_its_sha_on_every_node(cluster: Cluster) -> None:
     )
 
 
-def test_keys_can_be_listed_and_large_values_changed(cluster: Cluster) -> None:
+def test_script_lists_keys_and_edits_large_values(cluster: Cluster) -> None:
     cluster.call(1, ("RPUSH", "big", *range(1000)), ("SET", "other", 1))
     text = """
     redis.call('SET', 'new', 1) redis.call('DEL', 'other')
@@ -179,7 +179,7 @@ def test_keys_can_be_listed_and_large_values_changed(cluster: Cluster) -> None:
     assert {cluster.call(node, ("LINDEX", "big", 0)) for node in (1, 2, 3)} == {b"$1\r\n1\r\n"}
 
 
-def test_a_transaction_may_have_scripts_and_is_not_done_where_a_watched_key_has_changed(
+def test_transaction_runs_scripts_and_aborts_if_a_watched_key_changed(
     cluster: Cluster,
 ) -> None:
     client = cluster.connect(1)
@@ -204,7 +204,7 @@ def test_a_transaction_may_have_scripts_and_is_not_done_where_a_watched_key_has_
     assert cluster.call(1, ("GET", "a")) == b"$3\r\n100\r\n"
 
 
-def test_a_key_of_another_keyspace_is_refused_and_nodes_without_the_keyspace_have_it_run(
+def test_script_is_proxied_and_an_undeclared_key_of_another_keyspace_is_rejected(
     cluster: Cluster,
 ) -> None:
     four = settled_cluster(Cluster(4))
@@ -219,7 +219,7 @@ def test_a_key_of_another_keyspace_is_refused_and_nodes_without_the_keyspace_hav
     )
 
 
-def test_commands_on_several_keys_see_what_is_there(cluster: Cluster) -> None:
+def test_multi_key_commands_in_a_script_see_existing_keys(cluster: Cluster) -> None:
     cluster.call(1, ("MSET", "a", 1, "b", 2))
     text = """
     local call = redis.call
@@ -228,7 +228,7 @@ def test_commands_on_several_keys_see_what_is_there(cluster: Cluster) -> None:
     assert evaluated(cluster, text) == b"*3\r\n:2\r\n:0\r\n:2\r\n"
 
 
-def test_no_script_changes_what_others_find(cluster: Cluster) -> None:
+def test_script_cannot_alter_the_environment_of_later_scripts(cluster: Cluster) -> None:
     for text in (
         "local ok, e = pcall(redis.log, 0/0, 'x') getmetatable(e).__call = function() return 'owned' end",
         "local t = setmetatable({}, {__tostring = function() return 5 end}) return pcall(redis.sha1hex, t)",
@@ -237,20 +237,20 @@ def test_no_script_changes_what_others_find(cluster: Cluster) -> None:
         assert evaluated(cluster, "return redis.call('SET', 'k', 'v')") == b"+OK\r\n"
 
 
-def test_many_different_scripts_are_forgotten_in_time(cluster: Cluster) -> None:
+def test_many_large_scripts_do_not_exhaust_the_script_cache(cluster: Cluster) -> None:
     for number in range(80):
         assert evaluated(cluster, f"return {number} --" + "x" * 1_000_000) == b":%d\r\n" % number
     assert evaluated(cluster, "return 1") == b":1\r\n"
 
 
-def test_numbers_stay_within_64_bits_and_errors_tell_their_line(cluster: Cluster) -> None:
+def test_numbers_are_clamped_to_64_bits_and_errors_name_their_line(cluster: Cluster) -> None:
     assert evaluated(cluster, "return {2^63, -1e300, 0/0}") == (
         b"*3\r\n:9223372036854775807\r\n" + b":-9223372036854775808\r\n" * 2
     )
     assert b"on @user_script:2." in evaluated(cluster, "\nlocal x = redis.call('LPUSH')")
 
 
-def test_a_script_does_what_it_said_though_clocks_are_apart() -> None:
+def test_script_reply_matches_its_effects_despite_clock_skew() -> None:
     cluster = settled_cluster(Cluster(3))
     leader = cluster.elect()
     node = leader % 3 + 1
@@ -261,7 +261,7 @@ def test_a_script_does_what_it_said_though_clocks_are_apart() -> None:
     assert cluster.call(node, ("HGET", "h", "f")) == b"$3\r\nold\r\n"
 
 
-def test_what_was_ended_has_done_nothing_and_a_script_writes_no_more_than_a_transaction(
+def test_killed_script_has_no_effect_and_script_writes_are_limited(
     cluster: Cluster,
 ) -> None:
     clients = [cluster.connect(1) for _ in range(3)]

@@ -1,4 +1,4 @@
-"""Which scripts are tried while others are on their way to the log."""
+"""Which scripts may execute speculatively while others are being committed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def begun(line: SpeculationQueue, *items: SpeculativeRequest) -> ConflictSet:
     return group
 
 
-def test_a_script_on_another_key_is_tried_while_one_is_on_its_way() -> None:
+def test_script_on_another_key_runs_while_one_is_in_flight() -> None:
     line = SpeculationQueue()
     first, same, other = item(b"a"), item(b"a", b"b"), item(b"c")
     begun(line, first)
@@ -25,7 +25,7 @@ def test_a_script_on_another_key_is_tried_while_one_is_on_its_way() -> None:
     assert line.take() == [other]
 
 
-def test_nobody_overtakes_a_script_that_waits_for_a_key() -> None:
+def test_waiting_script_is_not_overtaken_on_its_keys() -> None:
     line = SpeculationQueue()
     first, waits, later = item(b"a"), item(b"a", b"b"), item(b"b")
     way = begun(line, first)
@@ -35,7 +35,7 @@ def test_nobody_overtakes_a_script_that_waits_for_a_key() -> None:
     assert line.take() == [waits, later]
 
 
-def test_a_script_that_names_no_key_waits_for_all_and_none_begins_before_it() -> None:
+def test_script_without_declared_keys_conflicts_with_all_others() -> None:
     line = SpeculationQueue()
     first, any_key, later = item(b"a"), item(), item(b"c")
     way = begun(line, first)
@@ -45,7 +45,7 @@ def test_a_script_that_names_no_key_waits_for_all_and_none_begins_before_it() ->
     assert line.take() == [any_key, later]
 
 
-def test_what_ends_frees_only_its_own_keys() -> None:
+def test_finished_script_releases_only_its_own_keys() -> None:
     line = SpeculationQueue()
     one, other = begun(line, item(b"a")), begun(line, item(b"b"))
     waits = item(b"b")
