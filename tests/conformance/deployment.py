@@ -8,8 +8,8 @@ import shlex
 
 import hiredis
 from msgspec.structs import replace
-from tests.support.backup_cluster import parsed
-from tests.support.byzantine_cluster import Chartered
+from tests.support.backup_cluster import parse_replies
+from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import Cluster
 
 from comity.node.groups.local import LocalReplica
@@ -73,7 +73,7 @@ class Client:
         raise AssertionError(f"node {self.node} sent nothing within {within_ms} ms")
 
     def receive(self):
-        (reply,) = map(_decoded, parsed(self.receive_bytes()))
+        (reply,) = map(_decoded, parse_replies(self.receive_bytes()))
         if isinstance(reply, hiredis.ReplyError) and UNSUPPORTED.match(str(reply)):
             raise UnsupportedError(str(reply))
         return reply
@@ -105,7 +105,7 @@ class Deployment:
 
     def __init__(self, mode, shards):
         self.node = 1
-        self.cluster = Chartered(open_=True) if mode == "byzantine" else GrowingCluster(3)
+        self.cluster = ByzantineCluster(open_=True) if mode == "byzantine" else GrowingCluster(3)
         self.wait_until_ready()
         if mode != "byzantine":
             self.change(f"CREATE {NAME} {definition(mode, shards)} REPLICAS 3")

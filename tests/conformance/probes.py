@@ -8,7 +8,7 @@ It raises `UnsupportedError` or `IneffectiveError` if the server reports that it
 from __future__ import annotations
 
 from tests.conformance.deployment import NAME
-from tests.support.backup_cluster import BackedUp, parsed
+from tests.support.backup_cluster import BackupHarness, parse_replies
 
 from comity.backup.restore_online import restore_commands
 
@@ -201,7 +201,7 @@ def backup(db):
     db("SET @saved-early a")
     yield
     db.expect("GET @saved-early", "a")
-    taker = BackedUp(db.cluster)
+    taker = BackupHarness(db.cluster)
     db("SET @saved-late b")
     image = taker.image(taker.moment())
     if NAME in image.external:
@@ -256,7 +256,7 @@ def memory_limit(db):
         client = db.connect()
         client.send(*commands)
         received = b""
-        while len(parsed(received)) < len(commands):
+        while len(parse_replies(received)) < len(commands):
             received += client.receive_bytes()
         assert b"OOM" in received, f"{commands} returned {received}"
         assert db("EXISTS @extra") == 0

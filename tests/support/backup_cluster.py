@@ -22,7 +22,7 @@ from comity.replica import NEVER
 from comity.store.engines.memory import MemoryEngine
 
 
-class Shelf:
+class MemoryTarget:
     """An in-memory backup target. While `trouble` is set, writes fail with that message."""
 
     url = "shelf://"
@@ -47,7 +47,7 @@ class Shelf:
             del self.objects[name]
 
 
-def parsed(data: bytes) -> list[Any]:
+def parse_replies(data: bytes) -> list[Any]:
     reader = hiredis.Reader()
     reader.feed(data)
     found = []
@@ -56,7 +56,7 @@ def parsed(data: bytes) -> list[Any]:
     return found
 
 
-class BackedUp:
+class BackupHarness:
     """A cluster with a running backup, which also serves as the node client of its `BackupCapture`.
 
     `between` is called before each backup request. The nodes in `unreached` run, but the backup cannot
@@ -72,7 +72,7 @@ class BackedUp:
         self.asked: list[tuple[int, Request]] = []
         self._connections: dict[Host, int] = {}
         self._draw = random.Random(1)
-        self.shelf = Shelf()
+        self.shelf = MemoryTarget()
         self.archive = Archive(self.shelf, key)
         self.archive.claim("cluster")
         self.do("CONFIG", "SET", RUN, "run")
@@ -98,7 +98,7 @@ class BackedUp:
             while not (reply := self.cluster.received(node, connection)):
                 self.cluster.run(1)
             if reply[:1] == b"$":
-                found[address] = msgspec.msgpack.decode(parsed(reply)[0], type=kind)
+                found[address] = msgspec.msgpack.decode(parse_replies(reply)[0], type=kind)
         return found
 
     def wall_ms(self) -> int:
@@ -112,7 +112,7 @@ class BackedUp:
 
     def do(self, *command: bytes | str | int) -> Any:
         """Run a client command, assert that it succeeds, and return the parsed reply."""
-        (reply,) = parsed(self.cluster.call(min(self.cluster.hosts), command, within_ms=6000))
+        (reply,) = parse_replies(self.cluster.call(min(self.cluster.hosts), command, within_ms=6000))
         assert not isinstance(reply, Exception), command
         return reply
 
@@ -135,7 +135,7 @@ class BackedUp:
         return replay(self.archive, self.archive.listing(), name, MemoryEngine())
 
 
-def held(image: Image) -> dict[bytes, Any]:
+def image_contents(image: Image) -> dict[bytes, Any]:
     """Return the keys and values of an image, asserting that no key occurs twice."""
     pairs = [(key, cell[0]) for name in image.shard_maps for _, key, cell in image.cells(name)]
     assert len(pairs) == len(dict(pairs))

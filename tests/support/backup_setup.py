@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.support.backup_cluster import BackedUp
+from tests.support.backup_cluster import BackupHarness
 from tests.support.memory_cluster import Cluster
 
 
-def started(**more: Any) -> BackedUp:
+def start_backup(**more: Any) -> BackupHarness:
     cluster = Cluster(**more)
     cluster.elect()
-    return BackedUp(cluster)
+    return BackupHarness(cluster)

@@ -23,7 +23,7 @@ def replicas(*nodes: int, open_: bool = False) -> dict[int, Replica]:
     return {node: Replica(key_of(secret_of(node)), f"host{node}:1", f"host{node}:2", open_) for node in nodes}
 
 
-class Chartered(Cluster):
+class ByzantineCluster(Cluster):
     """A cluster whose nodes 1 to 4 replicate `vault`, with limits so small that logs compact constantly."""
 
     def __init__(self, count: int = 4, open_: bool = False, **more: Any) -> None:
@@ -61,16 +61,16 @@ class Chartered(Cluster):
     def order(self, *commands: str, asking: BftClient | None = None) -> bytes | None:
         """Send a signed request to all nodes, and return the reply that enough replicas confirm, or None."""
         asking = asking or self.asking
-        words = tuple(asking.order([each.encode().split() for each in commands]))
-        lines = {node: self.connect(node) for node in self.hosts}
-        for node, line in lines.items():
-            self.send(node, line, words)
+        args = tuple(asking.order([each.encode().split() for each in commands]))
+        connections = {node: self.connect(node) for node in self.hosts}
+        for node, connection in connections.items():
+            self.send(node, connection, args)
         for _ in range(300):
-            for node, line in lines.items():
+            for node, connection in connections.items():
                 reader = hiredis.Reader()
-                reader.feed(self.received(node, line))
-                if isinstance(said := reader.gets(), bytes) and (believed := asking.on_reply(said)):
-                    return None if believed.replies is None else b"".join(believed.replies)
+                reader.feed(self.received(node, connection))
+                if isinstance(reply := reader.gets(), bytes) and (confirmed := asking.on_reply(reply)):
+                    return None if confirmed.replies is None else b"".join(confirmed.replies)
             self.run(10)
         return None
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.support.backup_cluster import BackedUp, Shelf, held
+from tests.support.backup_cluster import BackupHarness, MemoryTarget, image_contents
 from tests.support.memory_cluster import Cluster
 
 from comity.backup.archive import Archive, expired
@@ -19,11 +19,11 @@ from comity.backup.spool import Spool
 KEY = bytes(range(32))
 
 
-def three_moments(key: bytes) -> tuple[BackedUp, list[PackName]]:
+def three_recovery_points(key: bytes) -> tuple[BackupHarness, list[PackName]]:
     cluster = Cluster(1)
     cluster.elect()
     cluster.call(1, ("SET", "before", "the snapshot"))
-    backup, names = BackedUp(cluster, key), []
+    backup, names = BackupHarness(cluster, key), []
     for number in range(3):
         backup.do("SET", number, b"a secret" + random.Random(number).randbytes(500))
         names.append(backup.moment())
@@ -33,38 +33,38 @@ def three_moments(key: bytes) -> tuple[BackedUp, list[PackName]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("key", [b"", KEY], ids=["plain", "encrypted"])
 def test_any_flipped_byte_raises_an_error_that_names_the_segment(key: bytes) -> None:
-    backup, names = three_moments(key)
-    objects, draw = backup.shelf.objects, random.Random(1)
-    wanted = held(backup.image(names[-1]))
-    places = [(name, at) for name, data in objects.items() for at in range(len(data))]
-    for name, at in draw.sample(places, 1000):
-        whole = objects[name]
-        objects[name] = whole[:at] + bytes([whole[at] ^ draw.randint(1, 255)]) + whole[at + 1 :]
+    backup, names = three_recovery_points(key)
+    objects, rng = backup.shelf.objects, random.Random(1)
+    expected = image_contents(backup.image(names[-1]))
+    positions = [(name, at) for name, data in objects.items() for at in range(len(data))]
+    for name, at in rng.sample(positions, 1000):
+        original = objects[name]
+        objects[name] = original[:at] + bytes([original[at] ^ rng.randint(1, 255)]) + original[at + 1 :]
         with pytest.raises(DamageError, match=re.escape(f"{name} is corrupt")):
             backup.archive.check(list(backup.archive.listing()), lambda *_: None)
         # The restore succeeds if this recovery point does not need the corrupt segment.
         with suppress(DamageError):
-            assert held(backup.image(names[-1])) == wanted
-        objects[name] = whole
-    assert len(wanted) == 4
+            assert image_contents(backup.image(names[-1])) == expected
+        objects[name] = original
+    assert len(expected) == 4
 
 
 def test_missing_or_swapped_segment_fails_the_restore() -> None:
-    backup, (first, second, third) = three_moments(b"")
+    backup, (first, second, third) = three_recovery_points(b"")
     backup.shelf.objects[str(second)] = backup.shelf.objects[str(first)]
     with pytest.raises(DamageError, match=str(second)):
         backup.image(third)
     backup.shelf.delete([str(second)])
     with pytest.raises(DamageError, match=f"{second.number:010d}-. is missing"):
         backup.image(third)
-    assert len(held(backup.image(first))) == 2
+    assert len(image_contents(backup.image(first))) == 2
 
 
 def test_archive_rejects_a_wrong_key_and_another_cluster() -> None:
-    backup, _ = three_moments(KEY)
+    backup, _ = three_recovery_points(KEY)
     assert not any(b"secret" in data for data in backup.shelf.objects.values())
-    for key, words in ((b"", "is encrypted"), (bytes(32), "another key")):
-        with pytest.raises(BackupError, match=words):
+    for key, args in ((b"", "is encrypted"), (bytes(32), "another key")):
+        with pytest.raises(BackupError, match=args):
             Archive(backup.shelf, key).listing()
     with pytest.raises(BackupError, match="another cluster"):
         backup.archive.claim("other")
@@ -76,7 +76,7 @@ def test_retention_keeps_the_last_complete_recovery_point() -> None:
 
 
 def test_spool_keeps_undelivered_segments_across_a_restart(tmp_path: Path) -> None:
-    shelf = Shelf()
+    shelf = MemoryTarget()
     shelf.trouble = "no space left"
     spool = Spool(Archive(shelf), tmp_path, 100)
     names = [PackName("run", number, 1, number, WHOLE) for number in (1, 2, 3, 4)]

@@ -3,8 +3,8 @@
 import random
 
 import pytest
-from tests.support.backup_cluster import held
-from tests.support.backup_setup import started
+from tests.support.backup_cluster import image_contents
+from tests.support.backup_setup import start_backup
 
 from comity.backup.format import WHOLE
 from comity.backup.replay import read_restore_point
@@ -15,22 +15,20 @@ def cut(*pairs):
     return {link for one, other in pairs for link in ((one, other), (other, one))}
 
 
-def with_keyspace(words):
-    backup = started()
-    backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", *words.split())
+def with_keyspace(args):
+    backup = start_backup()
+    backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", *args.split())
     backup.do("SET", "k:n", 1)
     backup.moment()
     return backup
 
 
-def restore_says(backup, name):
-    moment = read_restore_point(backup.archive, name)
-    return " ".join(
-        keyspace_notes(backup.image(name), moment, ["k"], backup.archive.listing(), partial=False)
-    )
+def restore_notes(backup, name):
+    point = read_restore_point(backup.archive, name)
+    return " ".join(keyspace_notes(backup.image(name), point, ["k"], backup.archive.listing(), partial=False))
 
 
-def share_of(backup, name):
+def group_record(backup, name):
     return next(
         each for each in read_restore_point(backup.archive, name).groups.values() if each.group.name == "k"
     )
@@ -46,7 +44,7 @@ def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lo
     cluster.cut = cut((1, 2), (1, 3))
     client = cluster.connect(1)
     cluster.send(1, client, ("INCR", "k:n"))  # Only node 1 accepts it, and reports the key.
-    assert held(backup.image(backup.moment())) == {b"k:n": b"2"}
+    assert image_contents(backup.image(backup.moment())) == {b"k:n": b"2"}
     cluster.cut = cut((1, 3), (2, 3))
     for _ in range(3000):
         cluster.run(1)
@@ -60,17 +58,17 @@ def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lo
     cluster.cut = set()
     if fate == "restarts":
         cluster.start(2)
-    assert held(backup.image(backup.moment())) == {b"k:n": b"3"}
+    assert image_contents(backup.image(backup.moment())) == {b"k:n": b"3"}
 
 
-@pytest.mark.parametrize("words", ["gossip", "quorum OPTION r 1 OPTION w 1"])
-def test_recovery_point_names_a_partitioned_replica_until_it_is_back(words):
-    backup = with_keyspace(words)
-    assert share_of(backup, backup.moment()).cut_off == ()
+@pytest.mark.parametrize("args", ["gossip", "quorum OPTION r 1 OPTION w 1"])
+def test_recovery_point_names_a_partitioned_replica_until_it_is_back(args):
+    backup = with_keyspace(args)
+    assert group_record(backup, backup.moment()).cut_off == ()
     backup.cluster.cut = cut((1, 3), (2, 3))
     backup.cluster.run(1500)
     assert backup.cluster.call(3, ("SET", "k:a", 1), within_ms=500) == b"+OK\r\n"
-    assert "k may miss acknowledged writes: node 3 could not" in restore_says(backup, backup.moment())
+    assert "k may miss acknowledged writes: node 3 could not" in restore_notes(backup, backup.moment())
     assert "keyspace k" in backup.taker.warning
     backup.cluster.cut = set()
     for _ in range(120):
@@ -78,49 +76,49 @@ def test_recovery_point_names_a_partitioned_replica_until_it_is_back(words):
         if all(backup.cluster.call(node, ("GET", "k:a")) == b"$1\r\n1\r\n" for node in (1, 2)):
             break
     name = backup.moment()
-    assert (share_of(backup, name).cut_off, backup.taker.warning) == ((), "")
-    assert held(backup.image(name))[b"k:a"] == b"1"
-    assert "that had not reached every replica yet" in restore_says(backup, name)
+    assert (group_record(backup, name).cut_off, backup.taker.warning) == ((), "")
+    assert image_contents(backup.image(name))[b"k:a"] == b"1"
+    assert "that had not reached every replica yet" in restore_notes(backup, name)
 
 
 @pytest.mark.parametrize(
-    ("words", "cut_off"),
+    ("args", "cut_off"),
     [("gossip", (3,)), ("quorum OPTION r 3 OPTION w 1", (3,)), ("quorum", ()), ("paxos", ())],
 )
-def test_recovery_point_names_an_absent_replica_only_if_it_alone_may_hold_a_write(words, cut_off):
-    backup = with_keyspace(words)
+def test_recovery_point_names_an_absent_replica_only_if_it_alone_may_hold_a_write(args, cut_off):
+    backup = with_keyspace(args)
     backup.moment()
     backup.unreached = {3}
     name = backup.moment()
-    assert share_of(backup, name).cut_off == cut_off
-    assert ("may miss" in restore_says(backup, name)) == bool(cut_off)
+    assert group_record(backup, name).cut_off == cut_off
+    assert ("may miss" in restore_notes(backup, name)) == bool(cut_off)
 
 
-def run_with_faults(words, seed):
-    backup, draw = with_keyspace(words), random.Random(seed)
+def run_with_faults(args, seed):
+    backup, rng = with_keyspace(args), random.Random(seed)
     cluster, waiting, acknowledged = backup.cluster, [], [1]
 
     def between():
-        node = draw.randint(1, 3)
-        if draw.random() < 0.3:
+        node = rng.randint(1, 3)
+        if rng.random() < 0.3:
             waiting.append((node, cluster.connect(node)))
             cluster.send(*waiting[-1], ("INCR", "k:n"))
-        if draw.random() < 0.1:
-            cluster.cut = cut(*draw.sample([(1, 2), (1, 3), (2, 3)], draw.randrange(3)))
-        if draw.random() < 0.01:
+        if rng.random() < 0.1:
+            cluster.cut = cut(*rng.sample([(1, 2), (1, 3), (2, 3)], rng.randrange(3)))
+        if rng.random() < 0.01:
             cluster.kill(node)
             cluster.start(node)
-        cluster.run(draw.randrange(8))
+        cluster.run(rng.randrange(8))
         acknowledged.extend(
             int(reply[1:]) for each in waiting if (reply := cluster.received(*each))[:1] == b":"
         )
 
     backup.between, checked = between, 0
     for _ in range(25):
-        backup.unreached = {draw.randint(1, 3)} if draw.random() < 0.4 else set()
-        least = max(acknowledged)
+        backup.unreached = {rng.randint(1, 3)} if rng.random() < 0.4 else set()
+        minimum = max(acknowledged)
         if backup.once() and (name := max(backup.archive.listing())).kind == WHOLE:
-            assert int(held(backup.image(name))[b"k:n"]) >= least
+            assert int(image_contents(backup.image(name))[b"k:n"]) >= minimum
             checked += 1
     return checked
 

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.support.backup_cluster import BackedUp, held, parsed
-from tests.support.backup_setup import started
-from tests.support.byzantine_cluster import Chartered
+from tests.support.backup_cluster import BackupHarness, image_contents, parse_replies
+from tests.support.backup_setup import start_backup
+from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import Cluster
 
 from comity.backup import capture
@@ -23,12 +23,12 @@ from comity.node import NodeLimits, Turn
 from comity.node.runtime.backup_messages import Fetch, PauseWrites, ReadSnapshot, ResumeWrites, encode
 from comity.replica import TransferLeadership
 
-KINDS = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
+MODES = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", MODES)
 def test_recovery_point_has_earlier_acknowledged_writes_after_a_node_crash(kind: str) -> None:
-    backup = started()
+    backup = start_backup()
     backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", kind)
     backup.do("SET", "k:a", 1)
     backup.do("SET", "k:b", 1)
@@ -39,19 +39,19 @@ def test_recovery_point_has_earlier_acknowledged_writes_after_a_node_crash(kind:
     backup.do("SET", "k:b", 2)
     backup.cluster.run(1000)
     second = backup.moment()
-    assert held(backup.image(first)) == {b"k:a": b"1", b"k:b": b"1"}
-    assert held(backup.image(second)) == {b"k:b": b"2"}
+    assert image_contents(backup.image(first)) == {b"k:a": b"1", b"k:b": b"1"}
+    assert image_contents(backup.image(second)) == {b"k:b": b"2"}
 
 
 def test_recovery_point_includes_byzantine_and_static_keyspaces() -> None:
-    cluster = Chartered(open_=True, keyspaces=("default", "fixed"))
+    cluster = ByzantineCluster(open_=True, keyspaces=("default", "fixed"))
     cluster.run(3000)
     cluster.call(1, ("SET", "vault:before", 1), within_ms=3000)
-    backup = BackedUp(cluster)
+    backup = BackupHarness(cluster)
     backup.moment()
     backup.do("SET", "vault:after", 2)
     backup.do("SET", "fixed:a", 3)
-    assert held(backup.image(backup.moment())) == {
+    assert image_contents(backup.image(backup.moment())) == {
         b"vault:before": b"1",
         b"vault:after": b"2",
         b"fixed:a": b"3",
@@ -59,7 +59,7 @@ def test_recovery_point_includes_byzantine_and_static_keyspaces() -> None:
 
 
 def test_backup_reads_from_a_follower_and_needs_no_snapshot_when_it_crashes() -> None:
-    backup = started()
+    backup = start_backup()
     leader = backup.cluster.elect()
     backup.moment()
     backup.do("SET", "a", 1)
@@ -69,21 +69,21 @@ def test_backup_reads_from_a_follower_and_needs_no_snapshot_when_it_crashes() ->
     assert source != leader
     backup.do("SET", "a", 2)
     backup.cluster.kill(source)
-    assert held(backup.image(backup.moment())) == {b"a": b"2"}
+    assert image_contents(backup.image(backup.moment())) == {b"a": b"2"}
     assert not any(isinstance(request, ReadSnapshot) for _, request in backup.asked)
 
 
 def test_backup_falls_back_to_a_snapshot_when_the_log_buffer_overflows() -> None:
-    backup = started(bounds=NodeLimits(backup_bytes=4000, snapshot_chunk_bytes=300))
+    backup = start_backup(bounds=NodeLimits(backup_bytes=4000, snapshot_chunk_bytes=300))
     backup.moment()
     for number in range(30):
         backup.do("SET", number, b"x" * 500)
     assert all(tail.size <= 4000 for tail in backup.cluster.hosts[1].context.tails.of.values())
-    assert len(held(backup.image(backup.moment()))) == 30
+    assert len(image_contents(backup.image(backup.moment()))) == 30
 
 
 def test_unavailable_keyspace_yields_a_partial_recovery_point_and_is_reported() -> None:
-    backup = started()
+    backup = start_backup()
     backup.do("KEYSPACE", "CREATE", "lone", "REPLICAS", 1, "NODES", 3)
     backup.do("SET", "lone:a", 1)
     backup.moment()
@@ -94,11 +94,11 @@ def test_unavailable_keyspace_yields_a_partial_recovery_point_and_is_reported() 
     assert "keyspace lone" in backup.taker.last_error
     name = max(backup.archive.listing())
     assert name.kind == PARTIAL
-    assert held(backup.image(name)) == {b"lone:a": b"1", b"b": b"2"}
+    assert image_contents(backup.image(name)) == {b"lone:a": b"1", b"b": b"2"}
 
 
 def test_write_barrier_expires_after_50_ms_and_cannot_be_extended() -> None:
-    backup = started()
+    backup = start_backup()
     backup.taker.poll_nodes()
     cluster, leader = backup.cluster, backup.cluster.elect()
     assert backup.request({str(leader): PauseWrites()}, bool) == {str(leader): True}
@@ -115,7 +115,7 @@ def test_write_barrier_expires_after_50_ms_and_cannot_be_extended() -> None:
 
 
 def test_backup_command_is_denied_without_the_dangerous_acl_category() -> None:
-    backup = started(count=1)
+    backup = start_backup(count=1)
     backup.do("ACL", "SETUSER", "app", "on", "nopass", "~*", "+@all", "-@dangerous")
     assert b"-NOPERM" in backup.cluster.call(
         1, ("AUTH", "app", "any"), ("COMITY.BACKUP", encode(PauseWrites()))
@@ -123,7 +123,7 @@ def test_backup_command_is_denied_without_the_dangerous_acl_category() -> None:
 
 
 def test_writes_after_the_barrier_is_partly_released_stay_out_of_the_recovery_point() -> None:
-    backup = started()
+    backup = start_backup()
     cluster = backup.cluster
     for node in cluster.hosts:
         backup.do("KEYSPACE", "CREATE", f"n{node}", "REPLICAS", 1, "NODES", node)
@@ -136,12 +136,12 @@ def test_writes_after_the_barrier_is_partly_released_stay_out_of_the_recovery_po
             cluster.call(node, ("SET", f"n{node}:a", 1), within_ms=5)
 
     backup.between = between
-    assert held(backup.image(backup.moment())) == {}
-    assert len(held(backup.image(backup.moment()))) == 3
+    assert image_contents(backup.image(backup.moment())) == {}
+    assert len(image_contents(backup.image(backup.moment()))) == 3
 
 
 def test_retention_keeps_every_recovery_point_since_the_horizon() -> None:
-    backup = started()
+    backup = start_backup()
     backup.do("KEYSPACE", "CREATE", "p", "REPLICATION", "paxos")
     backup.do("SET", "p:old", 1)
     names = []
@@ -153,7 +153,7 @@ def test_retention_keeps_every_recovery_point_since_the_horizon() -> None:
     backup.shelf.delete(
         [str(name) for name in expired(list(backup.archive.listing()), names[6].at_ms + 1, "run")]
     )
-    assert [held(backup.image(name)) for name in names[6:]] == [
+    assert [image_contents(backup.image(name)) for name in names[6:]] == [
         {b"a": b"%d" % n, b"p:old": b"1"} for n in (6, 7, 8)
     ]
     assert names[3].at_ms < restorable_spans(backup.archive.listing())[0][0] <= names[6].at_ms
@@ -162,7 +162,7 @@ def test_retention_keeps_every_recovery_point_since_the_horizon() -> None:
 
 
 def test_restore_fails_if_the_replay_differs_from_a_live_replica() -> None:
-    backup = started()
+    backup = start_backup()
     backup.do("SET", "a", 1)
     backup.moment()
     backup.cluster.run(11_000)
@@ -176,7 +176,7 @@ def test_restore_fails_if_the_replay_differs_from_a_live_replica() -> None:
 # -- Randomized test with concurrent clients, migrations and crashes
 
 
-class Busy(Cluster):
+class BusyCluster(Cluster):
     """A cluster with delayed frames and two busy clients.
 
     One client writes an increasing counter to keys of several groups in turn. The other transfers amounts
@@ -229,90 +229,94 @@ class Busy(Cluster):
         if reply := self.received(1, self.counter):
             self.acknowledged_ms += [self.wall_ms] * (reply == b"+OK\r\n")
             self._count()
-        self.owed -= len(parsed(self.received(1, self.banker)))
+        self.owed -= len(parse_replies(self.received(1, self.banker)))
         if not self.owed:
             one, other = self.draw.sample(self.KEYS, 2)
             self.owed = 4
             self.send(1, self.banker, ("MULTI",), ("INCR", one + b"$"), ("DECR", other + b"$"), ("EXEC",))
 
 
-def trial(seed: int) -> Counter[str]:
+def check_seed(seed: int) -> Counter[str]:
     """Run one seed, and assert that every complete recovery point is a state that the cluster had.
 
     Return the number of recovery points checked, and how many had a migration or an undecided transaction.
     """
-    cluster = Busy(seed)
+    cluster = BusyCluster(seed)
     cluster.elect()
-    backup, draw = BackedUp(cluster), cluster.draw
+    backup, rng = BackupHarness(cluster), cluster.draw
     backup.do("KEYSPACE", "CREATE", "a", "PARTITION", "hash", "SHARDS", 3)
-    backup.do("KEYSPACE", "CREATE", "b", "REPLICATION", draw.choice(KINDS[:3]))
+    backup.do("KEYSPACE", "CREATE", "b", "REPLICATION", rng.choice(MODES[:3]))
     backup.moment()
     cluster.begin()
 
     def between() -> None:
-        cluster.run(draw.choice((0, 0, 0, 1, 3, 15)))
-        victim = draw.choice((2, 3))
-        if victim not in cluster.hosts and draw.random() < 0.1:
+        cluster.run(rng.choice((0, 0, 0, 1, 3, 15)))
+        victim = rng.choice((2, 3))
+        if victim not in cluster.hosts and rng.random() < 0.1:
             cluster.start(victim)
-        elif len(cluster.hosts) == 3 and draw.random() < 0.004:
+        elif len(cluster.hosts) == 3 and rng.random() < 0.004:
             cluster.kill(victim)
 
     backup.between = between
     for _ in range(12):
-        backup.unreached = set(draw.sample((1, 2, 3), draw.choice((0, 0, 0, 1, 2))))
-        if draw.random() < 0.2:
-            cluster.send(1, cluster.connect(1), ("KEYSPACE", "ALTER", "a", "SHARDS", draw.randint(1, 4)))
-        if draw.random() < 0.1:
+        backup.unreached = set(rng.sample((1, 2, 3), rng.choice((0, 0, 0, 1, 2))))
+        if rng.random() < 0.2:
+            cluster.send(1, cluster.connect(1), ("KEYSPACE", "ALTER", "a", "SHARDS", rng.randint(1, 4)))
+        if rng.random() < 0.1:
             backup.taker.request_snapshots()
         backup.once()
     seen: Counter[str] = Counter()
     for name in [name for name in backup.archive.listing() if name.kind == WHOLE]:
-        image, moment = backup.image(name), read_restore_point(backup.archive, name)
-        found = held(image)
-        counted = sorted(int(found[key]) for key in Busy.KEYS if key in found)
+        image, point = backup.image(name), read_restore_point(backup.archive, name)
+        found = image_contents(image)
+        counted = sorted(int(found[key]) for key in BusyCluster.KEYS if key in found)
         done = max(counted, default=-1) + 1
-        assert counted == list(range(done))[-len(Busy.KEYS) :], "never was: a later write without an earlier"
-        least, most = (
-            sum(at < end for at in cluster.acknowledged_ms) for end in (moment.since_ms, moment.cut_ms)
+        assert counted == list(range(done))[-len(BusyCluster.KEYS) :], (
+            "inconsistent: a later write without an earlier one"
         )
-        assert least <= done <= most + 1, "never was: not at that time"
-        assert sum(int(found.get(key + b"$", 0)) for key in Busy.KEYS) == 0, "never was: half a transaction"
+        minimum, maximum = (
+            sum(at < end for at in cluster.acknowledged_ms) for end in (point.since_ms, point.cut_ms)
+        )
+        assert minimum <= done <= maximum + 1, "inconsistent: not the state at the recorded time"
+        assert sum(int(found.get(key + b"$", 0)) for key in BusyCluster.KEYS) == 0, (
+            "inconsistent: half a transaction"
+        )
         seen.update(moments=1, moves=bool(image.catalogue.migrations), votes=bool(image.undecided))
     return seen
 
 
 @pytest.mark.parametrize("seeds", [2, pytest.param(100, marks=pytest.mark.soak)])
 def test_recovery_points_are_consistent_during_migrations_transactions_and_crashes(seeds: int) -> None:
-    seen = sum(map(trial, range(seeds)), Counter[str]())
+    seen = sum(map(check_seed, range(seeds)), Counter[str]())
     print(dict(seen))
     assert seen["moves"]
     assert seen["votes"]
 
 
-def _believes_anybody(patch: pytest.MonkeyPatch) -> None:
+def _trust_any_replica(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         capture,
         "barrier_position",
-        lambda _, told, alone: max((each.end for each in told.values()), default=None),
+        lambda _, positions, alone: max((each.end for each in positions.values()), default=None),
     )
 
 
-def _forgets_votes(patch: pytest.MonkeyPatch) -> None:
+def _skip_transaction_resolution(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Image, "resolve_transactions", lambda _: None)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("mutate", [_believes_anybody, _forgets_votes])
+@pytest.mark.parametrize("mutate", [_trust_any_replica, _skip_transaction_resolution])
 def test_consistency_check_catches_injected_bugs(
     mutate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mutate(monkeypatch)
-    with pytest.raises(AssertionError, match="never was"):
-        list(map(trial, range(20)))
+    with pytest.raises(AssertionError, match="inconsistent"):
+        list(map(check_seed, range(20)))
 
 
 def test_stopped_backup_exits_although_the_cluster_is_unreachable() -> None:
-    backup = started()
+    backup = start_backup()
     backup.do("CONFIG", "SET", "comity-backup-run", "")
     backup.once()
     backup.unreached = {1, 2, 3}

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 import typer
-from tests.support.backup_cluster import BackedUp
-from tests.support.backup_setup import started
+from tests.support.backup_cluster import BackupHarness
+from tests.support.backup_setup import start_backup
 from tests.support.memory_cluster import Cluster
 
 from comity.backup.restore_online import restore_commands
@@ -21,24 +21,24 @@ from comity.ops.backup import recovery
 from comity.server.datadir import _LOCK, Bootstrap, DataDirectory
 from comity.store.engines.rocksdb import RocksEngine
 
-BEGAN = Bootstrap("1=127.0.0.1:1,2=127.0.0.1:2,3=127.0.0.1:3", False)
+BOOTSTRAP = Bootstrap("1=127.0.0.1:1,2=127.0.0.1:2,3=127.0.0.1:3", False)
 
 
 @pytest.fixture(autouse=True)
-def nobody_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_node_is_reachable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "_is_reachable", lambda _: False)
 
 
 def directory_of(cluster: Cluster, node: int, within: Path) -> Path:
     path = within / f"node-{node}"
-    DataDirectory(str(path), "comity", node, BEGAN).close()
+    DataDirectory(str(path), "comity", node, BOOTSTRAP).close()
     for name, data in cluster.segments[node].items():
         (path / "wal" / name).write_bytes(data)
     return path
 
 
 def test_restore_of_default_includes_keys_kept_from_a_dropped_keyspace() -> None:
-    backup = started()
+    backup = start_backup()
     backup.do("KEYSPACE", "CREATE", "k")
     backup.do("SET", "k:a", 1)
     backup.do("KEYSPACE", "DROP", "k", "KEEP")
@@ -48,7 +48,7 @@ def test_restore_of_default_includes_keys_kept_from_a_dropped_keyspace() -> None
 
 
 def test_restore_writes_a_set_with_one_sadd() -> None:
-    backup = started(count=1)
+    backup = start_backup(count=1)
     backup.do("SADD", "a", *range(1000))
     (commands,) = restore_commands(backup.image(backup.moment()), "default", "old")
     assert [(args[0], len(args) - 2) for args in commands] == [(b"DEL", 0), (b"SADD", 1000)]
@@ -57,9 +57,9 @@ def test_restore_writes_a_set_with_one_sadd() -> None:
 def test_recover_aborts_if_a_data_directory_is_locked(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    cluster = started().cluster
+    cluster = start_backup().cluster
     paths = [directory_of(cluster, node, tmp_path) for node in (1, 2)]
-    with closing(DataDirectory(str(paths[1]), "comity", 2, BEGAN)):
+    with closing(DataDirectory(str(paths[1]), "comity", 2, BOOTSTRAP)):
         (paths[1] / _LOCK).write_text("1")  # A node in a container has PID 1.
         with pytest.raises(typer.Exit):
             recover.recover(paths, yes=True)
@@ -70,7 +70,7 @@ def test_recover_aborts_if_a_data_directory_is_locked(
 def test_recover_reports_lost_keys_when_the_survivor_missed_a_migration(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    backup = started()
+    backup = start_backup()
     cluster, leader = backup.cluster, backup.cluster.elect()
     other, survivor = sorted({1, 2, 3} - {leader})
     backup.do("KEYSPACE", "ALTER", "default", "PARTITION", "hash", "SHARDS", 3)
@@ -92,7 +92,7 @@ def test_verify_writes_no_plaintext_of_an_encrypted_backup_to_disk(
     cluster = Cluster(1)
     cluster.elect()
     cluster.call(1, ("SET", "a", "a secret"))
-    backup = BackedUp(cluster, bytes(32))
+    backup = BackupHarness(cluster, bytes(32))
     backup.taker.capture()
     backup.do("SET", "b", "a secret that waits for the snapshot")
     backup.moment()
@@ -101,11 +101,11 @@ def test_verify_writes_no_plaintext_of_an_encrypted_backup_to_disk(
     written: list[Any] = []
     write = RocksEngine.write
 
-    def noting(engine: RocksEngine, puts: Any, clear: Any = ()) -> None:
+    def recording_write(engine: RocksEngine, puts: Any, clear: Any = ()) -> None:
         written.append(puts := list(puts))
         write(engine, puts, clear)
 
-    monkeypatch.setattr(RocksEngine, "write", noting)
+    monkeypatch.setattr(RocksEngine, "write", recording_write)
     monkeypatch.setattr(tempfile, "TemporaryFile", lambda **_: (tmp_path / "aside").open("w+b"))
     monkeypatch.setenv("KEY", "00" * 32)
     verify(str(tmp_path), encryption_key="env:KEY")

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
-from tests.support.backup_cluster import BackedUp, held
-from tests.support.backup_setup import started
-from tests.support.byzantine_cluster import Chartered
+from tests.support.backup_cluster import BackupHarness, image_contents
+from tests.support.backup_setup import start_backup
+from tests.support.byzantine_cluster import ByzantineCluster
 
 from comity.node import HostConfig, NodeLimits
 
 
-def cut_off(backup: BackedUp, node: int) -> None:
+def cut_off(backup: BackupHarness, node: int) -> None:
     """Partition a node from its peers. The backup process can still reach the node."""
     backup.cluster.cut = {pair for other in (1, 2, 3) for pair in ((node, other), (other, node))}
 
 
-def with_asynchronous_primary() -> tuple[BackedUp, int]:
-    backup = started()
+def with_asynchronous_primary() -> tuple[BackupHarness, int]:
+    backup = start_backup()
     backup.moment()
     backup.do(*["KEYSPACE", "CREATE", "k", "REPLICATION", "primary-backup", "OPTION", "mode", "async"])
     backup.do("SET", "k:a", 1)
@@ -26,7 +26,7 @@ def with_asynchronous_primary() -> tuple[BackedUp, int]:
 
 
 def test_node_that_missed_a_keyspace_drop_does_not_block_the_backup() -> None:
-    backup = started()
+    backup = start_backup()
     backup.do("KEYSPACE", "CREATE", "k")
     backup.moment()
     cut_off(backup, 3)
@@ -35,20 +35,20 @@ def test_node_that_missed_a_keyspace_drop_does_not_block_the_backup() -> None:
     backup.cluster.run(8000)
     assert not backup.cluster.hosts[1].control.catalogue.keyspaces
     backup.do("SET", "a", 1)
-    assert held(backup.image(backup.moment())) == {b"a": b"1"}
+    assert image_contents(backup.image(backup.moment())) == {b"a": b"1"}
 
 
 def test_byzantine_keyspace_configured_later_is_backed_up() -> None:
-    class Late(Chartered):
+    class LateCharterCluster(ByzantineCluster):
         given: tuple[int, ...] = ()
 
         def configured(self, config: HostConfig) -> HostConfig:
             config = super().configured(config)
             return config if config.node in self.given else replace(config, charters=())
 
-    cluster = Late(open_=True)
+    cluster = LateCharterCluster(open_=True)
     cluster.run(1000)
-    backup = BackedUp(cluster)
+    backup = BackupHarness(cluster)
     backup.moment()
     cluster.given = (2, 3, 4)
     for node in cluster.given:
@@ -56,21 +56,21 @@ def test_byzantine_keyspace_configured_later_is_backed_up() -> None:
         cluster.start(node)
     cluster.run(3000)
     assert cluster.call(2, ("SET", "vault:a", 1), within_ms=5000) == b"+OK\r\n"
-    assert held(backup.image(backup.moment())) == {b"vault:a": b"1"}
+    assert image_contents(backup.image(backup.moment())) == {b"vault:a": b"1"}
 
 
-@pytest.mark.parametrize("way", [(2,), (2, 3)], ids=["no entries", "no snapshot"])
-def test_backup_does_not_wait_for_former_replicas(way: tuple[int, ...]) -> None:
-    backup = started(bounds=NodeLimits(backup_bytes=4000))
+@pytest.mark.parametrize("route", [(2,), (2, 3)], ids=["no entries", "no snapshot"])
+def test_backup_does_not_wait_for_former_replicas(route: tuple[int, ...]) -> None:
+    backup = start_backup(bounds=NodeLimits(backup_bytes=4000))
     backup.do("KEYSPACE", "CREATE", "k", "REPLICAS", 1, "NODES", 1)
-    for node in way:
+    for node in route:
         backup.do("KEYSPACE", "ALTER", "k", "NODES", node)
         backup.cluster.run(2000)
     backup.do("SET", "k:a", 1)
-    if len(way) == 1:
+    if len(route) == 1:
         backup.moment()
     backup.do("SET", "k:a", b"x" * 5000)
-    assert held(backup.image(backup.moment())) == {b"k:a": b"x" * 5000}
+    assert image_contents(backup.image(backup.moment())) == {b"k:a": b"x" * 5000}
 
 
 def test_recovery_point_is_incomplete_without_the_asynchronous_primary() -> None:
@@ -81,18 +81,18 @@ def test_recovery_point_is_incomplete_without_the_asynchronous_primary() -> None
     assert not backup.once()
 
 
-@pytest.mark.parametrize("what", ["snapshot", "sample"])
-def test_writes_lost_in_an_asynchronous_failover_stay_out_of_the_backup(what: str) -> None:
+@pytest.mark.parametrize("source", ["snapshot", "sample"])
+def test_writes_lost_in_an_asynchronous_failover_stay_out_of_the_backup(source: str) -> None:
     backup, primary = with_asynchronous_primary()
     cluster = backup.cluster
     log = backup.taker._logs[cluster.hosts[primary].directory.route_key(b"k:a").number]
-    cluster.run(10_000 if what == "sample" else 0)
+    cluster.run(10_000 if source == "sample" else 0)
     backup.unreached = {1, 2, 3} - {primary}
     backup.once()
     cut_off(backup, primary)
     for number in range(4):
         cluster.call(primary, ("SET", "k:lost", number))
-    if what == "sample":
+    if source == "sample":
         log.goal = log.goal[0], log.goal[1] + 1
         assert log.sample()
     else:
@@ -106,11 +106,11 @@ def test_writes_lost_in_an_asynchronous_failover_stay_out_of_the_backup(what: st
     backup.unreached = set()
     for _ in range(6):
         backup.do("INCR", "k:a")
-    assert held(backup.image(backup.moment())) == {b"k:a": b"7"}
+    assert image_contents(backup.image(backup.moment())) == {b"k:a": b"7"}
 
 
 def test_write_is_backed_up_after_its_replica_restarts_and_loses_its_dirty_keys() -> None:
-    backup = started()
+    backup = start_backup()
     cluster = backup.cluster
     backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos")
     backup.moment()
@@ -125,12 +125,12 @@ def test_write_is_backed_up_after_its_replica_restarts_and_loses_its_dirty_keys(
     cluster.cut = set()
     cluster.run(2000)
     backup.unreached = set()
-    assert held(backup.image(backup.moment())) == {b"k:a": b"1"}
+    assert image_contents(backup.image(backup.moment())) == {b"k:a": b"1"}
 
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_complete_recovery_points_include_leaderless_keys_during_a_replica_move(kind: str) -> None:
-    backup = started()
+    backup = start_backup()
     old, new = sorted({1, 2, 3} - {backup.cluster.elect()})
     backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", 1, "NODES", old)
     backup.do("SET", "k:a", 1)
@@ -139,15 +139,15 @@ def test_complete_recovery_points_include_leaderless_keys_during_a_replica_move(
     backup.cluster.call(1, ("KEYSPACE", "ALTER", "k", "NODES", new))
     for _ in range(8):
         if backup.once():
-            assert held(backup.image(max(backup.archive.listing()))) == {b"k:a": b"1"}
+            assert image_contents(backup.image(max(backup.archive.listing()))) == {b"k:a": b"1"}
     backup.cluster.cut = set()
     backup.cluster.run(2000)
-    assert held(backup.image(backup.moment())) == {b"k:a": b"1"}
+    assert image_contents(backup.image(backup.moment())) == {b"k:a": b"1"}
 
 
 def test_backup_does_not_wait_for_a_partitioned_replica_after_the_log_buffers_overflow() -> None:
-    backup = started(bounds=NodeLimits(backup_bytes=4000))
+    backup = start_backup(bounds=NodeLimits(backup_bytes=4000))
     backup.moment()
     cut_off(backup, max({2, 3} - {backup.cluster.elect()}))
     backup.do("SET", "a", b"x" * 5000)
-    assert held(backup.image(backup.moment())) == {b"a": b"x" * 5000}
+    assert image_contents(backup.image(backup.moment())) == {b"a": b"x" * 5000}

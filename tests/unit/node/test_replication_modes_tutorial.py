@@ -29,23 +29,23 @@ def commands() -> list[tuple[str, str]]:
     return [(command, " ".join(lines)) for command, lines in found]
 
 
-def printed(answer: Any) -> str:
+def printed(reply: Any) -> str:
     """Format a reply as redis-cli does on a terminal, joined into one line."""
-    if isinstance(answer, hiredis.ReplyError):
-        return f"(error) {answer}"
-    if isinstance(answer, int):
-        return f"(integer) {answer}"
-    if isinstance(answer, list):
-        return " ".join(f"{number}) {printed(each)}" for number, each in enumerate(answer, 1))
-    return f'"{answer.decode()}"'
+    if isinstance(reply, hiredis.ReplyError):
+        return f"(error) {reply}"
+    if isinstance(reply, int):
+        return f"(integer) {reply}"
+    if isinstance(reply, list):
+        return " ".join(f"{number}) {printed(each)}" for number, each in enumerate(reply, 1))
+    return f'"{reply.decode()}"'
 
 
 def replies(data: bytes) -> list[Any]:
     reader = hiredis.Reader()
     reader.feed(data)
     found = []
-    while (answer := reader.gets()) is not False:
-        found.append(answer)
+    while (reply := reader.gets()) is not False:
+        found.append(reply)
     return found
 
 
@@ -56,17 +56,17 @@ def test_tutorial_output_matches_the_cluster_until_nodes_are_killed() -> None:
     checked = 0
     for line, expected in commands():
         if line.startswith("comity keyspace create"):
-            words = shlex.split(line)
-            said = cluster.call(1, ("KEYSPACE", "CREATE", words[3], "REPLICATION", words[5]), within_ms=2000)
-            assert said == b"+OK\r\n", line
+            args = shlex.split(line)
+            reply = cluster.call(1, ("KEYSPACE", "CREATE", args[3], "REPLICATION", args[5]), within_ms=2000)
+            assert reply == b"+OK\r\n", line
         elif line.startswith("for name in $ALL"):
             for name in names.split():
                 assert cluster.call(1, ("SET", f"{name}:greeting", "hello"), within_ms=500) == b"+OK\r\n"
         elif line.startswith(CLIENT):
-            node, *words = shlex.split(line.removeprefix(CLIENT))
-            said = cluster.call(int(node), tuple(words), within_ms=2000)
-            shown = "OK" if said == b"+OK\r\n" else printed(replies(said)[0])
-            if words[0] == "KEYS":
+            node, *args = shlex.split(line.removeprefix(CLIENT))
+            reply = cluster.call(int(node), tuple(args), within_ms=2000)
+            shown = "OK" if reply == b"+OK\r\n" else printed(replies(reply)[0])
+            if args[0] == "KEYS":
                 assert sorted(shown.split()[1::2]) == sorted(expected.split()[1::2]), line
             else:
                 assert shown == expected, line
@@ -75,8 +75,8 @@ def test_tutorial_output_matches_the_cluster_until_nodes_are_killed() -> None:
             text, _, node = line.partition(" | ")
             lines = shlex.split(text)[1].replace("\\n", "\n").split("\n")[:-1]
             sent = [tuple(each.split()) for each in lines]
-            answers = replies(cluster.call(int(node.removeprefix(CLIENT)), *sent, within_ms=2000))
-            assert printed(answers[-1]) == expected.partition("QUEUED QUEUED ")[2], line
+            responses = replies(cluster.call(int(node.removeprefix(CLIENT)), *sent, within_ms=2000))
+            assert printed(responses[-1]) == expected.partition("QUEUED QUEUED ")[2], line
             checked += 1
         cluster.run(50)
     assert checked == 16

@@ -16,7 +16,7 @@ def test_shutdown_does_not_busy_loop_during_final_sync() -> None:
     host = cluster.hosts[1]
     host.stop()
     jobs = host.turn().jobs
-    assert jobs, "the last sync is begun, and takes long"
+    assert jobs, "the final sync has started"
     host.at(cluster.now_ns + STOP_GRACE_NS + 1, cluster.wall_ms)
     host.wake()
     host.turn()
@@ -39,8 +39,8 @@ def test_shutdown_answers_pending_commands_and_closes_connections_without_errors
     late = cluster.connect(follower)
     cluster.send(follower, late, ("INCR", "n"))
     cluster.run(100)
-    said = [cluster.received(follower, each) for each in (idle, busy, late)]
-    assert said == [b"", b":1\r\n+PONG\r\n:2\r\n", b""]
+    replies = [cluster.received(follower, each) for each in (idle, busy, late)]
+    assert replies == [b"", b":1\r\n+PONG\r\n:2\r\n", b""]
     assert all(each.closing for each in host.clients.connections.values())
     assert host.stopped
 
@@ -65,11 +65,11 @@ def test_proxied_command_waits_while_its_only_replica_restarts() -> None:
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICAS", 1), within_ms=2000) == b"+OK\r\n"
     cluster.run(1000)
-    (holder,) = cluster.hosts[1].control.catalogue.keyspaces["k"].nodes
-    other = holder % 3 + 1
-    cluster.hosts[holder].stop()
+    (replica,) = cluster.hosts[1].control.catalogue.keyspaces["k"].nodes
+    other = replica % 3 + 1
+    cluster.hosts[replica].stop()
     assert cluster.call(other, ("INCR", "k:n")) == b""
-    cluster.kill(holder)
-    cluster.start(holder)
+    cluster.kill(replica)
+    cluster.start(replica)
     cluster.run(3000)
     assert cluster.received(other, cluster.connections) == b":1\r\n"

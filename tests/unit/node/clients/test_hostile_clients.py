@@ -43,14 +43,14 @@ def test_large_requests_go_in_separate_log_entries(through_leader: bool) -> None
     for host in cluster.hosts.values():
         send = host.context.send
 
-        def watched(
+        def recording_send(
             peer: int, group: int, kind: int, body: bytes | memoryview, send: Callable[..., None] = send
         ) -> None:
             nonlocal largest
             largest = max(largest, len(body))
             send(peer, group, kind, body)
 
-        host.context.send = watched  # type: ignore[method-assign]
+        host.context.send = recording_send  # type: ignore[method-assign]
     connection = cluster.connect(node)
     requests = b"".join(encode(("SET", name, b"x" * 3000)) for name in "abcd")
     send_in_pieces(cluster, node, connection, requests, 512)
@@ -119,9 +119,9 @@ def test_buffered_input_of_all_clients_is_bounded(waits: str) -> None:
     cluster.cut = set()
     cluster.run(1000)
     for client in clients if waits == "behind a read" else clients[4:]:
-        answers = cluster.received(leader, client)
-        assert answers.startswith(b"$") == (waits == "behind a read")
-        assert client in clients[:4] or answers.endswith(OVERLOADED)
+        replies = cluster.received(leader, client)
+        assert replies.startswith(b"$") == (waits == "behind a read")
+        assert client in clients[:4] or replies.endswith(OVERLOADED)
 
 
 def test_watched_keys_of_all_clients_share_one_limit() -> None:
@@ -132,9 +132,9 @@ def test_watched_keys_of_all_clients_share_one_limit() -> None:
         cluster.send(1, client, ("WATCH", b"x" * 900_000))
         cluster.run(10)
         cluster.send(1, client, ("PING",))
-    answers = [cluster.received(1, client) for client in clients]
-    assert answers[:4] == [b"+OK\r\n+PONG\r\n"] * 4
-    assert all(answer.endswith(OVERLOADED) for answer in answers[4:])
+    replies = [cluster.received(1, client) for client in clients]
+    assert replies[:4] == [b"+OK\r\n+PONG\r\n"] * 4
+    assert all(reply.endswith(OVERLOADED) for reply in replies[4:])
 
 
 def test_large_replies_to_local_commands_are_spread_over_turns() -> None:
@@ -144,9 +144,9 @@ def test_large_replies_to_local_commands_are_spread_over_turns() -> None:
     host.client_input.data(client, encode(("COMMAND", "DOCS")) * 600 + encode(("ECHO", "last")))
     received = b""
     while not received.endswith(b"$4\r\nlast\r\n"):
-        answers = b"".join(data for _, data in host.turn().replies)
-        assert 0 < len(answers) < 2 * READ_BYTES_PER_TURN
-        received += answers
+        replies = b"".join(data for _, data in host.turn().replies)
+        assert 0 < len(replies) < 2 * READ_BYTES_PER_TURN
+        received += replies
     assert len(received) > 2 * READ_BYTES_PER_TURN
 
 
@@ -161,13 +161,13 @@ def test_large_reads_of_many_clients_are_spread_over_turns(level: str) -> None:
         assert cluster.received(1, client) == b"+OK\r\n"
     for client in clients:
         host.client_input.data(client, encode(("MGET", *["k"] * 10)))
-    most = 0
+    peak = 0
     while len(cluster.replies) < len(clients):
         host.at(cluster.now_ns, cluster.wall_ms)
         turn = host.turn()
-        most = max(most, sum(len(data) for _, data in turn.replies))
+        peak = max(peak, sum(len(data) for _, data in turn.replies))
         cluster.replies.update({(1, client): data for client, data in turn.replies})
         if turn.journal is not None:
             host.journal_written(turn.journal.sequence)
         cluster.now_ns += 1_000_000
-    assert most < 2 * READ_BYTES_PER_TURN + 10 * (1 << 20)
+    assert peak < 2 * READ_BYTES_PER_TURN + 10 * (1 << 20)

@@ -18,9 +18,9 @@ DAYS_NS = 86_400 * 1_000_000_000
 def test_client_subcommands_after_client_once_are_handled_locally() -> None:
     cluster = Cluster(1)
     cluster.elect()
-    asked = (("ID",), ("SETNAME", "bob"), ("GETNAME",), ("ID",))
+    subcommands = (("ID",), ("SETNAME", "bob"), ("GETNAME",), ("ID",))
     got = cluster.call(
-        1, ("CLIENT", "ONCE", "u", "1", "SET", "a", 1), *[("CLIENT", *words) for words in asked]
+        1, ("CLIENT", "ONCE", "u", "1", "SET", "a", 1), *[("CLIENT", *args) for args in subcommands]
     )
     assert got == b"+OK\r\n:1\r\n+OK\r\n$3\r\nbob\r\n:1\r\n"
 
@@ -58,11 +58,11 @@ def test_applying_entries_with_keys_commands_yields_between_entries(monkeypatch:
     assert cluster.call(1, ("SET", "a", 1)) == b"+OK\r\n"
     monkeypatch.setattr(state_machine, "VISITED_BYTES", 1 << 20)
     monkeypatch.setattr(execution, "VISITED_BYTES", 1 << 20)
-    log, life = cluster.hosts[1].default, cluster.hosts[1].incarnation
-    first, done = log.machine.applied + 1, log.machine.last_sequence(1, life)
+    log, incarnation = cluster.hosts[1].default, cluster.hosts[1].incarnation
+    first, done = log.machine.applied + 1, log.machine.last_sequence(1, incarnation)
     for number in range(3):
         commands = [[b"SET", b"a", b"1"], [b"KEYS", b"x"], [b"GET", b"a"]]
-        batch = encode_batch(1, life, done + number + 1, done + number, 2, commands)
+        batch = encode_batch(1, incarnation, done + number + 1, done + number, 2, commands)
         entry = Committed(first + number, 1, EntryKind.COMMAND, encode_proposal(cluster.wall_ms, [batch]))
         log.commit([entry])
     assert log.apply(cluster.now_ns, 64 << 10)
@@ -96,17 +96,17 @@ def test_session_token_from_the_future_does_not_expire_values() -> None:
     found = json.loads(cluster.call(1, ("KEYSPACE", "INFO", "q")).split(b"\r\n", 1)[1])
     ahead = (cluster.wall_ms * 1_000_000 + 6 * DAYS_NS).to_bytes(8, "big")
     token = base64.urlsafe_b64encode(msgspec.msgpack.encode({found["number"]: ahead}))
-    led_astray = cluster.call(
+    replies = cluster.call(
         1, ("COMITY.SESSION", token), ("COMITY.CONSISTENCY", "session"), ("SET", "q:a", 1), within_ms=500
     )
-    assert led_astray == b"+OK\r\n" * 3
+    assert replies == b"+OK\r\n" * 3
     for node in (1, 2, 3):
         got = cluster.call(node, ("SET", "q:b", node, "EX", 3600), ("GET", "q:b"), within_ms=500)
         assert got == b"+OK\r\n$1\r\n%d\r\n" % node
 
 
-@pytest.mark.parametrize("words", [("COMMAND", "DOCS"), ("COMMAND", "INFO"), ("CONFIG", "GET")])
-def test_commands_that_take_names_reject_over_1000(words: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("args", [("COMMAND", "DOCS"), ("COMMAND", "INFO"), ("CONFIG", "GET")])
+def test_commands_that_take_names_reject_over_1000(args: tuple[str, ...]) -> None:
     cluster = Cluster(1)
     cluster.elect()
-    assert b"accepts at most" in cluster.call(1, (*words, *["client"] * 1001))
+    assert b"accepts at most" in cluster.call(1, (*args, *["client"] * 1001))

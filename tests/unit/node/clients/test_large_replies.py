@@ -56,18 +56,18 @@ def test_reads_after_a_write_are_not_logged_and_are_spread_over_turns() -> None:
     logged = host.journal.bytes_written
     connection = cluster.connect(leader)
     host.client_input.data(connection, encode(("SET", "n", 1)) + encode(("GET", "k")) * 100)
-    most = received = 0
+    peak = received = 0
     for _ in range(400):
         host.at(cluster.now_ns, cluster.wall_ms)
         cluster.turn(leader)
-        answers = cluster.received(leader, connection)
-        most, received = max(most, len(answers)), received + len(answers)
+        replies = cluster.received(leader, connection)
+        peak, received = max(peak, len(replies)), received + len(replies)
         if received >= 100 * MEBIBYTE:
             break
-        if not answers:
+        if not replies:
             cluster.run(1)
     assert received == len(b"+OK\r\n") + 100 * len(bulk(value))
-    assert most <= 2 * READ_BYTES_PER_TURN + len(value)  # `Cluster.turn` may run two turns of the host.
+    assert peak <= 2 * READ_BYTES_PER_TURN + len(value)  # `Cluster.turn` may run two turns of the host.
     assert host.journal.bytes_written - logged < 1000
 
 

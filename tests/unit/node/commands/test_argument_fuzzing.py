@@ -9,7 +9,7 @@ from tests.support.memory_cluster import Cluster
 
 from comity.store.command_table import TABLE
 
-WORDS = [
+ARGUMENTS = [
     word
     for line in (
         "a b:c p:x q:x g:x 1 2 0 -1 9223372036854775807 inf nan * $ > ( [ + - 0-0 STORE STREAMS GROUP COUNT",
@@ -39,8 +39,8 @@ def test_malformed_config_and_command_requests_get_a_reply(text: str) -> None:
     assert cluster.call(1, ("SET", "a", "1")) == b"+OK\r\n"
 
 
-@pytest.mark.parametrize("within", [(), ("CLIENT", "ONCE", "me", "1")], ids=["alone", "once"])
-def test_random_arguments_never_crash_the_node(within: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("wrapper", [(), ("CLIENT", "ONCE", "me", "1")], ids=["alone", "once"])
+def test_random_arguments_never_crash_the_node(wrapper: tuple[str, ...]) -> None:
     cluster = Cluster(1)
     cluster.elect()
     for name, replication in (("p", "paxos"), ("q", "quorum"), ("g", "gossip")):
@@ -48,15 +48,15 @@ def test_random_arguments_never_crash_the_node(within: tuple[str, ...]) -> None:
             cluster.call(1, ("KEYSPACE", "CREATE", name, "REPLICATION", replication), within_ms=3000)
             == b"+OK\r\n"
         )
-    chooser = random.Random(1)
+    rng = random.Random(1)
     for entry in TABLE.values():
         if entry.name in SKIPPED or "internal" in entry.flags:
             continue
         for count in range(7):
-            words = [chooser.choice(WORDS) for _ in range(count)]
-            answer = cluster.call(1, (*within, entry.name.decode(), *words))
+            args = [rng.choice(ARGUMENTS) for _ in range(count)]
+            reply = cluster.call(1, (*wrapper, entry.name.decode(), *args))
             waits = cluster.hosts[1].waiting.waiters
-            assert answer or waits, (entry.name, words)
+            assert reply or waits, (entry.name, args)
             for number in list(waits):
                 cluster.hosts[1].waiting.unblock(number, b"")
     assert cluster.call(1, ("SET", "a", "1")) == b"+OK\r\n"

@@ -12,7 +12,7 @@ from tests.support.memory_cluster import Cluster
 from comity.placement import slot_of
 
 OK = b"+OK\r\n"
-Words = tuple[bytes | str | int, ...]
+Args = tuple[bytes | str | int, ...]
 
 
 class Client:
@@ -24,10 +24,10 @@ class Client:
         if protocol == 3:
             self("HELLO", 3)
 
-    def __call__(self, *words: bytes | str | int) -> Any:
-        return self.all(words)[0]
+    def __call__(self, *args: bytes | str | int) -> Any:
+        return self.all(args)[0]
 
-    def all(self, *commands: Words) -> list[Any]:
+    def all(self, *commands: Args) -> list[Any]:
         reader, found = hiredis.Reader(), list[Any]()
         self.cluster.send(self.node, self.connection, *commands)
         for _ in range(4000):
@@ -64,19 +64,19 @@ def moved(cluster: Cluster, key: str) -> str:
     return f"MOVED {slot_of(key.encode())} host{owner(cluster, key)}:7"
 
 
-def keys_elsewhere(cluster: Cluster, node: int) -> tuple[str, str]:
+def local_and_remote_key(cluster: Cluster, node: int) -> tuple[str, str]:
     """Return one key that the node owns and one that it does not."""
     own = next(f"k{number}" for number in range(99) if owner(cluster, f"k{number}") == node)
     return own, next(f"k{number}" for number in range(99) if owner(cluster, f"k{number}") != node)
 
 
 def test_all_nodes_report_the_same_slots_and_each_owns_some(cluster: Cluster) -> None:
-    told = [Client(cluster, node)("CLUSTER", "SLOTS") for node in (1, 2, 3)]
-    assert told[0] == told[1] == told[2]
-    assert {row[2][0] for row in told[0]} == {b"host1", b"host2", b"host3"}
-    assert (told[0][0][0], told[0][-1][1]) == (0, 16383)
+    slot_maps = [Client(cluster, node)("CLUSTER", "SLOTS") for node in (1, 2, 3)]
+    assert slot_maps[0] == slot_maps[1] == slot_maps[2]
+    assert {row[2][0] for row in slot_maps[0]} == {b"host1", b"host2", b"host3"}
+    assert (slot_maps[0][0][0], slot_maps[0][-1][1]) == (0, 16383)
     ids = [Client(cluster, node)("CLUSTER", "MYID") for node in (1, 2, 3)]
-    assert {row[2][2] for row in told[0]} == set(ids)
+    assert {row[2][2] for row in slot_maps[0]} == set(ids)
     assert all(len(each) == 40 for each in ids)
 
 
@@ -116,13 +116,15 @@ def test_slot_owner_executes_commands_and_other_nodes_redirect(cluster: Cluster)
 
 
 def test_pipeline_replies_stay_in_order_with_redirects(cluster: Cluster) -> None:
-    own, other = keys_elsewhere(cluster, 2)
-    said = Client(cluster, 2).all(("SET", own, 1), ("GET", other), ("GET", own), ("PING",), ("SET", other, 1))
-    assert said == [b"OK", moved(cluster, other), b"1", b"PONG", moved(cluster, other)]
+    own, other = local_and_remote_key(cluster, 2)
+    replies = Client(cluster, 2).all(
+        ("SET", own, 1), ("GET", other), ("GET", own), ("PING",), ("SET", other, 1)
+    )
+    assert replies == [b"OK", moved(cluster, other), b"1", b"PONG", moved(cluster, other)]
 
 
 def test_keys_in_different_slots_get_crossslot(cluster: Cluster) -> None:
-    own, other = keys_elsewhere(cluster, 1)
+    own, other = local_and_remote_key(cluster, 1)
     client = Client(cluster, 1)
     crossed = "CROSSSLOT Keys in request don't hash to the same slot"
     assert client("MSET", own, 1, other, 2) == crossed
@@ -135,17 +137,17 @@ def test_keys_in_different_slots_get_crossslot(cluster: Cluster) -> None:
 
 
 def test_transaction_is_redirected_at_its_first_command(cluster: Cluster) -> None:
-    own, other = keys_elsewhere(cluster, 1)
+    own, other = local_and_remote_key(cluster, 1)
     client = Client(cluster, 1)
-    said = client.all(("MULTI",), ("SET", other, 1), ("EXEC",), ("GET", own))
-    assert said[:2] == [b"OK", moved(cluster, other)]
-    assert said[2].startswith("EXECABORT")
+    replies = client.all(("MULTI",), ("SET", other, 1), ("EXEC",), ("GET", own))
+    assert replies[:2] == [b"OK", moved(cluster, other)]
+    assert replies[2].startswith("EXECABORT")
     assert client.all(("MULTI",), ("SET", own, 5), ("GET", own), ("EXEC",))[3] == [b"OK", b"5"]
     same = next(
         f"k{number}" for number in range(99) if f"k{number}" != own and owner(cluster, f"k{number}") == 1
     )
-    said = client.all(("MULTI",), ("SET", own, 6), ("SET", same, 6), ("EXEC",), ("GET", own), ("EXEC",))
-    assert said[3:] == [
+    replies = client.all(("MULTI",), ("SET", own, 6), ("SET", same, 6), ("EXEC",), ("GET", own), ("EXEC",))
+    assert replies[3:] == [
         "CROSSSLOT Keys in request don't hash to the same slot",
         b"5",
         "ERR EXEC without MULTI",
@@ -153,7 +155,7 @@ def test_transaction_is_redirected_at_its_first_command(cluster: Cluster) -> Non
 
 
 def test_replicas_serve_reads_after_readonly(cluster: Cluster) -> None:
-    own, _ = keys_elsewhere(cluster, 1)
+    own, _ = local_and_remote_key(cluster, 1)
     assert Client(cluster, 1)("SET", own, 7) == b"OK"
     client = Client(cluster, 2)
     assert client("GET", own) == moved(cluster, own)
@@ -164,7 +166,7 @@ def test_replicas_serve_reads_after_readonly(cluster: Cluster) -> None:
 
 
 def test_countkeysinslot_and_getkeysinslot_find_the_keys(cluster: Cluster) -> None:
-    own, _ = keys_elsewhere(cluster, 1)
+    own, _ = local_and_remote_key(cluster, 1)
     client = Client(cluster, 1)
     assert client("SET", f"{{{own}}}there", 1) == b"OK"
     slot = slot_of(own.encode())
@@ -177,8 +179,8 @@ def test_countkeysinslot_and_getkeysinslot_find_the_keys(cluster: Cluster) -> No
 def test_only_one_node_reports_keys_for_keyless_commands(cluster: Cluster) -> None:
     clients = [Client(cluster, node) for node in (1, 2, 3)]
     first = Client(cluster, 1)("CLUSTER", "SLOTS")[0][2][0]
-    for words in (("DBSIZE",), ("KEYS", "*"), ("SCAN", 0, "COUNT", 1000)):
-        found = {b"host%d" % client.node: client(*words) for client in clients}
+    for args in (("DBSIZE",), ("KEYS", "*"), ("SCAN", 0, "COUNT", 1000)):
+        found = {b"host%d" % client.node: client(*args) for client in clients}
         assert found.pop(first) not in (0, [], [b"0", []])
         assert all(each in (0, [], [b"0", []]) for each in found.values())
     assert clients[0].all(("MULTI",), ("DBSIZE",), ("EXEC",))[1] == b"QUEUED"
@@ -187,8 +189,8 @@ def test_only_one_node_reports_keys_for_keyless_commands(cluster: Cluster) -> No
 
 def test_keys_of_other_keyspaces_are_served_by_the_owner_of_their_slot(cluster: Cluster) -> None:
     for name, kind in (("carts", "raft"), ("votes", "quorum")):
-        words = ("KEYSPACE", "CREATE", name, "REPLICATION", kind, "REPLICAS", 1)
-        assert cluster.call(1, words, within_ms=4000) == OK
+        args = ("KEYSPACE", "CREATE", name, "REPLICATION", kind, "REPLICAS", 1)
+        assert cluster.call(1, args, within_ms=4000) == OK
         cluster.run(500)
         for key in (f"{name}:{number}" for number in range(12)):
             assert Client(cluster, owner(cluster, key))("SET", key, 1) == b"OK"
@@ -196,9 +198,9 @@ def test_keys_of_other_keyspaces_are_served_by_the_owner_of_their_slot(cluster: 
 
 
 def test_regular_port_rejects_cluster_commands(cluster: Cluster) -> None:
-    refusal = b"-ERR This instance has cluster support disabled\r\n"
-    for words in (("CLUSTER", "SLOTS"), ("CLUSTER", "INFO"), ("READONLY",), ("READWRITE",), ("ASKING",)):
-        assert cluster.call(1, words) == refusal
+    rejection = b"-ERR This instance has cluster support disabled\r\n"
+    for args in (("CLUSTER", "SLOTS"), ("CLUSTER", "INFO"), ("READONLY",), ("READWRITE",), ("ASKING",)):
+        assert cluster.call(1, args) == rejection
     for number in range(10):
         assert cluster.call(1, ("SET", f"key{number}", 1)) == OK
 
@@ -232,8 +234,8 @@ def test_blocked_client_is_redirected_when_its_slot_moves() -> None:
     changed = [key for key, node in before.items() if owner(cluster, key) != node]
     assert changed
     for key, client in clients.items():
-        said = cluster.received(client.node, client.connection)
-        assert said == (b"-%b\r\n" % moved(cluster, key).encode() if key in changed else b"")
+        replies = cluster.received(client.node, client.connection)
+        assert replies == (b"-%b\r\n" % moved(cluster, key).encode() if key in changed else b"")
     key = next(key for key in clients if key not in changed)
     assert Client(cluster, before[key])("RPUSH", key, "x") == 1
     assert cluster.received(before[key], clients[key].connection).endswith(b"$1\r\nx\r\n")

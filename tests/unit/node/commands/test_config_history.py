@@ -22,8 +22,8 @@ def cluster() -> Cluster:
     return settled_cluster(Cluster(3))
 
 
-def config(cluster: Cluster, words: str) -> bytes:
-    return cluster.call(1, ("CONFIG", *words.split()), within_ms=500)
+def config(cluster: Cluster, args: str) -> bytes:
+    return cluster.call(1, ("CONFIG", *args.split()), within_ms=500)
 
 
 def history(cluster: Cluster, node: int = 1) -> Any:
@@ -40,8 +40,8 @@ def test_history_records_user_time_and_values_and_survives_a_crash() -> None:
     cluster.order(1, "ACL", "SETUSER", "app", "+config|set")
     connection, at_ms = cluster.login(2), cluster.wall_ms
     assert cluster.ask(2, connection, "CONFIG", "SET", "maxmemory", "1kb", "timeout", 0) == OK
-    for words in ("CONFIG UNDO 1", "CONFIG SETON 1 timeout 1", "CONFIG HISTORY", "COMITY.FINALIZE"):
-        assert cluster.denies(*words.split())
+    for args in ("CONFIG UNDO 1", "CONFIG SETON 1 timeout 1", "CONFIG HISTORY", "COMITY.FINALIZE"):
+        assert cluster.denies(*args.split())
     cluster.kill(3)
     cluster.start(3)
     cluster.run(2000)
@@ -50,20 +50,20 @@ def test_history_records_user_time_and_values_and_survives_a_crash() -> None:
 
 
 def test_override_applies_to_one_node_until_it_is_reset(cluster: Cluster) -> None:
-    for words, expected in (
+    for args, expected in (
         ("SETON 2 timeout 0", [0, 0, 0]),
         ("SET timeout 60", [60, 0, 60]),
         ("RESET 2 timeout", [60, 60, 60]),
         ("UNDO 3", [60, 0, 60]),
         ("RESET 0 timeout", [0, 0, 0]),
     ):
-        assert config(cluster, words) == OK
+        assert config(cluster, args) == OK
         assert timeouts(cluster) == expected
 
 
 def test_undo_reverts_one_change_and_never_a_later_one(cluster: Cluster) -> None:
-    for words in ("SET timeout 10 maxmemory 1gb", "SET timeout 20", "SET slowlog-max-len 5"):
-        assert config(cluster, words) == OK
+    for args in ("SET timeout 10 maxmemory 1gb", "SET timeout 20", "SET slowlog-max-len 5"):
+        assert config(cluster, args) == OK
     assert b"timeout was changed again after change 1" in config(cluster, "UNDO 1")
     assert config(cluster, "UNDO 2") == config(cluster, "UNDO 1") == OK
     assert b"already have the values from before change 1" in config(cluster, "UNDO 1")
@@ -83,7 +83,7 @@ def test_concurrent_changes_are_recorded_in_order(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "why"),
+    ("args", "reason"),
     [
         ("SETON 4 timeout 1", b"there is no node 4; the members are 1, 2, 3"),
         ("SETON one timeout 1", b"not an integer"),
@@ -95,9 +95,9 @@ def test_concurrent_changes_are_recorded_in_order(cluster: Cluster) -> None:
         ("UNDO 1", b"there is no change 1"),
     ],
 )
-def test_invalid_config_command_changes_nothing(cluster: Cluster, words: str, why: bytes) -> None:
+def test_invalid_config_command_changes_nothing(cluster: Cluster, args: str, reason: bytes) -> None:
     before = cluster.hosts[1].control.catalogue
-    assert why in config(cluster, words)
+    assert reason in config(cluster, args)
     assert cluster.hosts[1].control.catalogue == before
 
 
@@ -116,8 +116,8 @@ def test_unrecorded_setting_stays_out_of_the_history(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(SETTINGS, "kept", Setting("", anything, "", recorded=False))
-    for words in ("SET kept a", "SET kept b timeout 5", "UNDO 1"):
-        assert config(cluster, words) == OK
+    for args in ("SET kept a", "SET kept b timeout 5", "UNDO 1"):
+        assert config(cluster, args) == OK
     assert [each["after"] for each in history(cluster)] == [{"timeout": "5"}, {"timeout": None}]
     assert cluster.hosts[1].context.settings.given == {"kept": "b"}
     assert b"has no per-node override" in config(cluster, "SETON 1 kept c")

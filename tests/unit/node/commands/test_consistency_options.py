@@ -13,14 +13,14 @@ from comity.simulator.workloads.clients import encode
 SECOND_NS = 1_000_000_000
 
 
-def _asked(*commands: tuple[str | int, ...]) -> list[Any]:
+def _run_commands(*commands: tuple[str | int, ...]) -> list[Any]:
     """Send the commands one by one on a connection to node 1 of three, and return the replies."""
     cluster = Cluster(Case(seed=1, nodes=3, clients=(Client(number=0, node=1),)))
     for process in cluster.processes.values():
         process.boot()
     cluster.world.run_until(3 * SECOND_NS)
     reader = hiredis.Reader(encoding="utf-8")
-    answers: list[Any] = []
+    replies: list[Any] = []
     cluster.send_reply = lambda connection, data: reader.feed(data)  # type: ignore[method-assign]
     process = cluster.processes[1]
     assert process.host is not None
@@ -29,11 +29,11 @@ def _asked(*commands: tuple[str | int, ...]) -> list[Any]:
         process.stimulus(process.life, process.host.client_input.data, 77, encode(*command))
         for _ in range(100):
             cluster.world.run_until(cluster.world.now_ns + SECOND_NS // 10)
-            answer = reader.gets()
-            if answer is not False:
+            reply = reader.gets()
+            if reply is not False:
                 break
-        answers.append(answer)
-    return answers
+        replies.append(reply)
+    return replies
 
 
 CREATE = ("KEYSPACE", "CREATE", "q", "REPLICATION", "quorum", "CONSISTENCY", "eventual")
@@ -41,20 +41,20 @@ WEAK = ("OPTION", "r", 1, "OPTION", "w", 1)
 
 
 def test_comity_at_overrides_the_level_for_one_request_only() -> None:
-    answers = _asked(
+    replies = _run_commands(
         ("SET", "key", "value"),
         ("COMITY.AT", "eventual", "GET", "key"),
         ("COMITY.CONSISTENCY",),
         ("COMITY.AT", "nonsense", "GET", "key"),
         ("COMITY.AT", "eventual", "PING"),
     )
-    assert answers[:3] == ["OK", "value", "linearizable"]
-    assert "unknown consistency level" in str(answers[3])
-    assert "a command that accesses keys" in str(answers[4])
+    assert replies[:3] == ["OK", "value", "linearizable"]
+    assert "unknown consistency level" in str(replies[3])
+    assert "a command that accesses keys" in str(replies[4])
 
 
 def test_quorum_sizes_are_validated_against_the_replica_count() -> None:
-    answers = _asked(
+    replies = _run_commands(
         (*CREATE, *WEAK),
         ("COMITY.QUORUM", 2, 3),
         ("COMITY.QUORUM",),
@@ -63,23 +63,23 @@ def test_quorum_sizes_are_validated_against_the_replica_count() -> None:
         ("GET", "q:1"),
         ("COMITY.QUORUM", "many", 1),
     )
-    assert answers[:4] == ["OK", "OK", [2, 3], "OK"]
-    assert "a quorum cannot exceed" in str(answers[4])
-    assert answers[5] == "a"
-    assert "a number of replicas" in str(answers[6])
+    assert replies[:4] == ["OK", "OK", [2, 3], "OK"]
+    assert "a quorum cannot exceed" in str(replies[4])
+    assert replies[5] == "a"
+    assert "a number of replicas" in str(replies[6])
 
 
 def test_unsupported_consistency_level_is_rejected_with_the_reason() -> None:
-    answers = _asked((*CREATE, *WEAK), ("COMITY.AT", "linearizable", "GET", "q:1"))
-    assert "R+W = 2 <= N = 3" in str(answers[1])
+    replies = _run_commands((*CREATE, *WEAK), ("COMITY.AT", "linearizable", "GET", "q:1"))
+    assert "R+W = 2 <= N = 3" in str(replies[1])
 
 
 def test_comity_siblings_works_only_in_keyspaces_that_keep_siblings() -> None:
-    answers = _asked(
+    replies = _run_commands(
         (*CREATE, *WEAK, "OPTION", "conflicts", "siblings"),
         ("SET", "q:1", "a"),
         ("COMITY.SIBLINGS", "q:1"),
         ("COMITY.SIBLINGS", "key"),
     )
-    assert answers[2] == ["a"]
-    assert "has no siblings" in str(answers[3])
+    assert replies[2] == ["a"]
+    assert "has no siblings" in str(replies[3])

@@ -21,51 +21,51 @@ def cluster() -> Cluster:
     return cluster
 
 
-def answers(data: bytes) -> list[Any]:
+def parse_replies(data: bytes) -> list[Any]:
     reader = hiredis.Reader(encoding="utf-8")
     reader.feed(data)
     found = []
-    while (answer := reader.gets()) is not False:
-        found.append(answer)
+    while (reply := reader.gets()) is not False:
+        found.append(reply)
     return found
 
 
-@pytest.mark.parametrize("words", [("COMITY.STATUS", "text"), ("KEYSPACE", "EXPLAIN", "carts")])
+@pytest.mark.parametrize("args", [("COMITY.STATUS", "text"), ("KEYSPACE", "EXPLAIN", "carts")])
 def test_text_is_an_array_of_lines_in_resp2_and_a_verbatim_string_in_resp3(
-    cluster: Cluster, words: tuple[str, ...]
+    cluster: Cluster, args: tuple[str, ...]
 ) -> None:
-    data = cluster.call(1, words)
+    data = cluster.call(1, args)
     assert data.startswith(b"*")
     assert b"$" not in data
-    (lines,) = answers(data)
+    (lines,) = parse_replies(data)
     assert len(lines) >= 8
     assert max(map(len, lines)) <= COLUMNS_LEFT
-    _, verbatim = answers(cluster.call(1, ("HELLO", "3"), words))
+    _, verbatim = parse_replies(cluster.call(1, ("HELLO", "3"), args))
     assert verbatim.startswith(lines[0] + "\n")
     assert verbatim.count("\n") + 1 >= len(lines)
 
 
 def test_status_and_explain_are_available_as_json(cluster: Cluster) -> None:
-    (explained,) = answers(cluster.call(1, ("KEYSPACE", "EXPLAIN", "carts", "JSON")))
+    (explained,) = parse_replies(cluster.call(1, ("KEYSPACE", "EXPLAIN", "carts", "JSON")))
     assert json.loads(explained)["replicas"] == 2
-    plain, asked = answers(cluster.call(1, ("COMITY.STATUS",), ("COMITY.STATUS", "JSON")))
-    assert json.loads(plain)["node"] == json.loads(asked)["node"] == 1
+    plain, explicit = parse_replies(cluster.call(1, ("COMITY.STATUS",), ("COMITY.STATUS", "JSON")))
+    assert json.loads(plain)["node"] == json.loads(explicit)["node"] == 1
 
 
-@pytest.mark.parametrize("words", [("COMITY.STATUS", "XML"), ("COMITY.STATUS", "TEXT", "TEXT")])
-def test_status_rejects_an_unknown_output_format(cluster: Cluster, words: tuple[str, ...]) -> None:
-    assert cluster.call(1, words) == b"-ERR syntax error: use COMITY.STATUS [TEXT|JSON]\r\n"
+@pytest.mark.parametrize("args", [("COMITY.STATUS", "XML"), ("COMITY.STATUS", "TEXT", "TEXT")])
+def test_status_rejects_an_unknown_output_format(cluster: Cluster, args: tuple[str, ...]) -> None:
+    assert cluster.call(1, args) == b"-ERR syntax error: use COMITY.STATUS [TEXT|JSON]\r\n"
 
 
 def test_status_shows_keyspaces_without_a_local_replica(cluster: Cluster) -> None:
-    holders = json.loads(answers(cluster.call(1, ("KEYSPACE", "INFO", "carts")))[0])["nodes"]
-    without = next(node for node in (1, 2, 3) if node not in holders)
-    (lines,) = answers(cluster.call(without, ("COMITY.STATUS", "TEXT")))
+    replica_nodes = json.loads(parse_replies(cluster.call(1, ("KEYSPACE", "INFO", "carts")))[0])["nodes"]
+    without = next(node for node in (1, 2, 3) if node not in replica_nodes)
+    (lines,) = parse_replies(cluster.call(without, ("COMITY.STATUS", "TEXT")))
     assert any(line.startswith("carts") and "no replica" in line for line in lines)
 
 
 def test_status_lists_the_addresses_of_every_member(cluster: Cluster) -> None:
-    (found,) = answers(cluster.call(2, ("COMITY.STATUS",)))
+    (found,) = parse_replies(cluster.call(2, ("COMITY.STATUS",)))
     addresses = json.loads(found)["addresses"]
     assert [addresses[node]["peer"] for node in "123"] == ["host1:1", "host2:1", "host3:1"]
     assert "admin" in addresses["2"]

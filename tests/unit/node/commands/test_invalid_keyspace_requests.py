@@ -21,14 +21,14 @@ EVENTUAL = ("REPLICATION", "quorum", "CONSISTENCY", "eventual", "OPTION", "r", "
 def cluster_with(*keyspaces: tuple[str, ...], nodes: int = 3, bounds: NodeLimits | None = None) -> Cluster:
     cluster = Cluster(nodes, bounds=bounds)
     cluster.elect()
-    for words in keyspaces:
-        assert cluster.call(1, (*CREATE, *words), within_ms=3000) == b"+OK\r\n"
+    for args in keyspaces:
+        assert cluster.call(1, (*CREATE, *args), within_ms=3000) == b"+OK\r\n"
     cluster.run(300)
     return cluster
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ("x", "REPLICAS", "\u00b2"),
         ("x", "REPLICAS", "-1"),
@@ -39,10 +39,10 @@ def cluster_with(*keyspaces: tuple[str, ...], nodes: int = 3, bounds: NodeLimits
         ("\u200b", "REPLICATION", "gossip"),
     ],
 )
-def test_invalid_keyspace_definition_is_rejected(words: tuple[str, ...]) -> None:
+def test_invalid_keyspace_definition_is_rejected(args: tuple[str, ...]) -> None:
     cluster = Cluster(1)
     cluster.elect()
-    reply = cluster.call(1, (*CREATE, *words))
+    reply = cluster.call(1, (*CREATE, *args))
     assert reply.startswith(b"-ERR")
     assert reply.count(b"\r\n") == 1
 
@@ -142,8 +142,8 @@ def test_write_that_grows_a_register_over_the_limit_is_rejected() -> None:
 def test_queued_leaderless_requests_are_limited_in_bytes(replicas: int) -> None:
     cluster = Cluster(3, bounds=NodeLimits(waiting_bytes=10_000))
     cluster.elect()
-    words = (*CREATE, "k", "REPLICATION", "quorum", "REPLICAS", replicas)
-    assert cluster.call(1, words, within_ms=3000) == b"+OK\r\n"
+    args = (*CREATE, "k", "REPLICATION", "quorum", "REPLICAS", replicas)
+    assert cluster.call(1, args, within_ms=3000) == b"+OK\r\n"
     cluster.run(300)
     node = next(
         node for node, host in cluster.hosts.items() if host.directory.by_name[b"k"].keyed == (replicas == 3)
@@ -173,17 +173,17 @@ def test_flushall_in_a_transaction_on_another_keyspace_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "most", "error"),
+    ("kind", "max_bytes", "error"),
     [
         (("REPLICATION", "gossip"), MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES),
         (EVENTUAL, MAX_REGISTER_BYTES, TOO_LARGE),
     ],
 )
 def test_oversized_key_or_value_is_rejected_in_leaderless_keyspaces(
-    kind: tuple[str, ...], most: int, error: bytes
+    kind: tuple[str, ...], max_bytes: int, error: bytes
 ) -> None:
-    cluster = cluster_with(("k", *kind), bounds=NodeLimits(request_bytes=2 * most))
-    assert cluster.call(1, ("SET", "k:a", b"x" * (most + 1)), within_ms=500) == error
+    cluster = cluster_with(("k", *kind), bounds=NodeLimits(request_bytes=2 * max_bytes))
+    assert cluster.call(1, ("SET", "k:a", b"x" * (max_bytes + 1)), within_ms=500) == error
     assert cluster.call(1, ("SET", "k:" + "a" * MAX_KEY_BYTES, "x"), within_ms=500) == KEY_TOO_LONG
     assert cluster.call(1, ("GET", "k:a"), within_ms=500) == b"$-1\r\n"
 

@@ -12,20 +12,22 @@ def cluster() -> Cluster:
     return settled_cluster(Cluster(3))
 
 
-def told(word: str, channel: str, count: int) -> bytes:
+def confirmation(word: str, channel: str, count: int) -> bytes:
     return b"*3\r\n" + encode((word, channel))[4:] + b":%d\r\n" % count
 
 
-def listening(cluster: Cluster, node: int, command: str, *channels: str) -> int:
+def subscribe(cluster: Cluster, node: int, command: str, *channels: str) -> int:
     client = cluster.connect(node)
     cluster.send(node, client, (command, *channels))
-    expected = b"".join(told(command.lower(), name, count) for count, name in enumerate(channels, start=1))
+    expected = b"".join(
+        confirmation(command.lower(), name, count) for count, name in enumerate(channels, start=1)
+    )
     assert cluster.received(node, client) == expected
     return client
 
 
 def test_messages_reach_every_node_in_order(cluster: Cluster) -> None:
-    clients = {node: listening(cluster, node, "SUBSCRIBE", "news", "more") for node in (1, 2, 3)}
+    clients = {node: subscribe(cluster, node, "SUBSCRIBE", "news", "more") for node in (1, 2, 3)}
     publisher = cluster.connect(2)
     cluster.send(2, publisher, *(("PUBLISH", "news", number) for number in range(5)))
     cluster.run(5)
@@ -39,8 +41,8 @@ def test_messages_reach_every_node_in_order(cluster: Cluster) -> None:
 
 
 def test_pattern_and_shard_subscribers_get_their_own_message_types(cluster: Cluster) -> None:
-    pattern = listening(cluster, 1, "PSUBSCRIBE", "n*s")
-    sharded = listening(cluster, 3, "SSUBSCRIBE", "news")
+    pattern = subscribe(cluster, 1, "PSUBSCRIBE", "n*s")
+    sharded = subscribe(cluster, 3, "SSUBSCRIBE", "news")
     cluster.call(2, ("PUBLISH", "news", "a"), ("SPUBLISH", "news", "b"), ("PUBLISH", "old", "c"))
     assert cluster.received(1, pattern) == encode(("pmessage", "n*s", "news", "a"))
     assert cluster.received(3, sharded) == encode(("smessage", "news", "b"))
@@ -49,12 +51,12 @@ def test_pattern_and_shard_subscribers_get_their_own_message_types(cluster: Clus
 
 
 def test_resp2_subscriber_cannot_run_other_commands_until_it_unsubscribes(cluster: Cluster) -> None:
-    client = listening(cluster, 1, "SUBSCRIBE", "a", "b")
+    client = subscribe(cluster, 1, "SUBSCRIBE", "a", "b")
     cluster.send(1, client, ("GET", "k"), ("PING",), ("UNSUBSCRIBE",), ("GET", "k"))
     cluster.run(5)
-    refused, _, rest = cluster.received(1, client).partition(b"\r\n")
-    assert refused.startswith(b"-ERR Can't execute 'get'")
-    left = told("unsubscribe", "a", 1) + told("unsubscribe", "b", 0)
+    rejected, _, rest = cluster.received(1, client).partition(b"\r\n")
+    assert rejected.startswith(b"-ERR Can't execute 'get'")
+    left = confirmation("unsubscribe", "a", 1) + confirmation("unsubscribe", "b", 0)
     assert rest == encode(("pong", "")) + left + b"$-1\r\n"
 
 
@@ -70,14 +72,14 @@ def test_resp3_subscriber_gets_its_own_message_after_the_publish_reply(cluster: 
 
 
 def test_a_message_published_in_a_transaction_is_sent(cluster: Cluster) -> None:
-    client = listening(cluster, 1, "SUBSCRIBE", "t")
+    client = subscribe(cluster, 1, "SUBSCRIBE", "t")
     cluster.call(2, ("MULTI",), ("SET", "k", 1), ("PUBLISH", "t", "x"), ("EXEC",))
     cluster.run(20)
     assert cluster.received(1, client) == encode(("message", "t", "x"))
 
 
 def test_message_published_by_a_script_is_delivered(cluster: Cluster) -> None:
-    client = listening(cluster, 3, "SUBSCRIBE", "s")
+    client = subscribe(cluster, 3, "SUBSCRIBE", "s")
     text = "redis.call('SET', 'k', 1) return redis.call('PUBLISH', 's', 'x')"
     assert cluster.call(2, ("EVAL", text, 0)) == b":0\r\n"
     cluster.run(5)
@@ -87,7 +89,7 @@ def test_message_published_by_a_script_is_delivered(cluster: Cluster) -> None:
 def test_oversized_pattern_or_channel_name_is_rejected(cluster: Cluster) -> None:
     assert cluster.call(1, ("PSUBSCRIBE", "*" * 5000)).startswith(b"-ERR")
     assert cluster.call(1, ("PUBSUB", "CHANNELS", "*" * 5000)).startswith(b"-ERR a pattern can have at most")
-    listening(cluster, 1, "PSUBSCRIBE", "*[ab][ab]" * 200 + "*")
+    subscribe(cluster, 1, "PSUBSCRIBE", "*[ab][ab]" * 200 + "*")
     assert cluster.call(2, ("PUBLISH", "a" * 4096, "x")) == b":0\r\n"
     assert cluster.call(2, ("PUBLISH", "a" * 5000, "x")).startswith(b"-ERR a channel name")
 
@@ -110,13 +112,13 @@ def test_keyspace_notifications_reach_subscribers_on_every_node(
     cluster.call(1, ("MSET", "old", 1, "n", 1), ("RPUSH", "l", 1))
     assert cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", "EA")) == b"+OK\r\n"
     cluster.run(20)
-    clients = {node: listening(cluster, node, "PSUBSCRIBE", "__key*") for node in (1, 2, 3)}
+    clients = {node: subscribe(cluster, node, "PSUBSCRIBE", "__key*") for node in (1, 2, 3)}
     rest = (("HSET", "h", "f", 1), ("INCR", "n"), ("EXEC",)) if command == ("MULTI",) else ()
     cluster.call(2, command, *rest)
     cluster.run(20)
     for node, client in clients.items():
-        said = cluster.received(node, client).split(b"__keyevent@0__:")[1:]
-        assert [part.partition(b"\r\n")[0].decode() for part in said] == events
+        messages = cluster.received(node, client).split(b"__keyevent@0__:")[1:]
+        assert [part.partition(b"\r\n")[0].decode() for part in messages] == events
         cluster.hosts[node].client_input.disconnected(client)
     assert cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", "")) == b"+OK\r\n"
 
@@ -128,7 +130,7 @@ def test_cross_shard_write_notifies_without_internal_command_names() -> None:
     cluster.run(1000)
     cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", "EA"), ("RPUSH", "list", 1))
     cluster.run(500)
-    client = listening(cluster, 1, "PSUBSCRIBE", "__key*")
+    client = subscribe(cluster, 1, "PSUBSCRIBE", "__key*")
     cluster.call(2, ("RENAME", "list", "other:list"))
     cluster.run(200)
     messages = cluster.received(1, client).split(b"__keyevent@0__:")[1:]

@@ -67,8 +67,8 @@ def test_queued_bytes_of_all_open_transactions_are_bounded() -> None:
         cluster.send(1, connection, ("MULTI",), *(("SET", "k", b"x" * (600 << 10)) for _ in range(4)))
     held = sum(connection.held_bytes for connection in cluster.hosts[1].clients.connections.values())
     assert held < 9 << 20
-    refused = [b"-TRYAGAIN" in cluster.received(1, connection) for connection in connections]
-    assert refused == [False] * 3 + [True] * 3
+    rejected = [b"-TRYAGAIN" in cluster.received(1, connection) for connection in connections]
+    assert rejected == [False] * 3 + [True] * 3
     cluster.send(1, connections[-1], ("EXEC",))
     cluster.run(10)
     assert cluster.received(1, connections[-1]).startswith(b"-EXECABORT")

@@ -7,9 +7,9 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 
-def answer(cluster: Cluster, node: int, *words: str) -> object:
+def call(cluster: Cluster, node: int, *args: str) -> object:
     reader = hiredis.Reader(encoding="utf-8")
-    reader.feed(cluster.call(node, words, within_ms=500))
+    reader.feed(cluster.call(node, args, within_ms=500))
     return reader.gets()
 
 
@@ -30,26 +30,26 @@ def cluster() -> Cluster:
 def test_every_node_reports_the_leader_as_master(cluster: Cluster) -> None:
     leader = next(node for node, host in cluster.hosts.items() if host.default.is_leader)
     for node in cluster.hosts:
-        assert answer(cluster, node, "SENTINEL", "get-master-addr-by-name", "nothing") is None
-        masters = answer(cluster, node, "SENTINEL", "MASTERS")
+        assert call(cluster, node, "SENTINEL", "get-master-addr-by-name", "nothing") is None
+        masters = call(cluster, node, "SENTINEL", "MASTERS")
         assert isinstance(masters, list)
-        told = {master["name"]: master for master in map(fields, masters)}
-        assert told.keys() == {"default", "k"}
-        assert told["default"]["runid"] == answer(cluster, leader, "SENTINEL", "MYID")
-        assert (told["default"]["flags"], told["default"]["num-slaves"]) == ("master", "2")
-        assert told["k"]["num-slaves"] == "1"
-        assert len(answer(cluster, node, "SENTINEL", "SENTINELS", "default")) == 2  # type: ignore[arg-type]
+        by_name = {master["name"]: master for master in map(fields, masters)}
+        assert by_name.keys() == {"default", "k"}
+        assert by_name["default"]["runid"] == call(cluster, leader, "SENTINEL", "MYID")
+        assert (by_name["default"]["flags"], by_name["default"]["num-slaves"]) == ("master", "2")
+        assert by_name["k"]["num-slaves"] == "1"
+        assert len(call(cluster, node, "SENTINEL", "SENTINELS", "default")) == 2  # type: ignore[arg-type]
 
 
 def test_dead_node_is_reported_as_down_and_not_as_master(cluster: Cluster) -> None:
     leader = next(node for node, host in cluster.hosts.items() if host.default.is_leader)
-    gone = answer(cluster, leader, "SENTINEL", "MYID")
+    gone = call(cluster, leader, "SENTINEL", "MYID")
     other = next(node for node in cluster.hosts if node != leader)
     cluster.kill(leader)
-    assert fields(answer(cluster, other, "SENTINEL", "MASTER", "default"))["runid"] != gone
+    assert fields(call(cluster, other, "SENTINEL", "MASTER", "default"))["runid"] != gone
     cluster.run(3000)
-    replicas = answer(cluster, other, "SENTINEL", "REPLICAS", "default")
+    replicas = call(cluster, other, "SENTINEL", "REPLICAS", "default")
     assert isinstance(replicas, list)
     assert {each["runid"] for each in map(fields, replicas) if "s_down" in each["flags"]} == {gone}
-    assert str(answer(cluster, other, "SENTINEL", "CKQUORUM", "default")).startswith("OK 2 usable")
-    assert "No such master" in str(answer(cluster, other, "SENTINEL", "MASTER", "nothing"))
+    assert str(call(cluster, other, "SENTINEL", "CKQUORUM", "default")).startswith("OK 2 usable")
+    assert "No such master" in str(call(cluster, other, "SENTINEL", "MASTER", "nothing"))

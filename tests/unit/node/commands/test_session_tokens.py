@@ -10,8 +10,8 @@ from tests.support.settled_cluster import settled_cluster
 @pytest.mark.parametrize("protocol", ["gossip", "quorum", "paxos"])
 def test_node_without_a_replica_merges_session_tokens(protocol: str) -> None:
     cluster = settled_cluster(Cluster(3))
-    words = ("KEYSPACE", "CREATE", "k", "REPLICATION", protocol, "REPLICAS", 2, "NODES", "1,2")
-    assert cluster.call(1, words, within_ms=3000) == b"+OK\r\n"
+    args = ("KEYSPACE", "CREATE", "k", "REPLICATION", protocol, "REPLICAS", 2, "NODES", "1,2")
+    assert cluster.call(1, args, within_ms=3000) == b"+OK\r\n"
     cluster.run(500)
     reader = cluster.connect(3)
     for node in (1, 2):

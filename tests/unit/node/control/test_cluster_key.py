@@ -31,8 +31,8 @@ def test_key_survives_a_leader_change_and_a_restart() -> None:
 
 
 def test_key_and_static_keyspaces_proposed_together_are_all_committed() -> None:
-    wishes: tuple[KeyspaceSpec, ...] = (KeyspaceSpec(name="a"), KeyspaceSpec(name="b", replication="gossip"))
-    cluster = Cluster(3, proposals=PROPOSALS, wanted=dict.fromkeys(PROPOSALS, wishes))
+    specs: tuple[KeyspaceSpec, ...] = (KeyspaceSpec(name="a"), KeyspaceSpec(name="b", replication="gossip"))
+    cluster = Cluster(3, proposals=PROPOSALS, wanted=dict.fromkeys(PROPOSALS, specs))
     leader = cluster.elect()
     cluster.run(3000)
     catalogue = cluster.hosts[leader].control.catalogue

@@ -35,7 +35,7 @@ def finalize(cluster: Cluster, node: int) -> bytes:
     return cluster.call(node, ("COMITY.FINALIZE",), within_ms=500)
 
 
-def written(cluster: Cluster) -> set[tuple[int, int]]:
+def formats_on_disk(cluster: Cluster) -> set[tuple[int, int]]:
     """Return the pairs of WAL format and state format found on the nodes' disks."""
     found = set()
     for node, host in cluster.hosts.items():
@@ -53,16 +53,16 @@ def test_new_format_is_written_only_after_finalize_and_old_data_survives() -> No
     assert cluster.call(1, ("SET", "old", "1")) == b"+OK\r\n"
     for node, formats in ((1, SUPPORTED), (2, SUPPORTED), (3, SUPPORTED), (2, BEFORE), (2, SUPPORTED)):
         restart(cluster, node, formats)
-        assert written(cluster) == {(BEFORE.newest, BEFORE.newest)}
+        assert formats_on_disk(cluster) == {(BEFORE.newest, BEFORE.newest)}
     assert all(host.health()[0] for host in cluster.hosts.values())
     assert finalize(cluster, 3) == finalize(cluster, 3) == b":8\r\n"
     cluster.run(100)
     assert cluster.call(1, ("SET", "new", "2")) == b"+OK\r\n"
-    assert written(cluster) == {(SUPPORTED.newest, SUPPORTED.newest)}
+    assert formats_on_disk(cluster) == {(SUPPORTED.newest, SUPPORTED.newest)}
     for node in cluster.hosts:
         assert cluster.call(node, ("MGET", "old", "new")) == b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n"
-    said = "the cluster has format 8, and node 3 reads formats 1 to 7; start a newer version of comity"
-    assert cluster.hosts[1].peers.introduced(3, "", 99, "", BEFORE) == said
+    expected = "the cluster has format 8, and node 3 reads formats 1 to 7; start a newer version of comity"
+    assert cluster.hosts[1].peers.introduced(3, "", 99, "", BEFORE) == expected
     cluster.formats = BEFORE
     cluster.kill(3)
     with pytest.raises(StateError, match=r"the log has format 8, and .* reads formats 1 to 7; start a newer"):
@@ -91,7 +91,7 @@ def test_new_config_features_require_finalize(monkeypatch: pytest.MonkeyPatch) -
     restart(cluster, 1, SUPPORTED)
     assert cluster.call(1, ("CONFIG", "SET", "timeout", 9)) == b"+OK\r\n"
     assert not cluster.hosts[1].control.catalogue.revisions
-    later = [("CONFIG", *words.split()) for words in ("SETON 1 timeout 1", "SET new 1", "HISTORY")]
+    later = [("CONFIG", *args.split()) for args in ("SETON 1 timeout 1", "SET new 1", "HISTORY")]
     assert all(REQUIRES_FINALIZE.encode() in cluster.call(1, command) for command in later)
     finalize(cluster, 1)
     assert [cluster.call(1, command)[:1] for command in later] == [b"+", b"+", b"$"]
@@ -102,7 +102,7 @@ def test_new_cluster_starts_in_a_format_that_its_version_supports() -> None:
     cluster.elect()
     assert cluster.call(1, ("SET", "a", "1")) == b"+OK\r\n"
     cluster.run(100)
-    assert written(cluster) == {(2, 2)}
+    assert formats_on_disk(cluster) == {(2, 2)}
 
 
 def test_new_commands_require_finalize() -> None:
@@ -110,8 +110,8 @@ def test_new_commands_require_finalize() -> None:
     cluster.elect()
     for node in (1, 2):
         restart(cluster, node, SUPPORTED)
-        said = f"-ERR 'sadd' {REQUIRES_FINALIZE}\r\n".encode()
-        assert cluster.call(node, ("SADD", "s", "m")) == said
+        expected = f"-ERR 'sadd' {REQUIRES_FINALIZE}\r\n".encode()
+        assert cluster.call(node, ("SADD", "s", "m")) == expected
     restart(cluster, 3, SUPPORTED)
     finalize(cluster, 2)
     assert cluster.call(2, ("SET", "a", "1")) == b"+OK\r\n"

@@ -33,36 +33,40 @@ def test_late_or_duplicate_report_does_not_replace_a_newer_one() -> None:
     leader = _cluster().leader()
     assert leader is not None
     assert leader.host is not None
-    governor = leader.host.keyspaces.governor
+    controller = leader.host.keyspaces.governor
     newest = _report(9, 5, version=4)
     for report in (_report(9, 4), newest, _report(9, 4), _report(8, 99), newest):
-        governor.heard(2, report)
-    assert governor.reports[2] is newest
-    governor.heard(2, _report(10, 1, version=3))
-    assert governor.reports[2].version == 3, "a node that started anew says what holds now"
+        controller.heard(2, report)
+    assert controller.reports[2] is newest
+    controller.heard(2, _report(10, 1, version=3))
+    assert controller.reports[2].version == 3, "a report after a restart replaces older ones"
 
 
 def test_joining_replica_is_caught_up_once_it_reports_no_apply_lag() -> None:
     leader = _cluster().leader()
     assert leader is not None
     assert leader.host is not None
-    governor, keyspace = leader.host.keyspaces.governor, cast("GroupSpec", SimpleNamespace(number=7))
+    controller, keyspace = leader.host.keyspaces.governor, cast("GroupSpec", SimpleNamespace(number=7))
 
-    def heard(node: int, report: NodeReport) -> list[int]:
-        governor.heard(node, report)
-        return list(governor._caught_up(keyspace, 2))
+    def receive(node: int, report: NodeReport) -> list[int]:
+        controller.heard(node, report)
+        return list(controller._caught_up(keyspace, 2))
 
-    assert heard(3, _report(9, 1)) == []
+    assert receive(3, _report(9, 1)) == []
     leader.host.context.now_ns += 1
-    held = {7: Position(1, 0, (3, 99), (0, 0))}  # Node 99 is no longer a member.
-    assert heard(2, msgspec.structs.replace(_report(9, 1), groups=held)) == [], "it said so before"
+    positions = {7: Position(1, 0, (3, 99), (0, 0))}  # Node 99 is no longer a member.
+    assert receive(2, msgspec.structs.replace(_report(9, 1), groups=positions)) == [], (
+        "the replica's report predates the leader's"
+    )
     leader.host.context.now_ns += 1
-    assert heard(3, msgspec.structs.replace(_report(9, 2), behind=(7,))) == []
-    assert heard(2, msgspec.structs.replace(_report(9, 2), groups=held)) == []
-    assert heard(3, _report(9, 3)) == [3]
+    assert receive(3, msgspec.structs.replace(_report(9, 2), behind=(7,))) == []
+    assert receive(2, msgspec.structs.replace(_report(9, 2), groups=positions)) == []
+    assert receive(3, _report(9, 3)) == [3]
     leader.host.context.now_ns += 60 * SECOND_NS
-    assert heard(3, msgspec.structs.replace(_report(9, 4), behind=(7,))) == [3, 99], "that was long enough"
-    assert heard(2, _report(9, 3)) == [], "its leader says so no more"
+    assert receive(3, msgspec.structs.replace(_report(9, 4), behind=(7,))) == [3, 99], (
+        "the wait for catch-up has timed out"
+    )
+    assert receive(2, _report(9, 3)) == [], "the leader no longer reports the replica"
 
 
 def test_reports_of_non_members_are_discarded() -> None:
@@ -70,22 +74,22 @@ def test_reports_of_non_members_are_discarded() -> None:
     assert leader is not None
     host = leader.host
     assert host is not None
-    governor = host.keyspaces.governor
-    governor.heard(99, _report(1, 1))
-    assert 99 not in governor.reports
-    governor.due_ns = host.context.now_ns
-    governor.wake(host.context.now_ns)
-    governor.reports[99] = _report(1, 1)  # As if node 99 had just been removed.
-    governor.due_ns = host.context.now_ns
-    governor.wake(host.context.now_ns)
-    assert 99 not in governor.reports
+    controller = host.keyspaces.governor
+    controller.heard(99, _report(1, 1))
+    assert 99 not in controller.reports
+    controller.due_ns = host.context.now_ns
+    controller.wake(host.context.now_ns)
+    controller.reports[99] = _report(1, 1)  # As if node 99 had just been removed.
+    controller.due_ns = host.context.now_ns
+    controller.wake(host.context.now_ns)
+    assert 99 not in controller.reports
 
 
 def test_view_does_not_shrink_to_a_replica_that_may_be_dead_too() -> None:
     cluster = SmallCluster(5)
     leader = cluster.elect()
-    words = ("KEYSPACE", "CREATE", "k", "REPLICATION", "chain", "REPLICAS", 2)
-    assert cluster.call(leader, words, within_ms=3000) == b"+OK\r\n"
+    args = ("KEYSPACE", "CREATE", "k", "REPLICATION", "chain", "REPLICAS", 2)
+    assert cluster.call(leader, args, within_ms=3000) == b"+OK\r\n"
     assert cluster.call(leader, ("SET", "k:a", 1), within_ms=1000) == b"+OK\r\n"
     first, second = cluster.hosts[leader].control.catalogue.keyspaces["k"].view.nodes
     outsider = next(node for node in cluster.hosts if node not in (first, second))

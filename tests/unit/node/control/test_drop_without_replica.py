@@ -15,14 +15,14 @@ def cluster_with_one_replica(mode: str) -> tuple[Cluster, int, int]:
     """Return the cluster, its leader, and the only replica of the keyspace `d`."""
     cluster = Cluster(3)
     leader = cluster.elect()
-    holder = leader % 3 + 1
-    create = ("KEYSPACE", "CREATE", "d", "REPLICATION", mode, "REPLICAS", 1, "NODES", holder)
+    replica = leader % 3 + 1
+    create = ("KEYSPACE", "CREATE", "d", "REPLICATION", mode, "REPLICAS", 1, "NODES", replica)
     assert cluster.call(leader, create, within_ms=3000) == OK
     cluster.run(500)
     assert cluster.call(leader, ("SET", "d:a", 1), within_ms=500) == OK
-    cluster.hosts[holder].jobs.sync()
-    cluster.turn(holder)
-    return cluster, leader, holder
+    cluster.hosts[replica].jobs.sync()
+    cluster.turn(replica)
+    return cluster, leader, replica
 
 
 def stored(cluster: Cluster, node: int, group: int) -> bool:
@@ -31,24 +31,24 @@ def stored(cluster: Cluster, node: int, group: int) -> bool:
 
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_drop_finishes_while_the_only_replica_is_down_and_the_replica_erases_its_copy(mode: str) -> None:
-    cluster, leader, holder = cluster_with_one_replica(mode)
+    cluster, leader, replica = cluster_with_one_replica(mode)
     group = cluster.hosts[leader].control.catalogue.keyspaces["d"].number
-    cluster.kill(holder)
+    cluster.kill(replica)
     cluster.run(3100)
     assert cluster.call(leader, ("KEYSPACE", "DROP", "d", "DELETE"), within_ms=1000) == OK
     assert cluster.call(leader, ("DBSIZE",), within_ms=500) == b":0\r\n"
-    assert stored(cluster, holder, group)
-    cluster.start(holder)
+    assert stored(cluster, replica, group)
+    cluster.start(replica)
     for _ in range(14):
-        assert cluster.call(holder, ("GET", "d:a"), within_ms=500)[:2] != b"$1"
+        assert cluster.call(replica, ("GET", "d:a"), within_ms=500)[:2] != b"$1"
         cluster.run(1000)
-    assert cluster.call(holder, ("GET", "d:a"), within_ms=500) == NIL
-    assert not stored(cluster, holder, group)
+    assert cluster.call(replica, ("GET", "d:a"), within_ms=500) == NIL
+    assert not stored(cluster, replica, group)
 
 
 def test_drop_finishes_while_clients_keep_reading_from_a_partitioned_replica() -> None:
-    cluster, leader, holder = cluster_with_one_replica("raft")
-    cluster.cut = {pair for node in cluster.hosts for pair in ((node, holder), (holder, node))}
+    cluster, leader, replica = cluster_with_one_replica("raft")
+    cluster.cut = {pair for node in cluster.hosts for pair in ((node, replica), (replica, node))}
     cluster.send(leader, cluster.connect(leader), ("GET", "d:a"))
     assert cluster.call(leader, ("KEYSPACE", "DROP", "d", "DELETE"), within_ms=2500) == OK
     assert cluster.hosts[leader].control.catalogue.has("d"), "a short outage is waited for"
@@ -57,7 +57,7 @@ def test_drop_finishes_while_clients_keep_reading_from_a_partitioned_replica() -
         cluster.run(500)
     catalogue = cluster.hosts[leader].control.catalogue
     assert not catalogue.has("d")
-    assert f"d: dropped without node {holder}" in catalogue.decisions[-1][1]
+    assert f"d: dropped without node {replica}" in catalogue.decisions[-1][1]
     cluster.cut = set()
     cluster.run(2000)
-    assert cluster.call(holder, ("GET", "d:a"), within_ms=500) == NIL
+    assert cluster.call(replica, ("GET", "d:a"), within_ms=500) == NIL

@@ -14,7 +14,7 @@ from tests.support.memory_cluster import Cluster
 
 from comity.node import KeyspaceConfig, NodeLimits
 
-KINDS = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
+MODES = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
 LEVELS = ["linearizable", "session", "eventual", "causal"]
 NODES = (1, 2, 3)
 DEADLINE_NS = 1_000_000_000
@@ -25,7 +25,7 @@ BOUNDS = NodeLimits(
     flush_interval_ns=50_000_000,
     request_deadline_ns=DEADLINE_NS,
 )
-ASKED: list[tuple[str | int, ...]] = [
+COMMANDS: list[tuple[str | int, ...]] = [
     ("SET", "k:a", 1),
     ("SET", "large", "y" * 9000),
     ("GET", "k:a"),
@@ -51,7 +51,7 @@ class Churn:
         self.cluster.elect()
         self.waiting: dict[tuple[int, int], tuple[int, tuple[str | int, ...]]] = {}
 
-    def ask(self, command: tuple[str | int, ...]) -> None:
+    def send_command(self, command: tuple[str | int, ...]) -> None:
         """Send a command from a new client of a random node."""
         cluster = self.cluster
         node = self.draw.choice(sorted(cluster.hosts))
@@ -62,15 +62,15 @@ class Churn:
     def change(self) -> None:
         """Request a random change of the keyspace."""
         replicas = self.draw.choice(NODES)
-        wishes: list[tuple[str | int, ...]] = [
-            ("CREATE", "k", "REPLICATION", self.draw.choice(KINDS), "REPLICAS", replicas),
+        changes: list[tuple[str | int, ...]] = [
+            ("CREATE", "k", "REPLICATION", self.draw.choice(MODES), "REPLICAS", replicas),
             ("DROP", "k", "DELETE"),
             ("ALTER", "k", "REPLICAS", replicas),
-            ("ALTER", "k", "REPLICATION", self.draw.choice(KINDS)),
+            ("ALTER", "k", "REPLICATION", self.draw.choice(MODES)),
             ("ALTER", "k", "REPLICATION", "raft", "SHARDS", replicas),
             ("ALTER", "k", "CONSISTENCY", self.draw.choice(LEVELS)),
         ]
-        self.ask(("KEYSPACE", *self.draw.choice(wishes)))
+        self.send_command(("KEYSPACE", *self.draw.choice(changes)))
 
     def fault(self) -> None:
         """Crash or restart a node, cut a link, or heal all links."""
@@ -79,7 +79,7 @@ class Churn:
         if kind < 0.2 and len(cluster.hosts) == len(NODES):
             node = self.draw.choice(NODES)
             cluster.kill(node)
-            self.waiting = {key: asked for key, asked in self.waiting.items() if key[0] != node}
+            self.waiting = {key: request for key, request in self.waiting.items() if key[0] != node}
         elif kind < 0.6:
             self.repair()
         elif kind < 0.75:
@@ -96,15 +96,15 @@ class Churn:
             if node not in self.cluster.hosts:
                 self.cluster.start(node)
 
-    def let_pass(self, milliseconds: int) -> None:
+    def advance(self, milliseconds: int) -> None:
         """Advance time, and assert that no client waits much longer than the request timeout."""
         cluster = self.cluster
         cluster.run(milliseconds)
-        for key, (asked_ns, command) in list(self.waiting.items()):
+        for key, (sent_ns, command) in list(self.waiting.items()):
             if cluster.received(*key):
                 del self.waiting[key]
             else:
-                assert cluster.now_ns - asked_ns < 2.5 * DEADLINE_NS, f"{command} was never answered"
+                assert cluster.now_ns - sent_ns < 2.5 * DEADLINE_NS, f"{command} was never answered"
 
     def settle(self) -> None:
         """Heal all faults, wait, and assert that the nodes have converged."""
@@ -140,8 +140,8 @@ def test_nodes_converge_and_all_clients_get_replies_under_churn(
         if kind < 0.3:
             churn.change()
         elif kind < 0.6:
-            churn.ask(churn.draw.choice(ASKED))
+            churn.send_command(churn.draw.choice(COMMANDS))
         else:
             churn.fault()
-        churn.let_pass(churn.draw.choice([2, 10, 50, 200]))
+        churn.advance(churn.draw.choice([2, 10, 50, 200]))
     churn.settle()

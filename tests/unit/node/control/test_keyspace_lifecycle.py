@@ -17,11 +17,11 @@ from comity.store import layout
 
 OK = b"+OK\r\n"
 SMALL = NodeLimits(segment_bytes=4 << 10, log_bytes=16 << 10, flush_interval_ns=50_000_000)
-KINDS = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
+MODES = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
 
 
-def ask(cluster: Cluster, *words: str | int, node: int = 1) -> bytes:
-    return cluster.call(node, ("KEYSPACE", *words), within_ms=4000)
+def keyspace_command(cluster: Cluster, *args: str | int, node: int = 1) -> bytes:
+    return cluster.call(node, ("KEYSPACE", *args), within_ms=4000)
 
 
 def info(cluster: Cluster, name: str, node: int = 1) -> dict[str, Any]:
@@ -30,24 +30,24 @@ def info(cluster: Cluster, name: str, node: int = 1) -> dict[str, Any]:
     return found
 
 
-def write_much(cluster: Cluster, prefix: str = "") -> None:
+def fill_wal(cluster: Cluster, prefix: str = "") -> None:
     for number in range(60):
         assert cluster.call(1, ("SET", f"{prefix}{number}", "x" * 1000), within_ms=500) == OK
         cluster.run(10)
     cluster.run(400)
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", MODES)
 def test_dropped_keyspace_pins_no_wal_segment(kind: str) -> None:
     cluster = Cluster(1, bounds=SMALL)
     cluster.elect()
-    assert ask(cluster, "CREATE", "k", "REPLICATION", kind) == OK
+    assert keyspace_command(cluster, "CREATE", "k", "REPLICATION", kind) == OK
     for number in range(20):
         assert cluster.call(1, ("SET", f"k:{number}", "x" * 500), within_ms=500) == OK
-    assert ask(cluster, "DROP", "k", "DELETE") == OK
+    assert keyspace_command(cluster, "DROP", "k", "DELETE") == OK
     cluster.run(200)
-    write_much(cluster)
-    write_much(cluster)
+    fill_wal(cluster)
+    fill_wal(cluster)
     segments = cluster.hosts[1].journal._segments
     assert all(FIRST_GROUP_ID not in segment.highest for segment in segments)
 
@@ -66,12 +66,12 @@ def test_unwritten_records_of_a_dropped_keyspace_pin_no_wal_segment() -> None:
 def test_a_crash_right_after_a_drop_leaves_nothing_behind(kind: str) -> None:
     cluster = Cluster(1, bounds=SMALL)
     cluster.elect()
-    assert ask(cluster, "CREATE", "k", "REPLICATION", kind) == OK
-    write_much(cluster, "k:")
+    assert keyspace_command(cluster, "CREATE", "k", "REPLICATION", kind) == OK
+    fill_wal(cluster, "k:")
     engine = cluster.engines[1]
     assert engine.get(layout.meta_key(FIRST_GROUP_ID)) is not None
     engine.sync()
-    assert ask(cluster, "DROP", "k", "DELETE") == OK
+    assert keyspace_command(cluster, "DROP", "k", "DELETE") == OK
     cluster.kill(1)  # The deletion was not synced, so the data reappears.
     cluster.start(1)
     cluster.elect()
@@ -79,8 +79,8 @@ def test_a_crash_right_after_a_drop_leaves_nothing_behind(kind: str) -> None:
     engine = cluster.engines[1]
     first = layout.group_start(FIRST_GROUP_ID)
     assert next(iter(engine.scan(first, layout.group_start(FIRST_GROUP_ID + 5))), None) is None
-    write_much(cluster)
-    write_much(cluster)
+    fill_wal(cluster)
+    fill_wal(cluster)
     journal = cluster.hosts[1].journal
     assert all(FIRST_GROUP_ID not in segment.highest for segment in journal._segments)
 
@@ -105,15 +105,15 @@ def test_keyspace_change_without_a_quorum_times_out_and_does_not_busy_loop() -> 
     assert turns < 100
 
 
-@pytest.mark.parametrize("kind", KINDS[1:])
+@pytest.mark.parametrize("kind", MODES[1:])
 def test_every_node_serves_after_each_change_of_the_replica_count(kind: str) -> None:
     cluster = Cluster(3)
     cluster.elect()
-    assert ask(cluster, "CREATE", "k", "REPLICATION", kind) == OK
+    assert keyspace_command(cluster, "CREATE", "k", "REPLICATION", kind) == OK
     cluster.run(500)
     assert cluster.call(3, ("SET", "k:a", 1), within_ms=500) == OK
     for replicas in (2, 1, 2, 3):
-        assert ask(cluster, "ALTER", "k", "REPLICAS", replicas) == OK
+        assert keyspace_command(cluster, "ALTER", "k", "REPLICAS", replicas) == OK
         cluster.run(6000)
         view = info(cluster, "k")["view"]
         assert len(view["nodes"]) == replicas, view
@@ -128,13 +128,13 @@ def test_every_node_serves_after_each_change_of_the_replica_count(kind: str) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS[1:])
+@pytest.mark.parametrize("kind", MODES[1:])
 def test_former_replica_restarts_as_a_proxy_and_can_rejoin(kind: str) -> None:
     cluster = Cluster(3, bounds=SMALL)
     cluster.elect()
-    assert ask(cluster, "CREATE", "k", "REPLICATION", kind) == OK
-    write_much(cluster, "k:")
-    assert ask(cluster, "ALTER", "k", "REPLICAS", 2) == OK
+    assert keyspace_command(cluster, "CREATE", "k", "REPLICATION", kind) == OK
+    fill_wal(cluster, "k:")
+    assert keyspace_command(cluster, "ALTER", "k", "REPLICAS", 2) == OK
     cluster.run(3000)
     left = next(node for node in cluster.hosts if node not in info(cluster, "k")["view"]["nodes"])
     cluster.kill(left)
@@ -142,13 +142,13 @@ def test_former_replica_restarts_as_a_proxy_and_can_rejoin(kind: str) -> None:
     cluster.run(1500)
     host = cluster.hosts[left]
     assert isinstance(host.directory.by_name[b"k"], GroupProxy)
-    write_much(cluster)
-    write_much(cluster)
+    fill_wal(cluster)
+    fill_wal(cluster)
     # The former replica's old records do not pin the WAL.
     compacted = host.directory.replicas[FIRST_GROUP_ID].compaction_index()
     pins = [s for s in host.journal._segments if s.highest.get(FIRST_GROUP_ID, 0) > compacted]
     assert not pins or not host.directory.replicas[FIRST_GROUP_ID].keyed
-    assert ask(cluster, "ALTER", "k", "REPLICAS", 3) == OK
+    assert keyspace_command(cluster, "ALTER", "k", "REPLICAS", 3) == OK
     cluster.run(6000)
     assert left in info(cluster, "k")["view"]["nodes"]
     assert cluster.call(left, ("GET", "k:59"), within_ms=500) == b"$1000\r\n" + b"x" * 1000 + b"\r\n"
@@ -161,7 +161,7 @@ def test_former_replica_restarts_as_a_proxy_and_can_rejoin(kind: str) -> None:
 def test_session_token_survives_the_removal_of_the_local_replica() -> None:
     cluster = Cluster(3)
     cluster.elect()
-    assert ask(cluster, "CREATE", "k", "REPLICATION", "chain", "REPLICAS", 3) == OK
+    assert keyspace_command(cluster, "CREATE", "k", "REPLICATION", "chain", "REPLICAS", 3) == OK
     cluster.run(500)
     nodes = info(cluster, "k")["view"]["nodes"]
     connection = cluster.connect(nodes[-1])
@@ -170,19 +170,19 @@ def test_session_token_survives_the_removal_of_the_local_replica() -> None:
     assert cluster.received(nodes[-1], connection) == OK
     group = cluster.hosts[nodes[-1]].directory.by_name[b"k"]
     assert isinstance(group, LogReplica)
-    assert ask(cluster, "ALTER", "k", "REPLICAS", 2) == OK
+    assert keyspace_command(cluster, "ALTER", "k", "REPLICAS", 2) == OK
     cluster.run(3000)
     tokens = cluster.hosts[nodes[-1]].clients.connections[connection].tokens
     assert int.from_bytes(tokens[group.number], "big") > 0
 
 
-@pytest.mark.parametrize("first", KINDS)
+@pytest.mark.parametrize("first", MODES)
 def test_node_that_missed_a_drop_and_recreate_serves_the_new_keyspace(
     first: str,
 ) -> None:
     cluster = Cluster(3)
     cluster.elect()
-    assert ask(cluster, "CREATE", "k", "REPLICATION", first) == OK
+    assert keyspace_command(cluster, "CREATE", "k", "REPLICATION", first) == OK
     cluster.run(300)
     assert cluster.call(3, ("SET", "k:a", "old"), within_ms=500) == OK
     cluster.cut = {(3, 1), (3, 2), (1, 3), (2, 3)}
@@ -209,7 +209,7 @@ def test_node_that_missed_a_drop_and_recreate_serves_the_new_keyspace(
 def test_stopping_chain_head_rejects_new_writes() -> None:
     cluster = Cluster(3)
     cluster.elect()
-    assert ask(cluster, "CREATE", "k", "REPLICATION", "chain") == OK
+    assert keyspace_command(cluster, "CREATE", "k", "REPLICATION", "chain") == OK
     cluster.run(500)
     head = info(cluster, "k")["view"]["nodes"][0]
     host = cluster.hosts[head]
@@ -228,7 +228,7 @@ def test_stopping_chain_head_rejects_new_writes() -> None:
 def test_consistency_change_is_acknowledged_once_every_node_uses_it() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
-    assert ask(cluster, "CREATE", "k", "REPLICATION", "chain", "CONSISTENCY", "eventual") == OK
+    assert keyspace_command(cluster, "CREATE", "k", "REPLICATION", "chain", "CONSISTENCY", "eventual") == OK
     cluster.run(500)
     away = next(node for node in cluster.hosts if node != leader)
     cut = {(away, other) for other in cluster.hosts if other != away}
@@ -248,11 +248,11 @@ def test_consistency_change_is_acknowledged_once_every_node_uses_it() -> None:
 def test_reducing_replicas_removes_dead_nodes_first(kind: str) -> None:
     cluster = Cluster(3)
     cluster.elect()
-    assert ask(cluster, "CREATE", "k", "REPLICATION", kind) == OK
+    assert keyspace_command(cluster, "CREATE", "k", "REPLICATION", kind) == OK
     cluster.run(500)
     first = info(cluster, "k")["nodes"][0]
     others = [node for node in cluster.hosts if node != first]
     cluster.kill(first)
     cluster.run(4000)
-    assert ask(cluster, "ALTER", "k", "REPLICAS", 2, node=others[0]) == OK
+    assert keyspace_command(cluster, "ALTER", "k", "REPLICAS", 2, node=others[0]) == OK
     assert sorted(info(cluster, "k", others[0])["nodes"]) == others

@@ -13,14 +13,14 @@ from comity.replica import Done, Operation, Outcome, Refused
 from comity.replica.members import AddMember, PromoteMember, RemoveMember, ReplaceMembers
 
 OK = b"+OK\r\n"
-KINDS = ["paxos", "quorum", "gossip", "chain", "primary-backup", "raft"]
+MODES = ["paxos", "quorum", "gossip", "chain", "primary-backup", "raft"]
 
 
 def cluster_with(kind: str, nodes: int = 4) -> Cluster:
     cluster = Cluster(nodes)
     cluster.elect()
-    words = ("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", 3)
-    assert cluster.call(1, words, within_ms=3000) == OK
+    args = ("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", 3)
+    assert cluster.call(1, args, within_ms=3000) == OK
     cluster.run(500)
     assert cluster.call(1, ("SET", "k:a", 1), within_ms=500) == OK
     cluster.run(1000)
@@ -47,7 +47,7 @@ def remove(cluster: Cluster, node: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dead", [False, True])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", MODES)
 def test_replica_of_a_removed_member_is_replaced(kind: str, dead: bool) -> None:
     cluster = cluster_with(kind)
     gone = next(node for node in keyspace(cluster).nodes if node != leader(cluster))
@@ -80,7 +80,7 @@ def administer(cluster: Cluster, operation: Operation) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", MODES)
 def test_replica_count_is_restored_when_a_member_is_added(kind: str) -> None:
     cluster = Cluster(4)
     cluster.elect()
@@ -102,7 +102,7 @@ def test_replica_count_is_restored_when_a_member_is_added(kind: str) -> None:
         assert cluster.call(node, ("SET", f"k:{node}", 1), within_ms=1000) == OK
 
 
-@pytest.mark.parametrize("kind", KINDS[:3])
+@pytest.mark.parametrize("kind", MODES[:3])
 def test_replica_move_restarts_when_its_unreachable_target_is_removed(kind: str) -> None:
     cluster = cluster_with(kind, 5)
     target = next(node for node in (1, 2, 3, 4, 5) if node not in keyspace(cluster).nodes)
@@ -122,7 +122,7 @@ def test_replica_move_restarts_when_its_unreachable_target_is_removed(kind: str)
         assert cluster.call(node, ("GET", "k:a"), within_ms=1000) == b"$1\r\n1\r\n"
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", MODES)
 def test_remaining_replicas_keep_serving_if_there_is_no_replacement(kind: str) -> None:
     cluster = cluster_with(kind, 3)
     gone = next(node for node in keyspace(cluster).nodes if node != leader(cluster))
@@ -136,12 +136,12 @@ def test_remaining_replicas_keep_serving_if_there_is_no_replacement(kind: str) -
         assert cluster.call(node, ("GET", "k:a"), within_ms=1000) == b"$1\r\n1\r\n"
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", MODES)
 def test_live_member_with_the_only_replica_cannot_be_removed(kind: str) -> None:
     cluster = Cluster(3)
     cluster.elect()
-    words = ("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", 1)
-    assert cluster.call(1, words, within_ms=3000) == OK
+    args = ("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", 1)
+    assert cluster.call(1, args, within_ms=3000) == OK
     cluster.run(500)
     only = keyspace(cluster).nodes[0]
     outcomes: list[Outcome] = []

@@ -16,15 +16,15 @@ from comity.node.runtime.messages import KIND_RELAY
 from comity.node.runtime.turn import Turn
 
 
-def sharded(nodes: int, *words: str) -> Cluster:
+def sharded(nodes: int, *args: str) -> Cluster:
     cluster = Cluster(nodes)
     cluster.elect()
-    assert cluster.call(1, ("KEYSPACE", "CREATE", "k", *words), within_ms=5000) == b"+OK\r\n"
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "k", *args), within_ms=5000) == b"+OK\r\n"
     cluster.run(1000)
     return cluster
 
 
-def work(cluster: Cluster, slow: int, milliseconds: int) -> None:
+def run_load(cluster: Cluster, slow: int, milliseconds: int) -> None:
     """Write to all shards while node `slow` reports 90 % CPU utilization and the others 10 %."""
     for node, host in cluster.hosts.items():
         share = 90 if node == slow else 10
@@ -53,7 +53,7 @@ def test_replicas_move_off_a_busy_node_and_the_reason_is_recorded() -> None:
     cluster = sharded(3, "SHARDS", "6", "REPLICAS", "1")
     held = sum(group.nodes == (2,) for group in catalogue(cluster).groups_of("k"))
     assert held
-    work(cluster, slow=2, milliseconds=30_000)
+    run_load(cluster, slow=2, milliseconds=30_000)
     assert sum(group.nodes == (2,) for group in catalogue(cluster).groups_of("k")) < held
     decisions = info(cluster)["decisions"]
     assert decisions
@@ -65,7 +65,7 @@ def test_nothing_moves_when_balancing_is_disabled() -> None:
     cluster = sharded(3, "SHARDS", "6", "REPLICAS", "1")
     assert cluster.call(1, ("CONFIG", "SET", "comity-balance", "no"), within_ms=2000) == b"+OK\r\n"
     before = catalogue(cluster).keyspaces
-    work(cluster, slow=2, milliseconds=30_000)
+    run_load(cluster, slow=2, milliseconds=30_000)
     assert catalogue(cluster).keyspaces == before
     assert info(cluster)["decisions"] == []
 
@@ -92,16 +92,16 @@ def test_cooldown_of_a_group_doubles_with_each_move() -> None:
     cluster = Cluster(3)
     cluster.elect()
     balancing = cluster.hosts[1].keyspaces.governor.balancing
-    stayed = []
+    cooldowns = []
     for _ in range(4):
         balancing._rest("o:1")
         until_ns, lasts_ns = balancing._rests["o:1"]
-        stayed.append(lasts_ns // REST_NS)
+        cooldowns.append(lasts_ns // REST_NS)
         cluster.hosts[1].context.now_ns = until_ns + 1
-    assert stayed == [1, 2, 4, 8]
+    assert cooldowns == [1, 2, 4, 8]
     cluster.hosts[1].context.now_ns = until_ns + lasts_ns + 1
     balancing._rest("o:2")
-    assert list(balancing._rests) == ["o:2"], "who has stayed for as long again is forgotten"
+    assert list(balancing._rests) == ["o:2"], "a cooldown is dropped after twice its length"
 
 
 def test_large_shard_is_split_and_merged_again_when_empty() -> None:
@@ -120,18 +120,18 @@ def test_large_shard_is_split_and_merged_again_when_empty() -> None:
         cluster.run(10_000)
         if len(catalogue(cluster).shard_maps()["o"].groups) == 1:
             return
-    pytest.fail("they are apart still")
+    pytest.fail("the shards were not merged")
 
 
-class Zoned(Cluster):
+class ZonedCluster(Cluster):
     """A cluster in two zones that records which node proxies commands to which."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[int, int]] = []
+        self.proxied: list[tuple[int, int]] = []
         super().__init__(5, zones="aaabb")
 
     def turned(self, node: int, turn: Turn) -> None:
-        self.asked += [
+        self.proxied += [
             (node, peer)
             for peer, envelopes in turn.frames
             if any(kind == KIND_RELAY for _, kind, _ in envelopes)
@@ -139,14 +139,14 @@ class Zoned(Cluster):
 
     def ask(self, connection: int, node: int, *command: str) -> tuple[bytes, set[int]]:
         """Send a command, and return its reply and the nodes to which it was proxied."""
-        self.asked.clear()
+        self.proxied.clear()
         self.send(node, connection, command)
         self.run(5)
-        return self.received(node, connection), {peer for asking, peer in self.asked if asking == node}
+        return self.received(node, connection), {peer for sender, peer in self.proxied if sender == node}
 
 
 def test_session_reads_its_writes_from_a_replica_in_its_own_zone() -> None:
-    cluster = Zoned()
+    cluster = ZonedCluster()
     cluster.elect()
     cluster.run(1000)
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICAS", "3"), within_ms=3000) == b"+OK\r\n"
@@ -156,24 +156,29 @@ def test_session_reads_its_writes_from_a_replica_in_its_own_zone() -> None:
         for node, host in cluster.hosts.items()
         if isinstance(found := host.directory.by_name[b"k"], GroupProxy)
     }
-    assert {cluster.zones[holder - 1] for holder in next(iter(remotes.values())).replica_nodes} == {"a", "b"}
+    assert {cluster.zones[replica - 1] for replica in next(iter(remotes.values())).replica_nodes} == {
+        "a",
+        "b",
+    }
     leader = next(iter(remotes.values())).preferred_leader
     tried = 0
     for node, remote in remotes.items():
         near = {
-            holder for holder in remote.replica_nodes if cluster.zones[holder - 1] == cluster.zones[node - 1]
+            replica
+            for replica in remote.replica_nodes
+            if cluster.zones[replica - 1] == cluster.zones[node - 1]
         }
         for _ in range(4):
             connection = cluster.connect(node)
             cluster.ask(connection, node, "COMITY.CONSISTENCY", "session")
             assert cluster.ask(connection, node, "SET", "k:a", "old") == (b"+OK\r\n", {leader})
-            answer, asked = cluster.ask(connection, node, "GET", "k:a")
-            assert answer == b"$3\r\nold\r\n"
-            assert asked <= near
+            reply, targets = cluster.ask(connection, node, "GET", "k:a")
+            assert reply == b"$3\r\nold\r\n"
+            assert targets <= near
             if leader in near:
                 continue
             # The nearby replica misses the next write, so the read waits instead of returning the old value.
-            cuts = {(leader, holder) for holder in near}
+            cuts = {(leader, replica) for replica in near}
             cluster.cut |= cuts
             assert cluster.ask(connection, node, "SET", "k:a", "new") == (b"+OK\r\n", {leader})
             assert cluster.ask(connection, node, "GET", "k:a")[0] == b""

@@ -17,26 +17,26 @@ from comity.replica.members import RemoveMember
 
 OK = b"+OK\r\n"
 ONE = b"$1\r\n1\r\n"
-KINDS = ["raft", "chain", "primary-backup", "gossip", "quorum", "paxos"]
+MODES = ["raft", "chain", "primary-backup", "gossip", "quorum", "paxos"]
 
 
 def cluster_with(nodes: int = 4, replicas: int = 3, kind: str = "raft") -> Cluster:
     cluster = Cluster(nodes)
     cluster.elect()
-    words = ("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", replicas)
-    assert cluster.call(1, words, within_ms=3000) == OK
+    args = ("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", replicas)
+    assert cluster.call(1, args, within_ms=3000) == OK
     cluster.run(500)
     assert cluster.call(1, ("SET", "k:a", 1), within_ms=500) == OK
     cluster.run(600)
     return cluster
 
 
-def governor(cluster: Cluster) -> int:
+def metadata_leader(cluster: Cluster) -> int:
     return next(node for node, host in cluster.hosts.items() if host.default.is_leader)
 
 
 def keyspace(cluster: Cluster) -> GroupSpec:
-    return cluster.hosts[governor(cluster)].control.catalogue.keyspaces["k"]
+    return cluster.hosts[metadata_leader(cluster)].control.catalogue.keyspaces["k"]
 
 
 def group(cluster: Cluster, node: int) -> GroupHandle:
@@ -62,15 +62,15 @@ def transfer(cluster: Cluster, name: str, source: int, target: int = 0) -> None:
     cluster.run(600)
 
 
-def govern_from(cluster: Cluster, node: int) -> None:
-    if governor(cluster) != node:
-        transfer(cluster, "default", governor(cluster), node)
-    assert governor(cluster) == node
+def move_metadata_leader(cluster: Cluster, node: int) -> None:
+    if metadata_leader(cluster) != node:
+        transfer(cluster, "default", metadata_leader(cluster), node)
+    assert metadata_leader(cluster) == node
 
 
-def hold_on(cluster: Cluster, nodes: tuple[int, ...]) -> None:
+def place_replicas(cluster: Cluster, nodes: tuple[int, ...]) -> None:
     """Place the keyspace on the given nodes, as KEYSPACE ALTER would."""
-    host = cluster.hosts[governor(cluster)]
+    host = cluster.hosts[metadata_leader(cluster)]
     found = keyspace(cluster)
     after = catalogue.alter(host.control.catalogue, "k", found.level, nodes, len(nodes))
     host.at(cluster.now_ns, cluster.wall_ms)
@@ -80,7 +80,7 @@ def hold_on(cluster: Cluster, nodes: tuple[int, ...]) -> None:
 
 def remove(cluster: Cluster, node: int) -> Outcome:
     outcomes: list[Outcome] = []
-    host = cluster.hosts[governor(cluster)]
+    host = cluster.hosts[metadata_leader(cluster)]
     host.at(cluster.now_ns, cluster.wall_ms)
     host.administer("default", RemoveMember(node), outcomes.append)
     cluster.turn(host.config.node)
@@ -92,11 +92,11 @@ def remove(cluster: Cluster, node: int) -> Outcome:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", MODES)
 @pytest.mark.parametrize("replicas", [2, 3])
 def test_removing_all_replicas_in_a_row_loses_no_data(kind: str, replicas: int) -> None:
     cluster = cluster_with(6, replicas, kind)
-    govern_from(cluster, 6)
+    move_metadata_leader(cluster, 6)
     for node in keyspace(cluster).nodes:
         if isinstance(remove(cluster, node), Done):
             cluster.kill(node)  # An operator shuts the node down once its removal is acknowledged.
@@ -106,17 +106,17 @@ def test_removing_all_replicas_in_a_row_loses_no_data(kind: str, replicas: int) 
 
 def test_only_replica_can_be_removed_after_raising_the_replica_count() -> None:
     cluster = cluster_with(4, 1)
-    holder = keyspace(cluster).nodes[0]
-    govern_from(cluster, next(node for node in cluster.hosts if node != holder))
-    words = ("KEYSPACE", "ALTER", "k", "REPLICAS", 3)
-    assert cluster.call(governor(cluster), words, within_ms=3000) == OK
+    replica = keyspace(cluster).nodes[0]
+    move_metadata_leader(cluster, next(node for node in cluster.hosts if node != replica))
+    args = ("KEYSPACE", "ALTER", "k", "REPLICAS", 3)
+    assert cluster.call(metadata_leader(cluster), args, within_ms=3000) == OK
     for _ in range(5000):
-        if isinstance(remove(cluster, holder), Done):
+        if isinstance(remove(cluster, replica), Done):
             break
         cluster.run(1)
-    cluster.kill(holder)
+    cluster.kill(replica)
     cluster.run(30_000)
-    assert cluster.call(governor(cluster), ("GET", "k:a"), within_ms=6000) == ONE
+    assert cluster.call(metadata_leader(cluster), ("GET", "k:a"), within_ms=6000) == ONE
 
 
 def test_outgoing_replica_answers_its_clients_without_throttling() -> None:
@@ -133,7 +133,7 @@ def test_leadership_moves_only_after_the_new_replicas_have_caught_up() -> None:
     cluster.run(10_000)
     before = leader(cluster)
     first = next(node for node in keyspace(cluster).view.nodes if node != before)
-    hold_on(cluster, (first, 5, 6))
+    place_replicas(cluster, (first, 5, 6))
     while set(keyspace(cluster).view.nodes) != {first, 5, 6}:
         assert leader(cluster) == before
         cluster.run(1)
@@ -143,9 +143,9 @@ def test_leadership_moves_only_after_the_new_replicas_have_caught_up() -> None:
 
 def test_member_that_a_replica_move_still_needs_is_not_removed() -> None:
     cluster = cluster_with(7)
-    govern_from(cluster, 7)
+    move_metadata_leader(cluster, 7)
     leading = leader(cluster)
-    hold_on(cluster, (4, 5, 6))
+    place_replicas(cluster, (4, 5, 6))
     for _ in range(3000):
         view = keyspace(cluster).view
         if view.nodes == (4, 5, 6):
@@ -164,10 +164,10 @@ def test_member_that_a_replica_move_still_needs_is_not_removed() -> None:
 
 def test_group_led_by_a_removed_member_gets_a_new_leader_and_moves() -> None:
     cluster = cluster_with(5)
-    if leader(cluster) == governor(cluster):
+    if leader(cluster) == metadata_leader(cluster):
         transfer(cluster, "k", leader(cluster))
     gone = leader(cluster)
-    assert gone != governor(cluster)
+    assert gone != metadata_leader(cluster)
     assert isinstance(remove(cluster, gone), Done)
     cluster.run(20_000)
     view = keyspace(cluster).view
@@ -179,7 +179,7 @@ def test_initial_replicas_that_never_connected_bootstrap_after_a_restart() -> No
     cluster = Cluster(5)
     cluster.elect()
     founders = (1, 2, 3)
-    govern_from(cluster, 5)
+    move_metadata_leader(cluster, 5)
     cluster.cut = {(one, other) for one in founders for other in founders if one != other}
     assert cluster.call(5, ("KEYSPACE", "CREATE", "k", "REPLICAS", 3), within_ms=3000) == OK
     assert keyspace(cluster).nodes == founders
@@ -202,23 +202,23 @@ def test_joining_node_serves_reads_throughout_the_move() -> None:
     joining = next(node for node in cluster.hosts if node not in keyspace(cluster).nodes)
     connection = cluster.connect(1)
     cluster.send(1, connection, ("KEYSPACE", "ALTER", "k", "REPLICAS", 4))
-    answers = []
+    replies = []
     for _ in range(600):
-        answers.append(cluster.call(joining, ("GET", "k:a"), within_ms=5))
+        replies.append(cluster.call(joining, ("GET", "k:a"), within_ms=5))
         cluster.run(1)
-    assert set(answers) == {ONE}
+    assert set(replies) == {ONE}
     assert joining in keyspace(cluster).view.nodes
 
 
 @pytest.mark.parametrize("kind", ["gossip", "quorum", "paxos", "chain"])
 def test_future_replica_proxies_until_it_is_in_the_view(kind: str) -> None:
     cluster = cluster_with(5, kind=kind)
-    govern_from(cluster, 1)
+    move_metadata_leader(cluster, 1)
     assert keyspace(cluster).view.nodes == (1, 2, 3)
     cluster.cut = {pair for other in (1, 2, 3, 5) for pair in ((4, other), (other, 4))}
-    hold_on(cluster, (1, 2, 3, 4))
+    place_replicas(cluster, (1, 2, 3, 4))
     cluster.run(1500)
-    hold_on(cluster, (1, 2, 3, 4, 5))
+    place_replicas(cluster, (1, 2, 3, 4, 5))
     cluster.run(20)
     for _ in range(10):
         # Some attempts are proxied to the partitioned node 4. Any other replica can serve them.
@@ -236,7 +236,7 @@ def session_of(cluster: Cluster, node: int, connection: int) -> dict[int, bytes]
 
 def test_late_reply_from_a_removed_local_replica_updates_the_session() -> None:
     cluster = cluster_with(4)
-    govern_from(cluster, 4)
+    move_metadata_leader(cluster, 4)
     leading = leader(cluster)
     node = next(node for node in keyspace(cluster).nodes if node != leading)
     connection = cluster.connect(node)
@@ -287,7 +287,7 @@ def test_watch_is_proxied_in_any_letter_case(word: str) -> None:
 def test_nodes_without_replicas_send_heartbeats_so_no_replica_is_avoided() -> None:
     cluster = cluster_with(nodes=5, kind="chain")
     cluster.run(8000)
-    control = cluster.hosts[governor(cluster)].keyspaces.governor
+    control = cluster.hosts[metadata_leader(cluster)].keyspaces.governor
     assert control.avoided == ()
     assert set(keyspace(cluster).view.nodes) == set(keyspace(cluster).nodes)
 
@@ -307,11 +307,11 @@ def test_keyspace_lead_sets_a_lasting_leader() -> None:
     cluster.run(6000)
     assert leader(cluster) == chosen
     cluster.run(20_000)
-    assert leader(cluster) == chosen, "it stays so"
+    assert leader(cluster) == chosen, "the chosen leader remains"
 
 
 @pytest.mark.parametrize("kind", ["chain", "paxos"])
 def test_keyspace_lead_is_rejected_in_modes_without_elections(kind: str) -> None:
     cluster = cluster_with(3, kind=kind)
-    refusal = cluster.call(1, ("KEYSPACE", "LEAD", "k", 2), within_ms=3000)
-    assert refusal.startswith(b"-ERR cannot choose the leader of a " + kind.encode())
+    rejection = cluster.call(1, ("KEYSPACE", "LEAD", "k", 2), within_ms=3000)
+    assert rejection.startswith(b"-ERR cannot choose the leader of a " + kind.encode())

@@ -18,11 +18,11 @@ CHAT = KeyspaceSpec(name="chat", replication="chain")
 STOCK = KeyspaceSpec(name="stock", replication="quorum", options={"r": "1", "w": "3"})
 
 
-def everywhere(*wishes: KeyspaceSpec) -> dict[int, tuple[KeyspaceSpec, ...]]:
-    return dict.fromkeys((1, 2, 3), wishes)
+def everywhere(*specs: KeyspaceSpec) -> dict[int, tuple[KeyspaceSpec, ...]]:
+    return dict.fromkeys((1, 2, 3), specs)
 
 
-def settled(cluster: Cluster, node: int) -> dict[str, Any]:
+def static_status(cluster: Cluster, node: int) -> dict[str, Any]:
     found: dict[str, Any] = cluster.hosts[node].status()["catalogue"]["settings"]
     return found
 
@@ -30,9 +30,13 @@ def settled(cluster: Cluster, node: int) -> dict[str, Any]:
 def run_until_active(cluster: Cluster, *names: str) -> None:
     for _ in range(100):
         cluster.run(50)
-        if all(settled(cluster, node)[name]["state"] == "active" for node in cluster.hosts for name in names):
+        if all(
+            static_status(cluster, node)[name]["state"] == "active"
+            for node in cluster.hosts
+            for name in names
+        ):
             return
-    raise AssertionError({node: settled(cluster, node) for node in cluster.hosts})
+    raise AssertionError({node: static_status(cluster, node) for node in cluster.hosts})
 
 
 def failures(cluster: Cluster) -> list[tuple[int, str]]:
@@ -49,22 +53,22 @@ def test_leader_creates_missing_keyspaces_as_keyspace_create_would() -> None:
     run_until_active(cluster, "carts", "chat", "stock")
     by_command = Cluster()
     by_command.elect()
-    for words in (
+    for args in (
         "carts REPLICATION gossip CONSISTENCY session REPLICAS 2",
         "chat REPLICATION chain",
         "stock REPLICATION quorum OPTION r 1 OPTION w 3",
     ):
-        answer = by_command.call(2, ("KEYSPACE", "CREATE", *words.split()), within_ms=2000)
-        assert answer == b"+OK\r\n"
+        reply = by_command.call(2, ("KEYSPACE", "CREATE", *args.split()), within_ms=2000)
+        assert reply == b"+OK\r\n"
 
-    def made(cluster: Cluster) -> list[tuple[object, ...]]:
+    def definitions(cluster: Cluster) -> list[tuple[object, ...]]:
         keyspaces = cluster.hosts[1].control.catalogue.keyspaces.values()
         return [
             (each.name, each.number, each.replication, each.level, each.options, each.nodes, each.state)
             for each in keyspaces
         ]
 
-    assert made(cluster) == made(by_command)
+    assert definitions(cluster) == definitions(by_command)
     assert failures(cluster) == []
     assert cluster.call(3, ("SET", "carts:1", "x"), within_ms=500) == b"+OK\r\n"
 
@@ -99,21 +103,21 @@ def test_only_keys_of_a_missing_keyspace_are_rejected() -> None:
     cluster = Cluster(wanted={3: (CARTS,)})
     assert cluster.elect() == 1
     cluster.run(1000)
-    assert settled(cluster, 3)["carts"]["state"] == "missing"
-    refusal = (
+    assert static_status(cluster, 3)["carts"]["state"] == "missing"
+    rejection = (
         b"-TRYAGAIN keyspaces in this node's configuration are not created yet: carts; see comity status\r\n"
     )
-    assert cluster.call(3, ("SET", "carts:1", "x")) == refusal
-    assert cluster.call(3, ("MGET", "carts:1", "carts:2")) == refusal
-    assert cluster.call(3, ("KEYS", "carts:*")) == refusal
+    assert cluster.call(3, ("SET", "carts:1", "x")) == rejection
+    assert cluster.call(3, ("MGET", "carts:1", "carts:2")) == rejection
+    assert cluster.call(3, ("KEYS", "carts:*")) == rejection
     assert cluster.call(3, ("SET", "other:1", "x")) == b"+OK\r\n"
-    said = cluster.call(2, ("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip"), within_ms=2000)
-    assert said == b"+OK\r\n"
+    reported = cluster.call(2, ("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip"), within_ms=2000)
+    assert reported == b"+OK\r\n"
     assert cluster.call(3, ("SET", "carts:1", "x"), within_ms=500) == b"+OK\r\n"
 
 
 @pytest.mark.parametrize(
-    ("wish", "reason"),
+    ("spec", "reason"),
     [
         (KeyspaceSpec(name="carts", replication="chain"), "it is gossip, not chain;"),
         (KeyspaceSpec(name="carts", replication="gossip", level="causal"), "it is session, not causal;"),
@@ -124,12 +128,12 @@ def test_only_keys_of_a_missing_keyspace_are_rejected() -> None:
         ),
     ],
 )
-def test_mismatch_is_reported_on_every_node_and_changes_nothing(wish: KeyspaceSpec, reason: str) -> None:
+def test_mismatch_is_reported_on_every_node_and_changes_nothing(spec: KeyspaceSpec, reason: str) -> None:
     cluster = Cluster(wanted=everywhere(CARTS))
     cluster.elect()
     run_until_active(cluster, "carts")
     before = cluster.hosts[1].control.catalogue
-    cluster.wanted = everywhere(wish)
+    cluster.wanted = everywhere(spec)
     for node in (1, 2, 3):
         cluster.kill(node)
         cluster.start(node)
@@ -137,11 +141,11 @@ def test_mismatch_is_reported_on_every_node_and_changes_nothing(wish: KeyspaceSp
     after = cluster.hosts[1].control.catalogue
     assert (after.version, after.keyspaces["carts"]) == (before.version, before.keyspaces["carts"])
     for node in (1, 2, 3):
-        assert settled(cluster, node)["carts"]["error"].startswith(reason)
-        assert settled(cluster, node)["carts"]["state"] == "active"
-    said = failures(cluster)
-    assert sorted(node for node, _ in said) == [1, 2, 3]
-    assert all(text.startswith(f"carts: {reason}") and "nothing was changed" in text for _, text in said)
+        assert static_status(cluster, node)["carts"]["error"].startswith(reason)
+        assert static_status(cluster, node)["carts"]["state"] == "active"
+    reported = failures(cluster)
+    assert sorted(node for node, _ in reported) == [1, 2, 3]
+    assert all(text.startswith(f"carts: {reason}") and "nothing was changed" in text for _, text in reported)
     assert cluster.call(2, ("SET", "carts:1", "x"), within_ms=500) == b"+OK\r\n"
 
 
@@ -165,8 +169,8 @@ def test_unspecified_fields_are_no_mismatch() -> None:
 
 
 def test_too_few_members_is_reported_once_and_blocks_no_other_keyspace() -> None:
-    wish = KeyspaceSpec(name="carts", replication="gossip", replicas=4)
-    cluster = Cluster(wanted=everywhere(wish, CHAT))
+    spec = KeyspaceSpec(name="carts", replication="gossip", replicas=4)
+    cluster = Cluster(wanted=everywhere(spec, CHAT))
     leader = cluster.elect()
     run_until_active(cluster, "chat")
     cluster.run(5000)
@@ -176,8 +180,8 @@ def test_too_few_members_is_reported_once_and_blocks_no_other_keyspace() -> None
             "carts: cannot place 4 replicas in a cluster of 3 members; choose 1 to 3, or add members first",
         )
     ]
-    assert settled(cluster, leader)["carts"]["state"] == "missing"
-    assert settled(cluster, leader)["carts"]["error"]
+    assert static_status(cluster, leader)["carts"]["state"] == "missing"
+    assert static_status(cluster, leader)["carts"]["error"]
     assert cluster.call(leader, ("SET", "plain", "x")) == b"+OK\r\n"
 
 
@@ -187,7 +191,7 @@ def test_dropped_keyspace_is_recreated_only_after_a_restart() -> None:
     run_until_active(cluster, "carts")
     assert cluster.call(2, ("KEYSPACE", "DROP", "carts", "DELETE"), within_ms=2000) == b"+OK\r\n"
     cluster.run(3000)
-    assert settled(cluster, leader)["carts"]["state"] == "missing"
+    assert static_status(cluster, leader)["carts"]["state"] == "missing"
     restart_all(cluster)
     run_until_active(cluster, "carts")
 
@@ -223,7 +227,7 @@ def test_new_leader_continues_the_creation() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wish", "error"),
+    ("spec", "error"),
     [
         (KeyspaceSpec(name="default", replication="chain"), "'default' always exists"),
         (KeyspaceSpec(name="a:b"), "without ':'"),
@@ -242,9 +246,9 @@ def test_new_leader_continues_the_creation() -> None:
         (KeyspaceSpec(name="a", replicas=-1), "must be 1 or more, not -1"),
     ],
 )
-def test_invalid_spec_is_rejected_with_the_reason(wish: KeyspaceSpec, error: str) -> None:
+def test_invalid_spec_is_rejected_with_the_reason(spec: KeyspaceSpec, error: str) -> None:
     with pytest.raises(KeyspaceError) as raised:
-        check(load(), wish)
+        check(load(), spec)
     assert error in str(raised.value)
 
 

@@ -10,7 +10,7 @@ from tests.support.memory_cluster import Cluster
 from comity.node.clients.command_info import CommandInfo
 
 
-class Looks(dict[bytes, CommandInfo]):
+class CountingTable(dict[bytes, CommandInfo]):
     """A command table that counts the lookups of each name."""
 
     def __init__(self, routes: dict[bytes, CommandInfo]) -> None:
@@ -39,11 +39,11 @@ def test_each_pipelined_command_is_looked_up_at_most_once(commands: list[tuple[s
     cluster.run(1000)
     assert cluster.call(node, ("PING",)) == b"+PONG\r\n"
     routes = cluster.hosts[node].admission.routes
-    routes.spelled = looks = Looks(routes.spelled)
+    routes.spelled = lookups = CountingTable(routes.spelled)
     connection = cluster.connect(node)
     cluster.send(node, connection, *commands)
     cluster.run(50)
     assert cluster.received(node, connection)
     sent = Counter(command[0].encode() for command in commands)
-    assert looks.seen <= sent
-    assert looks.seen.total() > 0
+    assert lookups.seen <= sent
+    assert lookups.seen.total() > 0

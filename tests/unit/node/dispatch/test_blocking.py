@@ -17,7 +17,7 @@ def _empty(cluster: Cluster) -> None:
     assert cluster.call(1, ("FLUSHALL",)) == b"+OK\r\n"
 
 
-def waiting(cluster: Cluster, node: int, *command: str | int) -> int:
+def blocked_client(cluster: Cluster, node: int, *command: str | int) -> int:
     """Send a command on a new connection, assert that it blocks, and return the connection."""
     connection = cluster.connect(node)
     cluster.send(node, connection, command)
@@ -26,13 +26,13 @@ def waiting(cluster: Cluster, node: int, *command: str | int) -> int:
     return connection
 
 
-def reply(*words: str) -> bytes:
-    return encode(words)
+def reply(*args: str) -> bytes:
+    return encode(args)
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
 @pytest.mark.parametrize(
-    ("command", "brings", "gets", "left"),
+    ("command", "write", "expected", "read_back"),
     [
         ("BLPOP l other 0", "RPUSH l a b", reply("l", "a"), "LRANGE l 0 -1"),
         ("BRPOP l 0", "LPUSH l b a", reply("l", "b"), "LRANGE l 0 -1"),
@@ -54,15 +54,15 @@ def reply(*words: str) -> bytes:
     ],
 )
 def test_blocked_client_is_woken_by_a_write_on_any_node(
-    cluster: Cluster, node: int, command: str, brings: str, gets: bytes, left: str
+    cluster: Cluster, node: int, command: str, write: str, expected: bytes, read_back: str
 ) -> None:
     cluster.call(2, ("RPUSH", "filled", "x", "y"))
-    client = waiting(cluster, node, *command.split())
-    cluster.call(2, tuple(brings.split()))
+    client = blocked_client(cluster, node, *command.split())
+    cluster.call(2, tuple(write.split()))
     cluster.run(20)
-    assert cluster.received(node, client) == gets
-    there = {digest(cluster, node, left) for node in (1, 2, 3)}
-    assert len(there) == 1
+    assert cluster.received(node, client) == expected
+    contents = {digest(cluster, node, read_back) for node in (1, 2, 3)}
+    assert len(contents) == 1
 
 
 def digest(cluster: Cluster, node: int, command: str) -> bytes:
@@ -70,7 +70,7 @@ def digest(cluster: Cluster, node: int, command: str) -> bytes:
 
 
 def test_blocked_clients_are_served_in_fifo_order(cluster: Cluster) -> None:
-    clients = [waiting(cluster, 1, "BLPOP", "l", 0) for _ in range(5)]
+    clients = [blocked_client(cluster, 1, "BLPOP", "l", 0) for _ in range(5)]
     cluster.call(3, ("RPUSH", "l", *range(4)))
     cluster.run(50)
     assert [cluster.received(1, client) for client in clients] == [
@@ -83,17 +83,19 @@ def test_blocked_clients_are_served_in_fifo_order(cluster: Cluster) -> None:
 
 
 def test_each_element_wakes_exactly_one_client_in_the_cluster(cluster: Cluster) -> None:
-    clients = [(node, waiting(cluster, node, "BLPOP", "l", 0)) for node in (1, 2, 3) for _ in range(3)]
+    clients = [(node, blocked_client(cluster, node, "BLPOP", "l", 0)) for node in (1, 2, 3) for _ in range(3)]
     for count in range(1, 10):
         cluster.call(1, ("RPUSH", "l", count))
         cluster.run(20)
-        served = [place for place in clients if place in cluster.replies]
-        assert len(served) == count
-    assert sorted(cluster.received(*place) for place in clients) == [reply("l", str(n)) for n in range(1, 10)]
+        woken = [client for client in clients if client in cluster.replies]
+        assert len(woken) == count
+    assert sorted(cluster.received(*client) for client in clients) == [
+        reply("l", str(n)) for n in range(1, 10)
+    ]
 
 
 def test_nothing_is_popped_for_a_disconnected_client(cluster: Cluster) -> None:
-    client = waiting(cluster, 1, "BLPOP", "l", 0)
+    client = blocked_client(cluster, 1, "BLPOP", "l", 0)
     cluster.hosts[1].client_input.disconnected(client)
     cluster.call(2, ("RPUSH", "l", "a"))
     cluster.run(20)
@@ -133,7 +135,7 @@ def test_invalid_blocking_command_fails_immediately(cluster: Cluster, command: s
 def test_all_blocked_xread_clients_get_a_new_entry(cluster: Cluster) -> None:
     cluster.call(1, ("XADD", "s", "1-1", "old", "x"))
     clients = [
-        waiting(cluster, 1 + number % 3, "XREAD", "BLOCK", 0, "STREAMS", "t", "s", "$", "$")
+        blocked_client(cluster, 1 + number % 3, "XREAD", "BLOCK", 0, "STREAMS", "t", "s", "$", "$")
         for number in range(6)
     ]
     cluster.call(2, ("XADD", "s", "1-2", "new", "y"))
@@ -144,9 +146,9 @@ def test_all_blocked_xread_clients_get_a_new_entry(cluster: Cluster) -> None:
 
 def test_blocked_group_consumers_share_entries_and_get_nogroup_after_destroy(cluster: Cluster) -> None:
     cluster.call(1, ("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM"), ("XGROUP", "CREATE", "s", "h", "$"))
-    ask = ("XREADGROUP", "GROUP", "g")
-    clients = [waiting(cluster, 1, *ask, name, "BLOCK", 0, "STREAMS", "s", ">") for name in "abc"]
-    other = waiting(cluster, 1, "XREADGROUP", "GROUP", "h", "d", "BLOCK", 0, "STREAMS", "s", ">")
+    command = ("XREADGROUP", "GROUP", "g")
+    clients = [blocked_client(cluster, 1, *command, name, "BLOCK", 0, "STREAMS", "s", ">") for name in "abc"]
+    other = blocked_client(cluster, 1, "XREADGROUP", "GROUP", "h", "d", "BLOCK", 0, "STREAMS", "s", ">")
     cluster.call(2, ("XADD", "s", "1-1", "f", "1"))
     cluster.call(2, ("XADD", "s", "1-2", "f", "2"))
     cluster.run(20)
@@ -161,7 +163,7 @@ def test_blocked_group_consumers_share_entries_and_get_nogroup_after_destroy(clu
 
 
 def test_client_stays_blocked_while_the_key_has_another_type(cluster: Cluster) -> None:
-    client = waiting(cluster, 1, "BLPOP", "l", 0)
+    client = blocked_client(cluster, 1, "BLPOP", "l", 0)
     cluster.call(1, ("ZADD", "l", 1, "a"))
     cluster.run(20)
     assert cluster.received(1, client) == b""
@@ -179,7 +181,7 @@ def test_commands_do_not_block_in_a_transaction(cluster: Cluster) -> None:
 
 
 def test_client_unblock_wakes_a_blocked_client(cluster: Cluster) -> None:
-    clients = [waiting(cluster, 1, "BLPOP", "l", 0) for _ in range(2)]
+    clients = [blocked_client(cluster, 1, "BLPOP", "l", 0) for _ in range(2)]
     assert cluster.call(1, ("CLIENT", "UNBLOCK", clients[0])) == b":1\r\n"
     assert cluster.call(1, ("CLIENT", "UNBLOCK", clients[1], "ERROR")) == b":1\r\n"
     assert cluster.call(1, ("CLIENT", "UNBLOCK", clients[1])) == b":0\r\n"
@@ -191,7 +193,7 @@ def test_client_stays_blocked_across_a_leader_change() -> None:
     cluster = settled_cluster(Cluster(3))
     leader = cluster.elect()
     node = leader % 3 + 1
-    client = waiting(cluster, node, "BLPOP", "l", 0)
+    client = blocked_client(cluster, node, "BLPOP", "l", 0)
     cluster.kill(leader)
     cluster.elect()
     cluster.call(node, ("RPUSH", "l", "a"), within_ms=5000)
@@ -209,9 +211,9 @@ def test_loading_a_snapshot_marks_blocked_keys_as_ready() -> None:
 @pytest.mark.parametrize("replication", ["paxos", "chain"])
 def test_blocking_works_in_paxos_and_chain_keyspaces(replication: str) -> None:
     cluster = settled_cluster(Cluster(4))
-    asked = ("KEYSPACE", "CREATE", "q", "REPLICATION", replication, "REPLICAS", 3)
-    assert cluster.call(1, asked, within_ms=5000) == b"+OK\r\n"
-    clients = {node: waiting(cluster, node, "BLPOP", "q:l", 0) for node in (1, 2, 3, 4)}
+    create = ("KEYSPACE", "CREATE", "q", "REPLICATION", replication, "REPLICAS", 3)
+    assert cluster.call(1, create, within_ms=5000) == b"+OK\r\n"
+    clients = {node: blocked_client(cluster, node, "BLPOP", "q:l", 0) for node in (1, 2, 3, 4)}
     for count in range(1, 5):
         assert cluster.call(2, ("RPUSH", "q:l", count), within_ms=1000) == b":1\r\n"
         cluster.run(2500)
@@ -222,8 +224,8 @@ def test_blocking_works_in_paxos_and_chain_keyspaces(replication: str) -> None:
 def test_large_entries_at_the_ends_of_streams_hide_no_new_ones(cluster: Cluster) -> None:
     for key in "abc":
         cluster.call(1, ("XADD", key, "1-1", "f", "x" * 5_000_000), within_ms=500)
-    ask = ("XREAD", "BLOCK", 0, "STREAMS", "a", "b", "c", "$", "$", "$")
-    clients = [waiting(cluster, 1, *ask) for _ in range(12)]
+    command = ("XREAD", "BLOCK", 0, "STREAMS", "a", "b", "c", "$", "$", "$")
+    clients = [blocked_client(cluster, 1, *command) for _ in range(12)]
     cluster.call(2, ("XADD", "b", "1-2", "f", "y" * 1_000_000), within_ms=500)
     cluster.run(100)
     assert [b"1-2" in cluster.received(1, client)[:60] for client in clients] == [True] * 12
@@ -231,7 +233,7 @@ def test_large_entries_at_the_ends_of_streams_hide_no_new_ones(cluster: Cluster)
 
 def test_blocked_move_to_a_wrong_type_fails_and_keeps_the_element(cluster: Cluster) -> None:
     cluster.call(1, ("SET", "target", "no list"))
-    client = waiting(cluster, 1, "BRPOPLPUSH", "l", "target", 0)
+    client = blocked_client(cluster, 1, "BRPOPLPUSH", "l", "target", 0)
     cluster.call(1, ("RPUSH", "l", "a"))
     cluster.run(20)
     assert cluster.received(1, client).startswith(b"-WRONGTYPE")
@@ -241,7 +243,7 @@ def test_blocked_move_to_a_wrong_type_fails_and_keeps_the_element(cluster: Clust
 def test_dropping_a_keyspace_with_a_blocked_client_leaves_no_waiter() -> None:
     cluster = settled_cluster(Cluster(1))
     assert cluster.call(1, ("KEYSPACE", "CREATE", "q", "REPLICATION", "raft"), within_ms=3000) == b"+OK\r\n"
-    client = waiting(cluster, 1, "BLPOP", "q:l", 0)
+    client = blocked_client(cluster, 1, "BLPOP", "q:l", 0)
     assert cluster.call(1, ("KEYSPACE", "DROP", "q", "DELETE"), within_ms=3000) == b"+OK\r\n"
     cluster.run(500)
     cluster.hosts[1].client_input.disconnected(client)
@@ -270,8 +272,8 @@ def test_client_that_disconnects_before_it_blocks_pops_nothing(cluster: Cluster)
 
 
 def test_push_does_not_wake_a_client_for_which_the_key_is_the_destination(cluster: Cluster) -> None:
-    mover = waiting(cluster, 1, "BLMOVE", "a", "l", "LEFT", "RIGHT", 0)
-    client = waiting(cluster, 1, "BLPOP", "l", 0)
+    mover = blocked_client(cluster, 1, "BLMOVE", "a", "l", "LEFT", "RIGHT", 0)
+    client = blocked_client(cluster, 1, "BLPOP", "l", 0)
     cluster.call(1, ("RPUSH", "l", "x"))
     cluster.run(20)
     assert cluster.received(1, client) == reply("l", "x")

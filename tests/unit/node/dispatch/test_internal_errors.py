@@ -12,18 +12,18 @@ def fails(*_: Any) -> Any:
     raise IndexError("one too far")
 
 
-def cluster_with_notes() -> tuple[Cluster, list[str]]:
+def cluster_with_event_log() -> tuple[Cluster, list[str]]:
     """Return a cluster whose node 1 may have internal errors, and the list of events that node 1 logs."""
-    cluster, noted = Cluster(3), list[str]()
+    cluster, logged = Cluster(3), list[str]()
     cluster.elect()
     host = cluster.hosts[1]
-    host.context.note = lambda event, **fields: noted.append(f"{event}: {fields.get('exc_info')}")
+    host.context.note = lambda event, **fields: logged.append(f"{event}: {fields.get('exc_info')}")
     host.check = lambda: None  # type: ignore[method-assign]
-    return cluster, noted
+    return cluster, logged
 
 
 def test_exception_in_admission_returns_an_error_and_closes_the_connection() -> None:
-    cluster, noted = cluster_with_notes()
+    cluster, logged = cluster_with_event_log()
     clients, connection = cluster.hosts[1].clients, cluster.connect(1)
     dispatcher: Any = cluster.hosts[1].client_input.dispatcher
     admit, dispatcher.admit = dispatcher.admit, fails
@@ -31,17 +31,17 @@ def test_exception_in_admission_returns_an_error_and_closes_the_connection() -> 
     dispatcher.admit = admit
     assert cluster.received(1, connection).startswith(b"-ERR internal error: nothing was done")
     assert clients.connections[connection].closing
-    assert (len(noted), cluster.hosts[1].context.metrics.defects) == (1, 1)
-    assert "one too far" in noted[0]
+    assert (len(logged), cluster.hosts[1].context.metrics.defects) == (1, 1)
+    assert "one too far" in logged[0]
     assert cluster.call(1, ("SET", "a", 1)) == b"+OK\r\n"
 
 
 def test_exception_in_a_local_handler_keeps_the_connection_open() -> None:
-    cluster, noted = cluster_with_notes()
+    cluster, logged = cluster_with_event_log()
     connection = cluster.connect(1)
     host = cluster.hosts[1]
-    own: Any = host.local_commands
-    own.handlers["echo"] = fails
+    local_commands: Any = host.local_commands
+    local_commands.handlers["echo"] = fails
     cluster.send(1, connection, ("ECHO", "a"), ("PING",))
     assert cluster.received(1, connection).endswith(b"+PONG\r\n")
-    assert len(noted) == 1
+    assert len(logged) == 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.backup_cluster import BackedUp, held, parsed
+from tests.support.backup_cluster import BackupHarness, image_contents, parse_replies
 from tests.support.memory_cluster import Cluster
 
 from comity.store import semantics
@@ -15,7 +15,7 @@ MODES = ["paxos", "quorum", "gossip"]
 
 
 def call(cluster: Cluster, node: int, *command):
-    (reply,) = parsed(cluster.call(node, command, within_ms=3000))
+    (reply,) = parse_replies(cluster.call(node, command, within_ms=3000))
     return reply
 
 
@@ -84,5 +84,5 @@ def test_a_string_over_the_gossip_limit_survives_a_migration_into_gossip() -> No
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_long_key_is_in_a_backup(mode: str) -> None:
-    backup = BackedUp(with_long_key(mode))
-    assert held(backup.image(backup.moment())) == {KEY: b"v"}
+    backup = BackupHarness(with_long_key(mode))
+    assert image_contents(backup.image(backup.moment())) == {KEY: b"v"}

@@ -11,7 +11,7 @@ from comity.replica import Member, RemoveMember
 from comity.store.engines.memory import MemoryEngine
 
 
-def answers_of(host: Host, *commands: tuple[str, ...]) -> bytes:
+def replies_of(host: Host, *commands: tuple[str, ...]) -> bytes:
     host.client_input.connected(1, "test")
     host.client_input.data(1, b"".join(encode(command) for command in commands))
     return b"".join(data for _, data in host.turn().replies)
@@ -21,8 +21,8 @@ def test_node_replies_loading_until_its_wal_is_open() -> None:
     config = HostConfig(node=1, members=(Member(1, "host1:1"),))
     host = Host(config, WriteAheadLog.recover(()), MemoryEngine(), load(), seed=1)
     host.start()
-    said = answers_of(host, ("SET", "key", "value"), ("PING",))
-    assert said == b"-LOADING comity is starting: its write-ahead log is not open yet\r\n+PONG\r\n"
+    reply = replies_of(host, ("SET", "key", "value"), ("PING",))
+    assert reply == b"-LOADING comity is starting: its write-ahead log is not open yet\r\n+PONG\r\n"
 
 
 @pytest.mark.parametrize(
@@ -42,9 +42,9 @@ def test_cross_shard_write_is_rejected_by_a_keyspace_without_transactions(
     )
     cluster.run(500)
     for command in (("MSET", "orders:1", "a", "plain", "b"), ("RENAME", "plain", "orders:1")):
-        said = cluster.call(1, command, within_ms=200)
-        assert said.startswith(reason)
-        assert b"nothing was done" in said
+        reply = cluster.call(1, command, within_ms=200)
+        assert reply.startswith(reason)
+        assert b"nothing was done" in reply
     assert cluster.call(1, ("GET", "orders:1"), ("GET", "plain"), within_ms=200).startswith(b"$-1\r\n")
 
 
@@ -55,9 +55,9 @@ def test_overloaded_node_replies_tryagain_and_never_executes_the_command() -> No
     connections = [cluster.connect(leader) for _ in range(9)]
     for connection in connections:
         cluster.send(leader, connection, ("INCR", "count"))
-    refusal = b"-TRYAGAIN too many commands are waiting on this node: nothing was done; try again later\r\n"
-    refused = [each for each in connections if cluster.received(leader, each) == refusal]
-    assert len(refused) == 3, "one is in flight, five wait"
+    rejection = b"-TRYAGAIN too many commands are waiting on this node: nothing was done; try again later\r\n"
+    rejected = [each for each in connections if cluster.received(leader, each) == rejection]
+    assert len(rejected) == 3, "one is in flight, five wait"
     cluster.cut.clear()
     cluster.run(500)
     assert cluster.call(leader, ("GET", "count")) == b"$1\r\n6\r\n"
@@ -70,6 +70,6 @@ def test_removed_node_replies_clusterdown() -> None:
     cluster.hosts[leader].administer("default", RemoveMember(removed), lambda outcome: None)
     cluster.turn(leader)
     cluster.run(3000)
-    said = cluster.call(removed, ("SET", "key", "value"))
-    assert said.startswith(b"-CLUSTERDOWN this node is not a member of the cluster"), said
+    reply = cluster.call(removed, ("SET", "key", "value"))
+    assert reply.startswith(b"-CLUSTERDOWN this node is not a member of the cluster"), reply
     assert cluster.call(leader, ("GET", "key")) == b"$-1\r\n"

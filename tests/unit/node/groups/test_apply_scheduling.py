@@ -17,30 +17,30 @@ from comity.replica import Committed, EntryKind
 from comity.store.batches import encode_batch, encode_proposal
 
 
-def watched(cluster: Cluster, node: int, seen: list[tuple[bool, bool, bool]]) -> None:
+def record_turns(cluster: Cluster, node: int, seen: list[tuple[bool, bool, bool]]) -> None:
     """Record for each turn of a node whether it had output, applied entries, and left entries unapplied."""
     host = cluster.hosts[node]
     turn = host.turn
 
-    def noted() -> Turn:
+    def recording_turn() -> Turn:
         before = host.default.machine.applied
         result = turn()
         effects = bool(result.frames or result.journal)
         seen.append((effects, host.default.machine.applied > before, bool(host.default.committed)))
         return result
 
-    host.turn = noted  # type: ignore[method-assign]
+    host.turn = recording_turn  # type: ignore[method-assign]
 
 
 def test_frames_and_wal_writes_go_out_before_large_entries_are_applied() -> None:
     cluster = Cluster(3, bounds=NodeLimits(apply_later_bytes=1))
     leader = cluster.elect()
     seen: list[tuple[bool, bool, bool]] = []
-    watched(cluster, leader, seen)
+    record_turns(cluster, leader, seen)
     for number in range(20):
         assert cluster.call(leader, ("SET", "key", number)) == b"+OK\r\n"
     cluster.run(100)
-    assert (True, False, True) in seen, "applying is put off where something leaves"
+    assert (True, False, True) in seen, "applying is deferred when a turn has output"
     run = 0
     for effects, applied, left in seen:
         run = run + 1 if effects and left and not applied else 0
@@ -52,7 +52,7 @@ def test_small_entries_are_applied_at_once() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     seen: list[tuple[bool, bool, bool]] = []
-    watched(cluster, 1 + leader % 3, seen)
+    record_turns(cluster, 1 + leader % 3, seen)
     assert cluster.call(leader, ("SET", "key", 1)) == b"+OK\r\n"
     cluster.run(100)
     assert not any(left for _, _, left in seen)
@@ -82,7 +82,7 @@ def test_groups_with_an_apply_backlog_share_the_budget_of_a_turn() -> None:
 
 
 def test_second_batch_is_pipelined_only_when_it_is_large() -> None:
-    for ahead, most in ((1, 2), (100, 1)):
+    for ahead, expected_batches in ((1, 2), (100, 1)):
         cluster = Cluster(3, bounds=NodeLimits(batch_ahead_commands=ahead))
         leader = cluster.elect()
         host = cluster.hosts[leader]
@@ -90,7 +90,7 @@ def test_second_batch_is_pipelined_only_when_it_is_large() -> None:
         connections = [cluster.connect(leader) for _ in range(3)]
         for connection in connections:
             cluster.send(leader, connection, ("SET", "key", connection))
-        assert len(host.default.writes.pending) == most
+        assert len(host.default.writes.pending) == expected_batches
         cluster.cut.clear()
         cluster.run(300)
         assert all(cluster.received(leader, connection) == b"+OK\r\n" for connection in connections)
@@ -131,7 +131,7 @@ def test_batch_that_overtook_a_rejected_batch_is_resent_after_it() -> None:
     assert [pending.maybe_logged for pending in host.default.writes.pending.values()] == [True, False, True]
     last = core.log.last
     cluster.run(100)
-    assert core.log.last == last, "it is not put in the log again and again in front of the refused one"
+    assert core.log.last == last, "the batch is not reappended ahead of the rejected one"
     cluster.cut.clear()
     cluster.run(300)
     assert [cluster.received(leader, each) for each in (first, large, small)] == [b"+OK\r\n"] * 3

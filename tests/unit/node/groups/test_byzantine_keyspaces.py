@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from msgspec.structs import replace
-from tests.support.byzantine_cluster import OPERATOR, Chartered, replicas
+from tests.support.byzantine_cluster import OPERATOR, ByzantineCluster, replicas
 
 from comity.protocols.byzantine.charter import CharterError, read_charters, write_charters
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, Request, Status
@@ -17,7 +17,7 @@ from comity.store.limits import ReplicatedLimits, StoreLimits
 
 
 def test_keyspace_serves_and_restarts_without_the_metadata_group() -> None:
-    cluster = Chartered()
+    cluster = ByzantineCluster()
     assert cluster.order("INCR vault:n") == b":1\r\n"
     cluster.charters_only = True
     cluster.restart_all()
@@ -25,7 +25,7 @@ def test_keyspace_serves_and_restarts_without_the_metadata_group() -> None:
         assert cluster.order("INCR vault:n") == b":%d\r\n" % number
     cluster.run(2000)
     assert not any(host.default.leader for host in cluster.hosts.values())
-    assert cluster.call(1, ("GET", "vault:n")).startswith(b"-NOAUTH"), "nobody knows the users"
+    assert cluster.call(1, ("GET", "vault:n")).startswith(b"-NOAUTH"), "ACLs are unavailable without metadata"
     cluster.charters_only = False
     cluster.restart_all()
     cluster.run(2000)
@@ -35,7 +35,7 @@ def test_keyspace_serves_and_restarts_without_the_metadata_group() -> None:
 
 @pytest.mark.parametrize(("open_", "reply"), [(False, b"-NOPERM"), (True, b"+OK")])
 def test_unsigned_writes_require_an_open_charter(open_: bool, reply: bytes) -> None:
-    cluster = Chartered(open_=open_)
+    cluster = ByzantineCluster(open_=open_)
     cluster.run(1000)
     assert cluster.call(2, ("SET", "vault:a", 1)).startswith(reply)
     assert cluster.call(3, ("EXISTS", "vault:a")) == b":%d\r\n" % open_
@@ -43,7 +43,7 @@ def test_unsigned_writes_require_an_open_charter(open_: bool, reply: bytes) -> N
 
 
 @pytest.mark.parametrize(
-    ("command", "said"),
+    ("command", "reason"),
     [
         ("KEYSPACE DROP vault DELETE", b"is Byzantine"),
         ("KEYSPACE CREATE vault", b"is Byzantine"),
@@ -54,20 +54,20 @@ def test_unsigned_writes_require_an_open_charter(open_: bool, reply: bytes) -> N
         ("COMITY.CHARTER vault rubbish", b"signed by the operator"),
     ],
 )
-def test_unsupported_command_is_rejected_with_the_reason(command: str, said: bytes) -> None:
-    cluster = Chartered(open_=True)
+def test_unsupported_command_is_rejected_with_the_reason(command: str, reason: bytes) -> None:
+    cluster = ByzantineCluster(open_=True)
     cluster.run(1000)
-    assert said in cluster.call(1, tuple(command.split()))
+    assert reason in cluster.call(1, tuple(command.split()))
 
 
 def test_command_larger_than_a_block_is_rejected_and_blocks_nothing() -> None:
-    cluster = Chartered(open_=True)
+    cluster = ByzantineCluster(open_=True)
     assert b"block_bytes" in cluster.call(1, ("SET", "vault:a", bytes(5 << 20)))
     assert cluster.call(1, ("SET", "vault:a", bytes(3 << 20))) == b"+OK\r\n"
 
 
 def test_request_of_an_unknown_or_removed_client_is_not_executed() -> None:
-    cluster = Chartered()
+    cluster = ByzantineCluster()
     assert cluster.order("SET vault:a 1", asking=cluster.session(b"s", secret_of("stranger"))) is None
     cluster.call(1, ("COMITY.CHARTER", "vault", cluster.amend(clients={})))
     assert cluster.order("SET vault:a 1") is None
@@ -75,7 +75,7 @@ def test_request_of_an_unknown_or_removed_client_is_not_executed() -> None:
 
 
 def test_replayed_request_is_not_executed_after_its_session_is_evicted() -> None:
-    cluster = Chartered(limits=StoreLimits(replicated=ReplicatedLimits(origins=1)))
+    cluster = ByzantineCluster(limits=StoreLimits(replicated=ReplicatedLimits(origins=1)))
     old = tuple(cluster.asking.order([[b"INCR", b"vault:n"]]))
     cluster.call(1, old, within_ms=1000)
     for number in range(20):
@@ -86,21 +86,21 @@ def test_replayed_request_is_not_executed_after_its_session_is_evicted() -> None
     cluster.run(1000)
     before = cluster.log(1).machine.applied
     cluster.call(1, old, within_ms=1000)
-    assert cluster.log(1).machine.applied > before, "it was ordered again"
+    assert cluster.log(1).machine.applied > before, "the request was committed again"
     assert cluster.call(1, ("GET", "vault:n")) == b"$1\r\n1\r\n"
 
 
 def test_replica_of_an_open_keyspace_cannot_freeze_it_or_impersonate_another() -> None:
-    cluster = Chartered(open_=True)
-    seal, later = encode_batch(4, 9, 1, 0, 2, [[b"comity.seal", b"99"]]), encode_batch(1, 99, 1, 0, 2, [])
-    cluster.log(4).core.submit_signed(BATCHES, encode_proposal(0, [seal, later]))
+    cluster = ByzantineCluster(open_=True)
+    freeze, later = encode_batch(4, 9, 1, 0, 2, [[b"comity.seal", b"99"]]), encode_batch(1, 99, 1, 0, 2, [])
+    cluster.log(4).core.submit_signed(BATCHES, encode_proposal(0, [freeze, later]))
     cluster.run(1500)
     assert cluster.log(1).machine.applied == 1
     assert cluster.call(1, ("SET", "vault:a", 1)) == b"+OK\r\n"
 
 
 def test_replacement_replica_gets_the_state_from_its_peers() -> None:
-    cluster = Chartered(5)
+    cluster = ByzantineCluster(5)
     for number in range(40):
         cluster.order(f"RPUSH vault:list {number}")
     assert b"not a replica" in cluster.call(5, ("GET", "vault:list"))
@@ -112,14 +112,14 @@ def test_replacement_replica_gets_the_state_from_its_peers() -> None:
     cluster.call(2, ("COMITY.CHARTER", "vault", amendment))
     cluster.run(300)
     cluster.kill(1)
-    assert cluster.order("LLEN vault:list") == b":40\r\n", "that takes the votes of 2, 3 and 5"
+    assert cluster.order("LLEN vault:list") == b":40\r\n", "the quorum needs nodes 2, 3 and 5"
     assert cluster.log(5).digest() == cluster.log(2).digest()
     cluster.restart_all()
     assert cluster.order("LLEN vault:list") == b":40\r\n"
 
 
 def test_keyspace_starts_with_corrupt_metadata_on_disk() -> None:
-    cluster = Chartered()
+    cluster = ByzantineCluster()
     cluster.order("SET vault:a 1")
     for engine in cluster.engines.values():
         engine.write([(layout.meta_key(0), b"rubbish")])
@@ -130,7 +130,7 @@ def test_keyspace_starts_with_corrupt_metadata_on_disk() -> None:
 
 
 def test_duplicate_request_with_a_bad_signature_does_not_invalidate_a_proposal() -> None:
-    cluster = Chartered()
+    cluster = ByzantineCluster()
     cluster.kill(4)
     for node in cluster.hosts:
         request = Request(BARRIER, 4, key_of(secret_of(4)), b"%d" % node, b"")
@@ -140,7 +140,7 @@ def test_duplicate_request_with_a_bad_signature_does_not_invalidate_a_proposal()
 
 
 def test_removed_replica_gets_no_blocks_after_its_removal() -> None:
-    cluster = Chartered(5)
+    cluster = ByzantineCluster(5)
     amendment = cluster.amend(replicas=replicas(1, 2, 3, 5))
     cluster.restart_all()
     cluster.call(1, ("COMITY.CHARTER", "vault", amendment))
@@ -151,7 +151,7 @@ def test_removed_replica_gets_no_blocks_after_its_removal() -> None:
 
 
 def test_keys_expire_without_traffic_and_the_log_then_stays_idle() -> None:
-    cluster = Chartered()
+    cluster = ByzantineCluster()
     cluster.order("SET vault:a 1 PX 100")
     cluster.run(2500)
     height = cluster.log(1).machine.applied
@@ -161,7 +161,7 @@ def test_keys_expire_without_traffic_and_the_log_then_stays_idle() -> None:
 
 
 def test_invalid_or_wrongly_signed_charters_are_rejected() -> None:
-    (first,) = Chartered().versions
+    (first,) = ByzantineCluster().versions
     second = replace(first, version=2, clients={})
     assert len(read_charters(write_charters([first, second.signed(OPERATOR)]))) == 2
     for wrong in (

@@ -67,24 +67,24 @@ def test_snapshot_transfer_pauses_for_a_slow_disk_and_resumes() -> None:
             cursor, next_cursor = b"%d" % number if number else b"", b"%d" % (number + 1)
             chunk = InstallSnapshot(term, 1000, term, b"", cursor, next_cursor, b"\x90" * 10)
             host.peer_input.frame(leader, [(0, KIND_CORE, codec.encode(chunk))])
-            cursors += answers(host.turn())
+            cursors += acknowledged_cursors(host.turn())
         return cursors
 
-    def answers(turn: Turn) -> list[bytes]:
+    def acknowledged_cursors(turn: Turn) -> list[bytes]:
         jobs.extend(turn.jobs)
         bodies = [body for _, envelopes in turn.frames for _, _, body in envelopes]
         return [each.cursor for body in bodies if isinstance(each := codec.decode(body), SnapshotReply)]
 
     assert offer(0, 1000) == [b"%d" % number for number in range(1, MAX_STAGING_CHUNKS)]
     host.job_done(jobs[-1].number)
-    assert answers(host.turn()) == [b"%d" % MAX_STAGING_CHUNKS]
+    assert acknowledged_cursors(host.turn()) == [b"%d" % MAX_STAGING_CHUNKS]
     assert offer(MAX_STAGING_CHUNKS, 10) == []
-    asked = []
+    cursors_seen = []
     while core.incoming.staging:
         host.job_done(jobs[-1].number)
-        asked += answers(host.turn())
+        cursors_seen += acknowledged_cursors(host.turn())
     following = MAX_STAGING_CHUNKS + 1
-    assert asked == [b"%d" % following]
+    assert cursors_seen == [b"%d" % following]
     assert offer(following, 2) == [b"%d" % (following + 1), b"%d" % (following + 2)]
 
 
@@ -111,12 +111,12 @@ def test_unreadable_snapshot_is_rejected_and_the_node_keeps_serving() -> None:
 def test_forwarded_batch_with_a_forged_incarnation_does_not_block_its_origin() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
-    liar, other = (node for node in cluster.hosts if node != leader)
-    lie = encode_batch(other, 1 << 62, 1, 0, 2, [[b"SET", b"k", b"lie"]])
-    cluster.hosts[leader].peer_input.frame(liar, [(0, KIND_FORWARD, encode(Forward([lie])))])
+    faulty, other = (node for node in cluster.hosts if node != leader)
+    forged = encode_batch(other, 1 << 62, 1, 0, 2, [[b"SET", b"k", b"lie"]])
+    cluster.hosts[leader].peer_input.frame(faulty, [(0, KIND_FORWARD, encode(Forward([forged])))])
     cluster.turn(leader)
     cluster.run(10)
-    for node in (other, liar):
+    for node in (other, faulty):
         assert cluster.call(node, ("SET", "k", node), ("GET", "k")) == b"+OK\r\n$1\r\n%d\r\n" % node
 
 
@@ -125,14 +125,14 @@ def test_replica_that_is_asked_to_discard_committed_entries_stops_and_keeps_them
     cluster = Cluster(3)
     leader = cluster.elect()
     assert cluster.call(leader, ("SET", "k", "v")) == b"+OK\r\n"
-    liar, other = (node for node in cluster.hosts if node != leader)
+    faulty, other = (node for node in cluster.hosts if node != leader)
     host = cluster.hosts[other]
     term = host.default.core.status()["term"] + 1
-    lie = Append(term, 1, term, 0, []) if previous_index else Append(term, 0, 0, 0, [Entry(term, 0, b"")])
+    forged = Append(term, 1, term, 0, []) if previous_index else Append(term, 0, 0, 0, [Entry(term, 0, b"")])
     last = cast("RaftCore", host.default.core).log.last
-    host.peer_input.frame(liar, [(0, KIND_CORE, host.default.protocol.codec.encode(lie))])
+    host.peer_input.frame(faulty, [(0, KIND_CORE, host.default.protocol.codec.encode(forged))])
     assert "committed" in host.peers.contradicted
-    assert f"node {liar} contradicts entries that this node has committed" in (host.fatal or "")
+    assert f"node {faulty} contradicts entries that this node has committed" in (host.fatal or "")
     cluster.turn(other)
     cluster.kill(other)
     cluster.start(other)
@@ -207,7 +207,7 @@ def _with_keyspace(kind: str) -> tuple[Cluster, int]:
     """Return a cluster with a keyspace `o`, and the group ID of that keyspace."""
     cluster = Cluster(3)
     cluster.elect()
-    words = ("KEYSPACE", "CREATE", "o", "REPLICATION", kind)
-    assert cluster.call(1, words, within_ms=3000) == b"+OK\r\n"
+    args = ("KEYSPACE", "CREATE", "o", "REPLICATION", kind)
+    assert cluster.call(1, args, within_ms=3000) == b"+OK\r\n"
     cluster.run(500)
     return cluster, cluster.hosts[1].control.catalogue.keyspaces["o"].number

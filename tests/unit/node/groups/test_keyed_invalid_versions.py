@@ -13,56 +13,56 @@ from tests.support.memory_cluster import Cluster
 from comity.node import Envelope, Turn
 from comity.node.runtime.messages import KIND_CORE
 
-LIES = (1 << 60, (1 << 62) - 2, (1 << 62), (1 << 63) - 1, (1 << 64) - 1)
+HUGE_NUMBERS = (1 << 60, (1 << 62) - 2, (1 << 62), (1 << 63) - 1, (1 << 64) - 1)
 KEYS = ("k:a", "k:b", "k:c")
-EACH = 7
+SAMPLE_ONE_IN = 7
 
 
-class Deceived(Cluster):
-    """A cluster that, while `deceived` is set, precedes each keyspace message of node 3 with corrupted
+class CorruptingCluster(Cluster):
+    """A cluster that, while `corrupting` is set, precedes each keyspace message of node 3 with corrupted
     copies.
     """
 
     def __init__(self) -> None:
-        self.kind = 0
-        self.deceived = False
-        self.told = 0
+        self.group_id = 0
+        self.corrupting = False
+        self.corrupted_count = 0
         self.random = random.Random(1)
         super().__init__(3)
 
     def turned(self, node: int, turn: Turn) -> None:
-        if node != 3 or not self.deceived:
+        if node != 3 or not self.corrupting:
             return
         for peer, frame in turn.frames:
             for number, kind, body in frame:
-                if number != self.kind or kind != KIND_CORE:
+                if number != self.group_id or kind != KIND_CORE:
                     continue
-                versions = list(lies(msgspec.msgpack.decode(body)))
-                self.told += 1
-                for lie in self.random.sample(versions, len(versions) // EACH + 1):
+                versions = list(corruptions(msgspec.msgpack.decode(body)))
+                self.corrupted_count += 1
+                for corrupted in self.random.sample(versions, len(versions) // SAMPLE_ONE_IN + 1):
                     self.hosts[peer].at(self.now_ns, self.wall_ms)
-                    envelope: Envelope = (number, kind, msgspec.msgpack.encode(lie))
+                    envelope: Envelope = (number, kind, msgspec.msgpack.encode(corrupted))
                     self.hosts[peer].peer_input.frame(3, [envelope])
 
 
-def lies(value: Any) -> Iterator[Any]:
+def corruptions(value: Any) -> Iterator[Any]:
     """Yield copies of a value with one integer made huge, including integers in nested msgpack."""
     if isinstance(value, int) and not isinstance(value, bool):
-        yield from LIES
+        yield from HUGE_NUMBERS
     elif isinstance(value, list):
         for place, item in enumerate(value):
-            for lie in lies(item):
-                yield [*value[:place], lie, *value[place + 1 :]]
+            for corrupted in corruptions(item):
+                yield [*value[:place], corrupted, *value[place + 1 :]]
     elif isinstance(value, bytes) and value[:1] >= b"\x90":
         try:
             inner = msgspec.msgpack.decode(value)
         except msgspec.DecodeError:
             return
-        for lie in lies(inner):
-            yield msgspec.msgpack.encode(lie)
+        for corrupted in corruptions(inner):
+            yield msgspec.msgpack.encode(corrupted)
 
 
-def used(cluster: Cluster, value: str) -> None:
+def assert_keys_writable(cluster: Cluster, value: str) -> None:
     """Write every key at every node, and assert that all nodes read each write."""
     for node in cluster.hosts:
         for key in KEYS:
@@ -76,24 +76,24 @@ def used(cluster: Cluster, value: str) -> None:
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_keys_stay_writable_after_a_peer_sends_huge_numbers(kind: str) -> None:
-    cluster = Deceived()
+    cluster = CorruptingCluster()
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", kind), within_ms=3000) == b"+OK\r\n"
     cluster.run(300)
-    cluster.kind = cluster.hosts[1].directory.by_name[b"k"].number
-    used(cluster, "before")
-    cluster.deceived = True
+    cluster.group_id = cluster.hosts[1].directory.by_name[b"k"].number
+    assert_keys_writable(cluster, "before")
+    cluster.corrupting = True
     for round_ in range(30):
         for node in cluster.hosts:
             for key in KEYS:
                 command = ("DEL", key) if round_ % 5 == 4 else ("SET", key, round_)
                 cluster.call(node, command, ("GET", key), within_ms=20)
-    assert cluster.told > 100
-    cluster.deceived = False
+    assert cluster.corrupted_count > 100
+    cluster.corrupting = False
     cluster.run(6000)
-    used(cluster, "after")
+    assert_keys_writable(cluster, "after")
     for node in (1, 2, 3):
         cluster.kill(node)
         cluster.start(node)
         cluster.run(3000)
-    used(cluster, "restarted")
+    assert_keys_writable(cluster, "restarted")

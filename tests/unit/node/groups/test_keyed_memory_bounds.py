@@ -18,10 +18,10 @@ from comity.node.runtime.errors import OVERLOADED
 from comity.node.runtime.turn import Turn
 
 VALUE = 100_000
-MAKING = 300_000
+BUDGET_BYTES = 300_000
 BOUNDS = NodeLimits(
-    register_bytes=MAKING,
-    unwritten_bytes=MAKING,
+    register_bytes=BUDGET_BYTES,
+    unwritten_bytes=BUDGET_BYTES,
     waiting_bytes=40 * VALUE,
     log_bytes=20 * VALUE,
     flush_bytes=2 * VALUE,
@@ -31,7 +31,7 @@ BOUNDS = NodeLimits(
 COUNT = 60
 
 
-class Watched(Cluster):
+class PeakCluster(Cluster):
     """A cluster that records the peak size of frames, WAL writes, replies and buffers."""
 
     def __init__(self, nodes: int = 3, bounds: NodeLimits = BOUNDS) -> None:
@@ -50,16 +50,18 @@ class Watched(Cluster):
         self.largest = {name: max(size, seen[name]) for name, size in self.largest.items()}
 
 
-def cluster_with(*words: str, nodes: int = 3, bounds: NodeLimits = BOUNDS) -> Watched:
-    cluster = Watched(nodes, bounds)
+def cluster_with(*args: str, nodes: int = 3, bounds: NodeLimits = BOUNDS) -> PeakCluster:
+    cluster = PeakCluster(nodes, bounds)
     cluster.elect()
-    create = ("KEYSPACE", "CREATE", "k", "REPLICATION", *words)
+    create = ("KEYSPACE", "CREATE", "k", "REPLICATION", *args)
     assert cluster.call(1, create, within_ms=3000) == b"+OK\r\n"
     cluster.run(500)
     return cluster
 
 
-def answers(cluster: Cluster, node: int, connection: int, count: int, within_ms: int = 20_000) -> list[Any]:
+def wait_for_replies(
+    cluster: Cluster, node: int, connection: int, count: int, within_ms: int = 20_000
+) -> list[Any]:
     """Wait for `count` replies, and return them with strings reduced to lengths and errors to codes."""
     reader = hiredis.Reader()
     found: list[Any] = []
@@ -75,13 +77,13 @@ def answers(cluster: Cluster, node: int, connection: int, count: int, within_ms:
     return found
 
 
-def check_bounds(cluster: Watched, most: int = VALUE) -> None:
+def check_bounds(cluster: PeakCluster, command_bytes: int = VALUE) -> None:
     """Assert that the peaks stayed within the limits. One command produces at most `command_bytes`."""
     largest = cluster.largest
-    assert largest["made"] <= MAKING + most + 10_000, largest
+    assert largest["made"] <= BUDGET_BYTES + command_bytes + 10_000, largest
     assert largest["frame"] <= BOUNDS.frame_bytes, largest
-    assert largest["write"] <= 3 * MAKING + 4 * VALUE, largest
-    assert largest["unsynced"] <= BOUNDS.log_bytes + 3 * MAKING + 4 * VALUE, largest
+    assert largest["write"] <= 3 * BUDGET_BYTES + 4 * VALUE, largest
+    assert largest["unsynced"] <= BOUNDS.log_bytes + 3 * BUDGET_BYTES + 4 * VALUE, largest
     for host in cluster.hosts.values():
         assert host.context.making_bytes == 0
 
@@ -91,7 +93,7 @@ def test_pipelined_commands_that_create_large_values_are_throttled(kind: str) ->
     cluster = cluster_with(kind)
     connection = cluster.connect(1)
     cluster.send(1, connection, *(("SETRANGE", f"k:{i}", VALUE - 1, "x") for i in range(COUNT)))
-    assert answers(cluster, 1, connection, COUNT) == [VALUE] * COUNT
+    assert wait_for_replies(cluster, 1, connection, COUNT) == [VALUE] * COUNT
     check_bounds(cluster)
 
 
@@ -102,7 +104,7 @@ def test_large_values_created_by_many_clients_are_throttled() -> None:
         cluster.hosts[1].client_input.data(connection, encode(("SETRANGE", f"k:{number}", VALUE - 1, "x")))
     cluster.turn(1)
     for connection in connections:
-        assert answers(cluster, 1, connection, 1) == [VALUE]
+        assert wait_for_replies(cluster, 1, connection, 1) == [VALUE]
     check_bounds(cluster)
 
 
@@ -113,7 +115,9 @@ def test_repeated_reads_of_a_large_value_are_throttled(kind: str) -> None:
     connection = cluster.connect(1)
     reads = (("GET", "k:a") if i % 2 else ("GETRANGE", "k:a", i, -1) for i in range(COUNT))
     cluster.send(1, connection, *reads)
-    assert answers(cluster, 1, connection, COUNT) == [VALUE if i % 2 else VALUE - i for i in range(COUNT)]
+    assert wait_for_replies(cluster, 1, connection, COUNT) == [
+        VALUE if i % 2 else VALUE - i for i in range(COUNT)
+    ]
     check_bounds(cluster)
 
 
@@ -123,7 +127,7 @@ def test_small_updates_of_a_large_value_are_throttled(kind: str) -> None:
     assert cluster.call(1, ("SET", "k:a", "x" * VALUE), within_ms=500) == b"+OK\r\n"
     connection = cluster.connect(1)
     cluster.send(1, connection, *(("EXPIRE", "k:a", 1000 + i) for i in range(COUNT)))
-    assert answers(cluster, 1, connection, COUNT) == [1] * COUNT
+    assert wait_for_replies(cluster, 1, connection, COUNT) == [1] * COUNT
     check_bounds(cluster)
 
 
@@ -135,7 +139,7 @@ def test_replication_messages_of_one_turn_are_split_at_the_frame_limit() -> None
         cluster.hosts[1].client_input.data(connection, encode(("SET", f"k:{number}", b"x" * 900_000)))
     cluster.turn(1)
     for connection in connections:
-        assert answers(cluster, 1, connection, 1) == [len("OK")]
+        assert wait_for_replies(cluster, 1, connection, 1) == [len("OK")]
     assert cluster.largest["frame"] <= 1 << 20
 
 
@@ -146,7 +150,7 @@ def test_reads_of_large_remote_values_succeed_or_get_tryagain() -> None:
         assert cluster.call(2, ("SET", f"k:{number}", "x" * VALUE), within_ms=500) == b"+OK\r\n"
     connection = cluster.connect(1)
     cluster.send(1, connection, *(("GET", f"k:{number}") for number in range(COUNT)))
-    found = answers(cluster, 1, connection, COUNT)
+    found = wait_for_replies(cluster, 1, connection, COUNT)
     assert len(found) == COUNT
     assert set(found) <= {VALUE, "TRYAGAIN"}
     assert found.count(VALUE) > COUNT // 2
@@ -161,7 +165,7 @@ def test_oversized_mget_is_rejected_before_its_reply_is_built() -> None:
     assert cluster.call(1, ("MGET", *keys), within_ms=500).startswith(b"-ERR the reply would exceed 4000000")
     assert cluster.call(1, ("MGET", *keys[:30]), within_ms=500).startswith(b"*30\r\n$100000\r\n")
     assert cluster.call(1, ("DEL", *keys), within_ms=5000) == b":50\r\n"
-    check_bounds(cluster, most=30 * VALUE)
+    check_bounds(cluster, command_bytes=30 * VALUE)
 
 
 def test_throttled_command_that_times_out_is_a_definite_failure() -> None:

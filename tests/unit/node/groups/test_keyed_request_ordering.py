@@ -12,15 +12,15 @@ from comity.simulator.generate import case_of, run_case
 def test_key_is_not_imported_again_while_a_request_for_it_is_in_flight(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    ask, overlaps = KeyedReplica._execute, list[bool]()
+    execute, overlaps = KeyedReplica._execute, list[bool]()
 
-    def watched(served: KeyedReplica, part: KeyedSubRequest) -> None:
+    def recording_execute(group: KeyedReplica, part: KeyedSubRequest) -> None:
         if part.owner.run.connection.importing and part.args[0] == b"SET":
             overlaps.append(
-                any(part.key == each.key for run in served.runs.values() for each in run.in_flight.values())
+                any(part.key == each.key for run in group.runs.values() for each in run.in_flight.values())
             )
-        ask(served, part)
+        execute(group, part)
 
-    monkeypatch.setattr(KeyedReplica, "_execute", watched)
+    monkeypatch.setattr(KeyedReplica, "_execute", recording_execute)
     assert run_case(case_of(251, protocol="quorum")).violation is None
     assert set(overlaps) == {False}

@@ -47,12 +47,12 @@ class Nodes(Cluster):
     def until(self, condition):
         run_until(self.wait, condition, within_ms=20_000)
 
-    def ask(self, node, *words, level=None):
+    def ask(self, node, *args, level=None):
         connection = self.connect(node)
         if level:
             self.send(node, connection, ("COMITY.CONSISTENCY", level))
             assert self.received(node, connection) == b"+OK\r\n"
-        self.send(node, connection, words)
+        self.send(node, connection, args)
         self.until(lambda: (node, connection) in self.replies)
         reader = hiredis.Reader()
         reader.feed(self.received(node, connection))
@@ -60,8 +60,8 @@ class Nodes(Cluster):
 
     def replica(self, node, mode=None):
         directory = self.hosts[node].directory
-        served = directory.owners.get(b"k", directory.default_owner).groups[0]
-        return served if served.keyed and mode in (None, served.protocol.name) else None
+        group = directory.owners.get(b"k", directory.default_owner).groups[0]
+        return group if group.keyed and mode in (None, group.protocol.name) else None
 
     def stored(self):
         """The number of cells, on all running nodes, that still hold the expiring payload."""
@@ -142,8 +142,8 @@ def test_a_replica_that_missed_a_newer_write_does_not_delete_it(mode):
     fill(nodes, range(6), "PX", 1000)
     nodes.isolate(3)
     for number in range(6):
-        words = ("SET", f"k:{number}", MARK) if mode == "quorum" else ("PERSIST", f"k:{number}")
-        assert nodes.ask(1, *words) in (b"OK", 1)
+        args = ("SET", f"k:{number}", MARK) if mode == "quorum" else ("PERSIST", f"k:{number}")
+        assert nodes.ask(1, *args) in (b"OK", 1)
     # Node 3 learns the time of its peers, but none of their writes.
     for _ in range(8):
         nodes.wait(1000)

@@ -17,15 +17,15 @@ from comity.node.runtime.messages import KIND_RELAY, KIND_RELAYED, Relay, Relaye
 from comity.node.runtime.turn import Turn
 
 
-def cluster_with(*words: str, nodes: int = 3) -> Cluster:
+def cluster_with(*args: str, nodes: int = 3) -> Cluster:
     cluster = Cluster(nodes)
     cluster.elect()
-    assert cluster.call(1, ("KEYSPACE", "CREATE", "k", *words), within_ms=3000) == b"+OK\r\n"
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "k", *args), within_ms=3000) == b"+OK\r\n"
     cluster.run(500)
     return cluster
 
 
-def away(cluster: Cluster) -> tuple[int, GroupProxy]:
+def find_proxy(cluster: Cluster) -> tuple[int, GroupProxy]:
     """Return a node without a replica of the keyspace, and its proxy for the group."""
     for node, host in cluster.hosts.items():
         group = host.directory.by_name[b"k"]
@@ -34,7 +34,7 @@ def away(cluster: Cluster) -> tuple[int, GroupProxy]:
     raise AssertionError("every node holds the keyspace")
 
 
-def relayed_of(turn: Turn) -> list[Relayed]:
+def proxy_replies(turn: Turn) -> list[Relayed]:
     return [
         messages.decode(Relayed, body)
         for _, envelopes in turn.frames
@@ -45,63 +45,63 @@ def relayed_of(turn: Turn) -> list[Relayed]:
 
 def test_reply_addressed_to_an_earlier_incarnation_is_ignored() -> None:
     cluster = cluster_with("REPLICATION", "gossip", "REPLICAS", "1")
-    node, _ = away(cluster)
+    node, _ = find_proxy(cluster)
     cluster.kill(node)
     cluster.start(node)
     cluster.run(1000)
     group = cluster.hosts[node].directory.by_name[b"k"]
     assert isinstance(group, GroupProxy)
-    holder = group.replica_nodes[0]
-    cluster.cut.add((holder, node))
+    replica = group.replica_nodes[0]
+    cluster.cut.add((replica, node))
     connection = cluster.connect(node)
     cluster.send(node, connection, ("GET", "k:a"))
     request = next(iter(group.requests))
     host = cluster.hosts[node]
     late = Relayed(host.incarnation - 1, request, [b"$5\r\nwrong\r\n"], b"")
-    host.peer_input.frame(holder, [(group.number, KIND_RELAYED, messages.encode(late))])
+    host.peer_input.frame(replica, [(group.number, KIND_RELAYED, messages.encode(late))])
     cluster.turn(node)
     assert cluster.received(node, connection) == b""
     now = Relayed(host.incarnation, request, [b"$5\r\nright\r\n"], b"")
-    host.peer_input.frame(holder, [(group.number, KIND_RELAYED, messages.encode(now))])
+    host.peer_input.frame(replica, [(group.number, KIND_RELAYED, messages.encode(now))])
     cluster.turn(node)
     assert cluster.received(node, connection) == b"$5\r\nright\r\n"
 
 
 def test_malformed_proxy_messages_do_not_crash_the_node() -> None:
     cluster = cluster_with("REPLICATION", "gossip", "REPLICAS", "1")
-    _, remote = away(cluster)
+    _, remote = find_proxy(cluster)
     host = cluster.hosts[remote.replica_nodes[0]]
     body = messages.encode(Relay(1, 1, 2, "name", b"", [[b"GET", b"k:a"]]))
-    refused = host.metrics.peer_messages_refused
+    rejected = host.metrics.peer_messages_refused
     host.peer_input.frame(9, [(remote.number, KIND_RELAY, body.replace(b"name", b"\xff\xfe\xff\xfe"))])
-    assert host.metrics.peer_messages_refused == refused + 1
-    for words in ((), (1,), ("a", 1, 2, "", b"", [[b"GET"]]), (1, 1, 4, "", b"", [[b"GET"]])):
-        host.peer_input.frame(9, [(remote.number, KIND_RELAY, msgspec.msgpack.encode(words))])
-        host.peer_input.frame(9, [(remote.number, KIND_RELAYED, msgspec.msgpack.encode(words))])
+    assert host.metrics.peer_messages_refused == rejected + 1
+    for args in ((), (1,), ("a", 1, 2, "", b"", [[b"GET"]]), (1, 1, 4, "", b"", [[b"GET"]])):
+        host.peer_input.frame(9, [(remote.number, KIND_RELAY, msgspec.msgpack.encode(args))])
+        host.peer_input.frame(9, [(remote.number, KIND_RELAYED, msgspec.msgpack.encode(args))])
     host.turn()
     host.check()
 
 
 def test_node_without_a_replica_answers_a_proxy_request_with_moved() -> None:
     cluster = cluster_with("REPLICATION", "gossip", "REPLICAS", "1")
-    node, remote = away(cluster)
+    node, remote = find_proxy(cluster)
     host = cluster.hosts[node]
     relay = messages.encode(Relay(1, 7, 2, "", b"", [[b"SET", b"k:a", b"1"], [b"GET", b"k:a"]]))
     host.peer_input.frame(remote.replica_nodes[0], [(remote.number, KIND_RELAY, relay)] * 2)
-    assert relayed_of(host.turn()) == [Relayed(1, 7, [MOVED, MOVED], b"")]
+    assert proxy_replies(host.turn()) == [Relayed(1, 7, [MOVED, MOVED], b"")]
 
 
 def test_proxied_write_updates_the_session_token() -> None:
     cluster = cluster_with("REPLICATION", "chain", "REPLICAS", "2")
-    node, remote = away(cluster)
+    node, remote = find_proxy(cluster)
     connection = cluster.connect(node)
     cluster.send(node, connection, ("COMITY.CONSISTENCY", "session"), ("SET", "k:a", 1))
     cluster.run(50)
     assert cluster.received(node, connection) == b"+OK\r\n" * 2
     token = cluster.hosts[node].clients.connections[connection].tokens[remote.number]
     applied = max(
-        cluster.hosts[holder].directory.replicas[remote.number].machine.applied
-        for holder in remote.replica_nodes
+        cluster.hosts[replica].directory.replicas[remote.number].machine.applied
+        for replica in remote.replica_nodes
     )
     assert 0 < int.from_bytes(token, "big") <= applied
     # The token accompanies the next command to any replica, and can be passed to another connection.
@@ -115,7 +115,7 @@ def test_proxied_write_updates_the_session_token() -> None:
 
 def test_proxied_reply_over_the_frame_limit_becomes_an_error() -> None:
     cluster = cluster_with("REPLICATION", "chain", "REPLICAS", "1")
-    node, _ = away(cluster)
+    node, _ = find_proxy(cluster)
     cluster.call(node, ("SETRANGE", "k:a", 40 << 20, "x"), within_ms=2000)
     connection = cluster.connect(node)
     cluster.send(node, connection, ("GET", "k:a"), ("GET", "k:a"), ("GET", "k:b"))
@@ -134,7 +134,7 @@ def exchange(cluster: Cluster, node: int, connection: int, *command: bytes | str
 @pytest.mark.parametrize("kind", ["raft", "chain", "primary-backup"])
 def test_proxied_transaction_executes_at_the_replica(kind: str) -> None:
     cluster = cluster_with("REPLICATION", kind, "REPLICAS", "1")
-    node, remote = away(cluster)
+    node, remote = find_proxy(cluster)
     connection = cluster.connect(node)
     assert exchange(cluster, node, connection, "SET", "k:a", 1) == b"+OK\r\n"
     assert exchange(cluster, node, connection, "WATCH", "k:a", "k:b") == b"+OK\r\n"
@@ -142,13 +142,13 @@ def test_proxied_transaction_executes_at_the_replica(kind: str) -> None:
     assert exchange(cluster, node, connection, "INCR", "k:a") == b"+QUEUED\r\n"
     assert exchange(cluster, node, connection, "GET", "k:a") == b"+QUEUED\r\n"
     assert exchange(cluster, node, connection, "EXEC") == b"*2\r\n:2\r\n$1\r\n2\r\n"
-    holder = remote.replica_nodes[0]
-    assert cluster.call(holder, ("GET", "k:a")) == b"$1\r\n2\r\n"
+    replica = remote.replica_nodes[0]
+    assert cluster.call(replica, ("GET", "k:a")) == b"$1\r\n2\r\n"
 
 
 def test_proxied_transaction_aborts_if_a_watched_key_changed() -> None:
     cluster = cluster_with("REPLICATION", "raft", "REPLICAS", "1")
-    node, remote = away(cluster)
+    node, remote = find_proxy(cluster)
     connection = cluster.connect(node)
     assert exchange(cluster, node, connection, "WATCH", "k:a") == b"+OK\r\n"
     assert cluster.call(remote.replica_nodes[0], ("SET", "k:a", "theirs")) == b"+OK\r\n"
@@ -161,7 +161,7 @@ def test_proxied_transaction_aborts_if_a_watched_key_changed() -> None:
 
 def test_lost_reply_is_indeterminate_for_exec_and_a_definite_failure_for_watch() -> None:
     cluster = cluster_with("REPLICATION", "raft", "REPLICAS", "1")
-    node, remote = away(cluster)
+    node, remote = find_proxy(cluster)
     connection = cluster.connect(node)
     cluster.cut.add((remote.replica_nodes[0], node))
     cluster.send(node, connection, ("MULTI",), ("SET", "k:a", 1), ("EXEC",))

@@ -23,14 +23,14 @@ def test_proxied_increment_executes_once_when_a_replica_crashes(replication: str
     clients = [cluster.connect(node) for node in (1, 2) for _ in range(6)]
     done = 0
     for round_ in range(4):
-        for place, connection in enumerate(clients):
-            cluster.send(1 + place // 6, connection, ("INCR", "o:count"))
+        for index, connection in enumerate(clients):
+            cluster.send(1 + index // 6, connection, ("INCR", "o:count"))
         if round_ == 2:
             cluster.kill(3)
         cluster.run(3000)
-        for place, connection in enumerate(clients):
-            answer = cluster.received(1 + place // 6, connection)
-            assert answer.startswith(b":"), answer
+        for index, connection in enumerate(clients):
+            reply = cluster.received(1 + index // 6, connection)
+            assert reply.startswith(b":"), reply
             done += 1
     assert cluster.call(1, ("GET", "o:count"), within_ms=1000).endswith(b"\r\n%d\r\n" % done)
 
@@ -40,9 +40,9 @@ def test_commands_that_hit_a_migration_freeze_execute_at_the_target() -> None:
     cluster.elect()
     create = ("KEYSPACE", "CREATE", "o", "REPLICAS", "3", "NODES", "3,4,5")
     assert cluster.call(1, create, within_ms=3000) == b"+OK\r\n"
-    order = cluster.connect(1)
+    admin = cluster.connect(1)
     clients = [cluster.connect(2) for _ in range(10)]
-    cluster.send(1, order, ("KEYSPACE", "ALTER", "o", "REPLICATION", "chain"))
+    cluster.send(1, admin, ("KEYSPACE", "ALTER", "o", "REPLICATION", "chain"))
     for number in range(60):
         for connection in clients:
             cluster.send(2, connection, ("SET", "o:key", number))
@@ -60,9 +60,9 @@ def test_failed_proxied_commands_do_not_grow_the_deduplication_table() -> None:
     assert cluster.call(1, ("SET", "o:text", "x"), within_ms=1000) == b"+OK\r\n"
     for _ in range(50):
         assert cluster.call(1, ("LPUSH", "o:text", "y"), within_ms=1000).startswith(b"-WRONGTYPE")
-    served = cluster.hosts[3].directory.route_key(b"o:text")
-    assert isinstance(served, LogReplica)
-    assert len(served.machine.context.clients) <= 2
+    group = cluster.hosts[3].directory.route_key(b"o:text")
+    assert isinstance(group, LogReplica)
+    assert len(group.machine.context.clients) <= 2
 
 
 def test_proxy_retry_after_a_migration_to_a_leaderless_mode_is_indeterminate() -> None:
@@ -72,9 +72,9 @@ def test_proxy_retry_after_a_migration_to_a_leaderless_mode_is_indeterminate() -
     create = ("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos")
     assert cluster.call(1, create, within_ms=2000) == b"+OK\r\n"
     named = (NODE_CLIENT_PREFIX + b"1234:1", b"somebody")
-    said = [cluster.call(1, ("CLIENT", "ONCE", name, 2, "SET", "k:a", 1), within_ms=500) for name in named]
-    assert said[0].startswith(b"-INDETERMINATE ")
-    assert said[1].startswith(b"-ERR CLIENT is not supported in keyspace 'k' (paxos)")
+    replies = [cluster.call(1, ("CLIENT", "ONCE", name, 2, "SET", "k:a", 1), within_ms=500) for name in named]
+    assert replies[0].startswith(b"-INDETERMINATE ")
+    assert replies[1].startswith(b"-ERR CLIENT is not supported in keyspace 'k' (paxos)")
 
 
 def test_rejection_of_a_retried_write_becomes_indeterminate() -> None:
@@ -84,13 +84,13 @@ def test_rejection_of_a_retried_write_becomes_indeterminate() -> None:
     connection = host.clients.connections[cluster.connect(1)]
     once = [b"CLIENT", b"ONCE", b"somebody", b"1", b"INCR", b"a"]
     commands, routes = [[b"INCR", b"a"], [b"GET", b"a"], once], host.admission.routes.by_name
-    looked = [(routes[args[0]], args, [b"a"]) for args in commands]
-    run = CommandGroup(connection, host.default, looked[0][0], LOG, "", commands, 0, count=3, looked=looked)
-    asked = InflightRequest(run, 2, commands, retryable=True)
-    assert asked.checked_replies([STOPPING] * 3) == [STOPPING] * 3
-    asked.retried = True
-    assert asked.checked_replies([STOPPING] * 3) == [INDETERMINATE, STOPPING, INDETERMINATE]
-    assert asked.checked_replies([MOVED] * 3) == [MOVED] * 3
+    lookups = [(routes[args[0]], args, [b"a"]) for args in commands]
+    run = CommandGroup(connection, host.default, lookups[0][0], LOG, "", commands, 0, count=3, looked=lookups)
+    request = InflightRequest(run, 2, commands, retryable=True)
+    assert request.checked_replies([STOPPING] * 3) == [STOPPING] * 3
+    request.retried = True
+    assert request.checked_replies([STOPPING] * 3) == [INDETERMINATE, STOPPING, INDETERMINATE]
+    assert request.checked_replies([MOVED] * 3) == [MOVED] * 3
 
 
 def test_command_returned_by_other_nodes_is_indeterminate_when_rejected_locally() -> None:

@@ -18,7 +18,7 @@ SILENT_MS = 2500
 IDLE = "idle"
 
 
-class Watched(Cluster):
+class IdleCluster(Cluster):
     """A cluster with an idle keyspace that records the group and kind of each message."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Watched(Cluster):
 
 
 def test_quiesced_group_sends_nothing_while_node_heartbeats_continue() -> None:
-    cluster = Watched()
+    cluster = IdleCluster()
     assert cluster.quiet
     cluster.sent.clear()
     cluster.run(1000)
@@ -57,28 +57,28 @@ def test_quiesced_group_sends_nothing_while_node_heartbeats_continue() -> None:
     assert len([kind for _, kind in cluster.sent if kind == KIND_ALIVE]) == 10 * 3 * 2
 
 
-def writes(cluster: Watched, node: int) -> None:
+def writes(cluster: IdleCluster, node: int) -> None:
     assert cluster.call(node, ("SET", f"{IDLE}:key", "x")) == b"+OK\r\n"
 
 
-def reads(cluster: Watched, node: int) -> None:
+def reads(cluster: IdleCluster, node: int) -> None:
     assert cluster.call(node, ("GET", f"{IDLE}:key")) == b"$-1\r\n"
 
 
-def hands_over(cluster: Watched, node: int) -> None:
+def transfers_leadership(cluster: IdleCluster, node: int) -> None:
     leader = cluster.leader
     cluster.hosts[leader].administer(IDLE, TransferLeadership(), lambda outcome: None)
     cluster.run(100)
     assert cluster.leader != leader
 
 
-def restarts(cluster: Watched, node: int) -> None:
+def restarts(cluster: IdleCluster, node: int) -> None:
     cluster.kill(node)
     cluster.start(node)
     cluster.run(QUIET_MS)
 
 
-def is_cut_off(cluster: Watched, node: int) -> None:
+def is_cut_off(cluster: IdleCluster, node: int) -> None:
     """Partition the node until the others have noticed and continued without it, then heal."""
     cluster.isolate(node)
     cluster.run(SILENT_MS)
@@ -91,7 +91,7 @@ def is_cut_off(cluster: Watched, node: int) -> None:
     cluster.run(QUIET_MS)
 
 
-def blinks(cluster: Watched, node: int) -> None:
+def is_briefly_cut_off(cluster: IdleCluster, node: int) -> None:
     """Partition the node so that it misses a write, and heal before it is considered silent."""
     cluster.isolate(node)
     other = node % 3 + 1
@@ -100,12 +100,14 @@ def blinks(cluster: Watched, node: int) -> None:
     cluster.run(QUIET_MS)
 
 
-@pytest.mark.parametrize("happens", [writes, reads, hands_over, restarts, is_cut_off, blinks])
+@pytest.mark.parametrize(
+    "happens", [writes, reads, transfers_leadership, restarts, is_cut_off, is_briefly_cut_off]
+)
 @pytest.mark.parametrize("leads", [True, False])
 def test_group_wakes_on_an_event_and_quiesces_again(
-    happens: Callable[[Watched, int], None], leads: bool
+    happens: Callable[[IdleCluster, int], None], leads: bool
 ) -> None:
-    cluster = Watched()
+    cluster = IdleCluster()
     assert cluster.quiet
     happens(cluster, cluster.leader if leads else cluster.leader % 3 + 1)
     cluster.run(2 * QUIET_MS)
@@ -115,7 +117,7 @@ def test_group_wakes_on_an_event_and_quiesces_again(
 
 
 def test_paused_process_does_not_consider_its_peers_silent() -> None:
-    cluster = Watched()
+    cluster = IdleCluster()
     others = cluster.hosts
     cluster.hosts = {1: others[1]}
     cluster.now_ns += 60_000_000_000

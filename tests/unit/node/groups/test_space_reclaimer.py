@@ -39,14 +39,14 @@ def fill(cluster: Cluster, prefix: str) -> None:
     assert cluster.engines[1].table_bytes(*layout.ALL_GROUPS) > KEYS * VALUE_BYTES
 
 
-def wait_for_space(cluster: Cluster, most: int, key: str) -> None:
+def wait_for_space(cluster: Cluster, peak: int, key: str) -> None:
     """Write a little every second until the tables and the WAL have shrunk."""
     for second in range(60):
         assert cluster.call(1, ("SET", key, second)) == OK
         cluster.run(1000)
         tables = cluster.engines[1].table_bytes(*layout.ALL_GROUPS)
         wal = sum(map(len, cluster.segments[1].values()))
-        if tables < most and wal < 2 << 20:
+        if tables < peak and wal < 2 << 20:
             return
     raise AssertionError(f"{tables} bytes of tables and {wal} bytes of WAL are left")
 

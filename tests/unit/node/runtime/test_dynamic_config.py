@@ -29,7 +29,7 @@ def test_setting_applies_on_every_node_and_survives_a_restart(cluster: Cluster) 
 
 
 @pytest.mark.parametrize(
-    ("words", "why"),
+    ("args", "reason"),
     [
         (("maxmemory", "much"), b"argument must be a memory value"),
         (("maxmemory-policy", "all"), b"must be one of the following"),
@@ -41,11 +41,11 @@ def test_setting_applies_on_every_node_and_survives_a_restart(cluster: Cluster) 
     ],
 )
 def test_config_set_with_one_invalid_setting_changes_nothing(
-    cluster: Cluster, words: tuple[str | int, ...], why: bytes
+    cluster: Cluster, args: tuple[str | int, ...], reason: bytes
 ) -> None:
-    answer = cluster.call(1, ("CONFIG", "SET", "slowlog-max-len", 7, *words))
-    assert answer.startswith(b"-ERR")
-    assert why in answer
+    reply = cluster.call(1, ("CONFIG", "SET", "slowlog-max-len", 7, *args))
+    assert reply.startswith(b"-ERR")
+    assert reason in reply
     assert cluster.call(1, ("CONFIG", "GET", "slowlog-max-len")) == encode(("slowlog-max-len", 128))
 
 
@@ -75,13 +75,13 @@ def test_functions_are_replicated_and_survive_restart_dump_and_restore(cluster: 
 def test_eviction_removes_the_same_keys_on_all_replicas(cluster: Cluster, policy: str) -> None:
     assert cluster.call(1, ("CONFIG", "SET", "maxmemory", "200kb", "maxmemory-policy", policy)) == OK
     for start in range(0, 2000, 50):
-        words = [("SET", f"k{number}", "x" * 300, "EX", 1000 + number) for number in range(start, start + 50)]
-        assert cluster.call(2, *words) == OK * 50
+        args = [("SET", f"k{number}", "x" * 300, "EX", 1000 + number) for number in range(start, start + 50)]
+        assert cluster.call(2, *args) == OK * 50
         cluster.call(2, ("GET", "k0"))
     cluster.run(1000)
     keys = {cluster.call(node, ("DBSIZE",)) for node in (1, 2, 3)}
     assert len(keys) == 1
-    assert 200 < int(keys.pop()[1:]) < 500, "about 400 have room"
+    assert 200 < int(keys.pop()[1:]) < 500, "about 400 keys fit"
     assert len({host.directory.default.digest() for host in cluster.hosts.values()}) == 1
 
 
@@ -111,7 +111,7 @@ def test_volatile_policy_evicts_nothing_under_the_limit_and_replies_oom_without_
         cluster.call(node, ("SET", f"more{node}", "x" * (1 << 20)))
         cluster.run(100)
     for node in (1, 2, 3):
-        assert cluster.call(node, ("SET", "even more", 1)).startswith(b"-OOM"), "nothing may go"
+        assert cluster.call(node, ("SET", "even more", 1)).startswith(b"-OOM"), "no key is evictable"
     weights = {host.directory.default.size() for host in cluster.hosts.values()}
     assert len(weights) == 1
     assert cluster.call(1, ("FLUSHALL",)) == OK
@@ -129,5 +129,5 @@ def test_rejected_libraries_use_no_memory_and_the_library_count_is_limited(clust
         assert again == b"-ERR Library 'kept' already exists\r\n"
     assert cluster.call(1, ("FUNCTION", "LOAD", library("other"))) == b"$5\r\nother\r\n"
     many = {str(number): b"#!lua name=many" for number in range(101)}
-    refused = cluster.call(1, ("FUNCTION", "RESTORE", encode_dump(many)))
-    assert refused == b"-ERR the limit is 100 libraries and 1,048,576 bytes of code in total\r\n"
+    rejected = cluster.call(1, ("FUNCTION", "RESTORE", encode_dump(many)))
+    assert rejected == b"-ERR the limit is 100 libraries and 1,048,576 bytes of code in total\r\n"

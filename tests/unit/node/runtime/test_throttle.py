@@ -12,13 +12,13 @@ FIRST_NS = 1_000_000_000
 
 
 def test_throttle_grants_one_permit_per_turn_and_pauses_in_proportion_to_the_work() -> None:
-    leisure = CatchUpThrottle()
-    assert leisure.take(FIRST_NS)
-    assert not leisure.take(FIRST_NS), "another had this turn"
+    throttle = CatchUpThrottle()
+    assert throttle.take(FIRST_NS)
+    assert not throttle.take(FIRST_NS), "only one permit per turn"
     worked_ns = 5_000_000
-    assert not leisure.take(FIRST_NS + worked_ns)
-    assert leisure.until_ns == FIRST_NS + worked_ns + REST * worked_ns
-    assert leisure.take(leisure.until_ns)
+    assert not throttle.take(FIRST_NS + worked_ns)
+    assert throttle.until_ns == FIRST_NS + worked_ns + REST * worked_ns
+    assert throttle.take(throttle.until_ns)
 
 
 def test_snapshot_reads_pause_between_chunks_unless_urgent_or_for_a_voter() -> None:
@@ -45,8 +45,8 @@ def test_snapshot_reads_pause_between_chunks_unless_urgent_or_for_a_voter() -> N
 
 
 def test_idle_time_does_not_count_as_work() -> None:
-    leisure = CatchUpThrottle()
-    assert leisure.take(FIRST_NS)
+    throttle = CatchUpThrottle()
+    assert throttle.take(FIRST_NS)
     later_ns = 60 * FIRST_NS
-    leisure.take(later_ns)
-    assert leisure.until_ns <= later_ns + REST * LONGEST_NS
+    throttle.take(later_ns)
+    assert throttle.until_ns <= later_ns + REST * LONGEST_NS

@@ -15,9 +15,9 @@ from comity.node.runtime.alert_rules import RULES, AlertInput
 from comity.node.runtime.messages import GroupStatus, HotKey, NodeStatus, Verdict
 from comity.node.runtime.metrics import BUCKETS_NS
 
-QUIET = (0,) * (len(BUCKETS_NS) + 2)
-LED = GroupStatus(0, "leader")
-WELL = NodeStatus(
+EMPTY_HISTOGRAM = (0,) * (len(BUCKETS_NS) + 2)
+LEADER_GROUP = GroupStatus(0, "leader")
+HEALTHY = NodeStatus(
     node=1,
     version="1",
     incarnation=1,
@@ -35,8 +35,8 @@ WELL = NodeStatus(
     certificate_ends_s=0,
     errors={},
     latency={},
-    sync=QUIET,
-    groups=(LED, GroupStatus(7, "leader")),
+    sync=EMPTY_HISTOGRAM,
+    groups=(LEADER_GROUP, GroupStatus(7, "leader")),
     slow=(),
     events=(),
 )
@@ -46,7 +46,7 @@ BROKEN = Verdict(
 )
 
 
-def found(now: NodeStatus, before: NodeStatus = WELL, **others: Any) -> set[str]:
+def found(now: NodeStatus, before: NodeStatus = HEALTHY, **others: Any) -> set[str]:
     """Return the name and subject of each alert that fires for two statuses taken 10 s apart."""
     given: dict[str, Any] = {"members": (1,), "sights": {1: now}, "before": {1: before}, "ahead_ms": {1: 0}}
     rest = {
@@ -55,8 +55,8 @@ def found(now: NodeStatus, before: NodeStatus = WELL, **others: Any) -> set[str]
         "names": {0: "default", 7: "orders"},
         "commands_waiting": 1000,
     }
-    picture = AlertInput(**{**given, **rest, **others})
-    return {f"{rule.name} {subject}" for rule in RULES for subject in rule.find(picture)}
+    inputs = AlertInput(**{**given, **rest, **others})
+    return {f"{rule.name} {subject}" for rule in RULES for subject in rule.find(inputs)}
 
 
 @pytest.mark.parametrize(
@@ -70,11 +70,14 @@ def found(now: NodeStatus, before: NodeStatus = WELL, **others: Any) -> set[str]
         ({"certificate_ends_s": 999_999}, {"certificate-ends node 1"}),
         ({"certificate_ends_s": 10_000_000}, set()),
         ({"verdicts": (BROKEN,)}, {"promise-broken keyspace orders"}),
-        ({"groups": (LED,)}, {"keyspace-unserved keyspace orders"}),
+        ({"groups": (LEADER_GROUP,)}, {"keyspace-unserved keyspace orders"}),
         ({"resent": 100}, {"messages-lost node 1"}),
-        ({"groups": (LED, GroupStatus(7, "leader", waiting=900))}, {"queue-full-soon keyspace orders"}),
         (
-            {"groups": (LED, GroupStatus(7, "follower", trouble="no leader"))},
+            {"groups": (LEADER_GROUP, GroupStatus(7, "leader", waiting=900))},
+            {"queue-full-soon keyspace orders"},
+        ),
+        (
+            {"groups": (LEADER_GROUP, GroupStatus(7, "follower", trouble="no leader"))},
             {"keyspace-unserved keyspace orders"},
         ),
         (
@@ -90,111 +93,115 @@ def found(now: NodeStatus, before: NodeStatus = WELL, **others: Any) -> set[str]
     ],
 )
 def test_each_rule_fires_only_on_its_condition(changes: dict[str, Any], expected: set[str]) -> None:
-    assert found(msgspec.structs.replace(WELL, **changes)) == expected
+    assert found(msgspec.structs.replace(HEALTHY, **changes)) == expected
 
 
 def test_missing_node_and_clock_skew_fire_alerts() -> None:
-    assert found(WELL, members=(1, 2), ahead_ms={1: -3000}) == {"node-away node 2", "clocks-differ node 1"}
+    assert found(HEALTHY, members=(1, 2), ahead_ms={1: -3000}) == {"node-away node 2", "clocks-differ node 1"}
 
 
 def test_counters_from_before_a_restart_are_ignored() -> None:
-    before = msgspec.structs.replace(WELL, incarnation=0, sync=SLOW, resent=10_000, spent_ns=10**12)
-    assert found(WELL, before) == set()
+    before = msgspec.structs.replace(HEALTHY, incarnation=0, sync=SLOW, resent=10_000, spent_ns=10**12)
+    assert found(HEALTHY, before) == set()
 
 
 @pytest.fixture
-def watched(request: pytest.FixtureRequest) -> tuple[Cluster, list[dict[str, Any]]]:
+def alerting(request: pytest.FixtureRequest) -> tuple[Cluster, list[dict[str, Any]]]:
     """Return a cluster with alerting enabled, and the list of notifications that it delivers.
 
     The fixture's parameter is the number of delivery attempts that fail first.
     """
     failures = getattr(request, "param", 0)
     attempts: list[bytes] = []
-    cluster, told = Cluster(), []
+    cluster, notifications = Cluster(), []
 
-    def tell(addresses: str, message: bytes, done: Callable[[bool], None]) -> None:
+    def notify(addresses: str, message: bytes, done: Callable[[bool], None]) -> None:
         assert addresses == "https://alerts.example/hook"
         attempts.append(message)
         if len(attempts) > failures:
-            told.append(json.loads(message))
+            notifications.append(json.loads(message))
         done(len(attempts) > failures)
 
     cluster.elect()
     for host in cluster.hosts.values():
-        host.alarm.tell = tell
+        host.alarm.tell = notify
         host.alarm.start()
     cluster.call(1, ("CONFIG", "SET", "comity-alert-to", "https://alerts.example/hook"), within_ms=2000)
-    return cluster, told
+    return cluster, notifications
 
 
-@pytest.mark.parametrize("watched", [0, 3], indirect=True)
-def test_node_down_alert_is_sent_once_and_resolved_once(watched: tuple[Cluster, list[Any]]) -> None:
-    cluster, told = watched
+@pytest.mark.parametrize("alerting", [0, 3], indirect=True)
+def test_node_down_alert_is_sent_once_and_resolved_once(alerting: tuple[Cluster, list[Any]]) -> None:
+    cluster, notifications = alerting
     away = next(node for node in (1, 2, 3) if node != cluster.elect())
     cluster.kill(away)
-    run_until(cluster.run, lambda: bool(told), within_ms=60_000)
-    assert (told[0]["alert"], told[0]["subject"], told[0]["firing"]) == ("node-away", f"node {away}", True)
+    run_until(cluster.run, lambda: bool(notifications), within_ms=60_000)
+    assert (notifications[0]["alert"], notifications[0]["subject"], notifications[0]["firing"]) == (
+        "node-away",
+        f"node {away}",
+        True,
+    )
     cluster.run(20_000)
-    assert len(told) == 1
+    assert len(notifications) == 1
     cluster.start(away)
-    run_until(cluster.run, lambda: len(told) > 1)
-    assert (told[1]["alert"], told[1]["firing"]) == ("node-away", False)
+    run_until(cluster.run, lambda: len(notifications) > 1)
+    assert (notifications[1]["alert"], notifications[1]["firing"]) == ("node-away", False)
     cluster.run(40_000)
-    assert len(told) == 2
+    assert len(notifications) == 2
     assert cluster.hosts[away].control.catalogue.alerts == {}
 
 
-def test_new_leader_does_not_resend_an_alert(watched: tuple[Cluster, list[Any]]) -> None:
-    cluster, told = watched
+def test_new_leader_does_not_resend_an_alert(alerting: tuple[Cluster, list[Any]]) -> None:
+    cluster, notifications = alerting
     leader = cluster.elect()
     now_s = cluster.wall_ms // 1000
     verdict = {"keyspace": "default", "level": "linearizable", "holds": False, "operations": 1, "since_s": 0}
     other = next(node for node in (1, 2, 3) if node != leader)
     cluster.call(other, ("COMITY.VERDICT", json.dumps({**verdict, "at_s": now_s, "history": "x.jsonl"})))
-    run_until(cluster.run, lambda: bool(told), within_ms=40_000)
+    run_until(cluster.run, lambda: bool(notifications), within_ms=40_000)
     cluster.run(1000)
     cluster.kill(leader)
     cluster.run(60_000)
-    assert [each["alert"] for each in told] == ["promise-broken", "node-away"]
+    assert [each["alert"] for each in notifications] == ["promise-broken", "node-away"]
 
 
 def test_node_sends_its_own_alert_when_the_metadata_group_has_no_leader(
-    watched: tuple[Cluster, list[Any]],
+    alerting: tuple[Cluster, list[Any]],
 ) -> None:
-    cluster, told = watched
+    cluster, notifications = alerting
     for node in [node for node in (1, 2, 3) if node != cluster.elect()]:
         cluster.kill(node)
-    run_until(cluster.run, lambda: bool(told), within_ms=60_000)
+    run_until(cluster.run, lambda: bool(notifications), within_ms=60_000)
     cluster.run(60_000)
-    assert [each["alert"] for each in told] == ["no-control-group"]
+    assert [each["alert"] for each in notifications] == ["no-control-group"]
 
 
-def test_silenced_alert_is_not_sent(watched: tuple[Cluster, list[Any]]) -> None:
-    cluster, told = watched
+def test_silenced_alert_is_not_sent(alerting: tuple[Cluster, list[Any]]) -> None:
+    cluster, notifications = alerting
     cluster.call(1, ("CONFIG", "SET", "comity-alerts-off", "node-away hot-shard"), within_ms=2000)
     cluster.kill(next(node for node in (1, 2, 3) if node != cluster.elect()))
     cluster.run(60_000)
-    assert told == []
+    assert notifications == []
 
 
 @pytest.mark.parametrize("address", ["ftp://example.org", "smtp://mail.example.org", "nobody"])
-def test_invalid_alert_address_is_rejected(watched: tuple[Cluster, list[Any]], address: str) -> None:
-    cluster, _ = watched
+def test_invalid_alert_address_is_rejected(alerting: tuple[Cluster, list[Any]], address: str) -> None:
+    cluster, _ = alerting
     assert cluster.call(1, ("CONFIG", "SET", "comity-alert-to", address)).startswith(b"-ERR ")
 
 
-def test_silence_expires_at_its_end_time(watched: tuple[Cluster, list[Any]]) -> None:
-    cluster, told = watched
+def test_silence_expires_at_its_end_time(alerting: tuple[Cluster, list[Any]]) -> None:
+    cluster, notifications = alerting
     until_s = cluster.wall_ms // 1000 + 60
     cluster.call(1, ("CONFIG", "SET", "comity-alerts-off", f"node-away@{until_s}"), within_ms=2000)
     cluster.kill(next(node for node in (1, 2, 3) if node != cluster.elect()))
     cluster.run(50_000)
-    assert told == []
-    run_until(cluster.run, lambda: bool(told), within_ms=60_000)
-    assert told[0]["alert"] == "node-away"
+    assert notifications == []
+    run_until(cluster.run, lambda: bool(notifications), within_ms=60_000)
+    assert notifications[0]["alert"] == "node-away"
 
 
 @pytest.mark.parametrize("text", ["node-gone", "node-away@", "node-away@soon", "node-away@" + "9" * 40])
-def test_invalid_silence_is_rejected(watched: tuple[Cluster, list[Any]], text: str) -> None:
-    cluster, _ = watched
+def test_invalid_silence_is_rejected(alerting: tuple[Cluster, list[Any]], text: str) -> None:
+    cluster, _ = alerting
     assert cluster.call(1, ("CONFIG", "SET", "comity-alerts-off", text)).startswith(b"-ERR ")

@@ -22,23 +22,23 @@ def cluster() -> Cluster:
     return cluster
 
 
-def told(cluster: Cluster, node: int, *words: str) -> Any:
+def call_json(cluster: Cluster, node: int, *args: str) -> Any:
     reader = hiredis.Reader(encoding="utf-8", errors="replace")
-    reader.feed(cluster.call(node, words))
+    reader.feed(cluster.call(node, args))
     return json.loads(reader.gets())
 
 
 def test_repeated_poll_returns_all_nodes_and_only_new_events(cluster: Cluster) -> None:
     cluster.call(3, ("SET", "a", "1"))
-    first = told(cluster, 1, "COMITY.CLUSTER")
+    first = call_json(cluster, 1, "COMITY.CLUSTER")
     assert [each["node"] for each in first["nodes"]] == [1, 2, 3]
-    second = told(cluster, 1, "COMITY.CLUSTER", str(first["heard"]))
+    second = call_json(cluster, 1, "COMITY.CLUSTER", str(first["heard"]))
     assert all("sight" in each for each in second["nodes"])
     assert second["nodes"][2]["sight"]["latency"]["set"][1:].count(1) == 1
     assert {event["node"] for event in second["events"]} == {2, 3}
-    third = told(cluster, 1, "COMITY.CLUSTER", str(second["heard"]))
+    third = call_json(cluster, 1, "COMITY.CLUSTER", str(second["heard"]))
     assert third["events"] == []
-    whole = told(
+    whole = call_json(
         cluster, 1, "COMITY.CLUSTER", str(second["heard"] + 1000)
     )  # A cursor beyond the end, as from before a restart of the node.
     assert len(whole["events"]) == second["heard"]
@@ -46,10 +46,10 @@ def test_repeated_poll_returns_all_nodes_and_only_new_events(cluster: Cluster) -
 
 def test_status_lists_keyspaces_with_their_shards(cluster: Cluster) -> None:
     cluster.call(1, ("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip"), within_ms=3000)
-    keyspaces = {each["name"]: each for each in told(cluster, 1, "COMITY.CLUSTER")["keyspaces"]}
+    keyspaces = {each["name"]: each for each in call_json(cluster, 1, "COMITY.CLUSTER")["keyspaces"]}
     assert list(keyspaces) == ["default", "carts"]
     assert keyspaces["carts"]["replication"] == "gossip"
-    groups = told(cluster, 1, "COMITY.CLUSTER")["nodes"][0]["sight"]["groups"]
+    groups = call_json(cluster, 1, "COMITY.CLUSTER")["nodes"][0]["sight"]["groups"]
     assert {each["number"] for each in keyspaces["carts"]["shards"]} <= {group["number"] for group in groups}
 
 
@@ -57,15 +57,15 @@ def test_failed_verdict_is_visible_on_other_nodes_and_logged_as_an_event(cluster
     verdict = {"keyspace": "default", "level": "linearizable", "holds": False, "operations": 12}
     verdict |= {"since_s": 1, "at_s": 2, "history": "broken/default.jsonl"}
     assert cluster.call(2, ("COMITY.VERDICT", json.dumps(verdict))) == b"+OK\r\n"
-    told(cluster, 1, "COMITY.CLUSTER")
-    seen = told(cluster, 1, "COMITY.CLUSTER")
+    call_json(cluster, 1, "COMITY.CLUSTER")
+    seen = call_json(cluster, 1, "COMITY.CLUSTER")
     assert seen["nodes"][1]["sight"]["verdicts"] == [verdict]
     (event,) = (event for event in seen["events"] if event["name"] == "promise broken")
     assert (event["node"], event["level"]) == (2, "warning")
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ("COMITY.CLUSTER", "-1"),
         ("COMITY.CLUSTER", "1", "2"),
@@ -77,26 +77,26 @@ def test_failed_verdict_is_visible_on_other_nodes_and_logged_as_an_event(cluster
         ("COMITY.VERDICT", json.dumps({**VERDICT, "history": "x" * 10_000})),
     ],
 )
-def test_malformed_status_commands_are_rejected(cluster: Cluster, words: tuple[str, ...]) -> None:
-    assert cluster.call(1, words).startswith(b"-ERR ")
+def test_malformed_status_commands_are_rejected(cluster: Cluster, args: tuple[str, ...]) -> None:
+    assert cluster.call(1, args).startswith(b"-ERR ")
 
 
 def test_all_nodes_accept_each_others_status_messages(cluster: Cluster) -> None:
     cluster.call(1, ("KEYSPACE", "CREATE", "hist", "REPLICATION", "chain"), within_ms=3000)
     cluster.call(1, ("SET", "hist:a", "1"), ("SET", "a", "1"))
     for node in (1, 2, 3, 1, 2, 3):
-        told(cluster, node, "COMITY.CLUSTER")
-    refused = [
-        event["name"] for node in (1, 2, 3) for event in told(cluster, node, "COMITY.CLUSTER")["events"]
+        call_json(cluster, node, "COMITY.CLUSTER")
+    rejected = [
+        event["name"] for node in (1, 2, 3) for event in call_json(cluster, node, "COMITY.CLUSTER")["events"]
     ]
-    assert "peer message refused" not in refused
+    assert "peer message refused" not in rejected
 
 
 def test_peer_status_with_other_histogram_buckets_is_rejected(cluster: Cluster) -> None:
     host = cluster.hosts[1]
-    sight = cluster.hosts[2].sights.mine()
+    status = cluster.hosts[2].sights.mine()
     for wrong in ({"sync": (1, 2)}, {"latency": {"get": ()}}):
-        body = messages.encode(msgspec.structs.replace(sight, **wrong))
+        body = messages.encode(msgspec.structs.replace(status, **wrong))
         cluster.call(1, ("PING",))
         host.peer_input.frame(2, [(0, messages.KIND_SIGHT, body)])
         assert cluster.notes[-1][1] == "peer message refused"

@@ -14,10 +14,10 @@ def test_lost_leader_peer_and_quorum_are_logged_and_counted() -> None:
     cluster.notes.clear()
     cluster.kill(leader)
     cluster.elect()
-    said = [event for node, event, _ in cluster.notes if node == last]
-    assert said.count("peer lost") == said.count("keyspace has no leader") == 1
-    assert said.index("keyspace has no leader") < said.index("keyspace has a leader")
-    assert "quorum lost" not in said
+    events = [event for node, event, _ in cluster.notes if node == last]
+    assert events.count("peer lost") == events.count("keyspace has no leader") == 1
+    assert events.index("keyspace has no leader") < events.index("keyspace has a leader")
+    assert "quorum lost" not in events
     cluster.kill(other)
     lost = {event: fields for node, event, fields in cluster.notes if node == last}
     assert lost["quorum lost"] == {"voters": [1, 2, 3], "missing": sorted((leader, other))}

@@ -21,8 +21,8 @@ def cluster() -> Cluster:
     return cluster
 
 
-def create(cluster: Cluster, name: str, *words: str) -> None:
-    assert cluster.call(1, ("KEYSPACE", "CREATE", name, *words), within_ms=3000) == b"+OK\r\n"
+def create(cluster: Cluster, name: str, *args: str) -> None:
+    assert cluster.call(1, ("KEYSPACE", "CREATE", name, *args), within_ms=3000) == b"+OK\r\n"
     cluster.run(1000)
 
 
@@ -32,11 +32,11 @@ def traced(cluster: Cluster, node: int, *command: str) -> list[dict[str, Any]]:
     cluster.send(node, connection, ("COMITY.TRACE", PARENT), command)
     cluster.run(200)
     assert cluster.received(node, connection).startswith(b"+OK\r\n")
-    told(cluster, node)
-    return told(cluster, node)
+    fetch_spans(cluster, node)
+    return fetch_spans(cluster, node)
 
 
-def told(cluster: Cluster, node: int, trace: str = TRACE) -> list[dict[str, Any]]:
+def fetch_spans(cluster: Cluster, node: int, trace: str = TRACE) -> list[dict[str, Any]]:
     reader = hiredis.Reader(encoding="utf-8")
     reader.feed(cluster.call(node, ("COMITY.SPANS", trace)))
     found: list[dict[str, Any]] = json.loads(reader.gets())
@@ -67,17 +67,17 @@ def test_write_has_a_wal_span_on_every_node(cluster: Cluster) -> None:
 def test_proxied_cross_shard_transaction_forms_one_span_tree(cluster: Cluster) -> None:
     create(cluster, "a", "REPLICATION", "raft", "REPLICAS", "1")
     create(cluster, "b", "REPLICATION", "chain", "REPLICAS", "1")
-    holders = {node for node, host in cluster.hosts.items() if set(host.directory.replicas) - {0}}
-    (third,) = {1, 2, 3} - holders
+    replica_nodes = {node for node, host in cluster.hosts.items() if set(host.directory.replicas) - {0}}
+    (third,) = {1, 2, 3} - replica_nodes
     steps = traced(cluster, third, "MSET", "a:x", "1", "b:y", "2")
     known = {step["span"] for step in steps}
     assert [step["name"] for step in steps if step["parent"] not in known] == ["MSET"]
     for name in ("PREPARE", "DECIDE"):
         above = ["MSET", "transaction", name.lower(), "proxy"]
         found = [step for step in steps if step["name"] == name]
-        assert {step["node"] for step in found} == holders
+        assert {step["node"] for step in found} == replica_nodes
         assert all(path(steps, step) == [*above, name] for step in found)
-    assert {step["node"] for step in steps if step["name"] == "WAL write"} == holders
+    assert {step["node"] for step in steps if step["name"] == "WAL write"} == replica_nodes
 
 
 @pytest.mark.parametrize("replication", ["quorum", "paxos", "gossip", "chain", "primary-backup"])
@@ -171,10 +171,10 @@ def test_each_pipelined_command_has_its_own_spans(cluster: Cluster) -> None:
         2, connection, ("COMITY.TRACE", PARENT), ("GET", "a"), ("COMITY.TRACE", other), ("SET", "b", "1")
     )
     cluster.run(200)
-    told(cluster, 2)
-    assert "batch" not in [step["name"] for step in told(cluster, 2)]
-    told(cluster, 2, TRACE.replace("0af7", "1af7"))
-    steps = told(cluster, 2, TRACE.replace("0af7", "1af7"))
+    fetch_spans(cluster, 2)
+    assert "batch" not in [step["name"] for step in fetch_spans(cluster, 2)]
+    fetch_spans(cluster, 2, TRACE.replace("0af7", "1af7"))
+    steps = fetch_spans(cluster, 2, TRACE.replace("0af7", "1af7"))
     assert {"SET", "batch", "entry"} <= {step["name"] for step in steps}
 
 

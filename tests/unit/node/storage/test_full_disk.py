@@ -31,17 +31,17 @@ def test_failed_engine_flush_is_retried_and_limits_log_growth() -> None:
     host = cluster.hosts[1]
     cluster.engines[1].full = True
     acknowledged = 0
-    while (answer := cluster.call(1, ("SET", f"key{acknowledged}", "x" * 1000))) == b"+OK\r\n":
+    while (reply := cluster.call(1, ("SET", f"key{acknowledged}", "x" * 1000))) == b"+OK\r\n":
         acknowledged += 1
-        assert acknowledged < 100, "the log ran away from the state"
-    assert answer.startswith(b"-MISCONF this node cannot write to its disk (the disk is full)")
-    assert acknowledged > 20, "the log can go on for a while"
+        assert acknowledged < 100, "the log grew without bound"
+    assert reply.startswith(b"-MISCONF this node cannot write to its disk (the disk is full)")
+    assert acknowledged > 20, "writes continue until the log limit"
     cluster.run(30_000)
     assert cluster.call(1, ("GET", "key0")) == b"$1000\r\n%b\r\n" % (b"x" * 1000)
     assert host.fatal is None
     assert [event for _, event, _ in cluster.notes if event.startswith("state engine")] == [
         "state engine cannot write, and is tried until it can"
-    ], "said once"
+    ], "logged once"
     cluster.engines[1].full = False
     cluster.run(17_000)
     assert cluster.call(1, ("SET", "after", "1")) == b"+OK\r\n"
@@ -66,7 +66,7 @@ def test_cluster_continues_without_a_leader_whose_engine_is_full() -> None:
     cluster.engines[leader].full = False
     cluster.run(30_000)
     digests = {host.default.digest() for host in cluster.hosts.values()}
-    assert len(digests) == 1, "it has caught up"
+    assert len(digests) == 1, "the former leader has caught up"
 
 
 def test_engine_failure_other_than_a_full_disk_is_fatal() -> None:

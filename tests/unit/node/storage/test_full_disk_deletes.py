@@ -28,7 +28,7 @@ def full_cluster(*options: str | int) -> Cluster:
     return cluster
 
 
-def replies(cluster: Cluster, node: int, *commands: tuple[str | int, ...]) -> list[bytes]:
+def reply_codes(cluster: Cluster, node: int, *commands: tuple[str | int, ...]) -> list[bytes]:
     """Send a pipeline, and return the first word of each reply line."""
     connection = cluster.connect(node)
     cluster.send(node, connection, *commands)
@@ -42,14 +42,14 @@ def test_deletions_succeed_and_additions_fail_in_every_mode(mode: str, layout: t
     cluster = full_cluster("REPLICATION", mode, *layout)
     for node in cluster.hosts:
         pipeline = ("DEL", f"k:{node}"), ("SET", f"k:{node}", 2), ("UNLINK", f"k:1{node}")
-        assert replies(cluster, node, *pipeline) == [b":1", b"-MISCONF", b":1"]
-        assert replies(cluster, node, ("EXISTS", f"k:{node}"), ("SET", "k:0", 2)) == [b":0", b"-MISCONF"]
-    assert replies(cluster, 1, ("DEL", *range(5))) == [b":5"]
-    assert replies(cluster, 2, ("FLUSHDB",), ("FLUSHALL",)) == [b"+OK", b"+OK"]
-    assert replies(cluster, 1, ("KEYSPACE", "CREATE", "other")) == [b"-MISCONF"]
+        assert reply_codes(cluster, node, *pipeline) == [b":1", b"-MISCONF", b":1"]
+        assert reply_codes(cluster, node, ("EXISTS", f"k:{node}"), ("SET", "k:0", 2)) == [b":0", b"-MISCONF"]
+    assert reply_codes(cluster, 1, ("DEL", *range(5))) == [b":5"]
+    assert reply_codes(cluster, 2, ("FLUSHDB",), ("FLUSHALL",)) == [b"+OK", b"+OK"]
+    assert reply_codes(cluster, 1, ("KEYSPACE", "CREATE", "other")) == [b"-MISCONF"]
     assert cluster.call(3, ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=3000) == OK
     cluster.run(1000)
-    assert replies(cluster, 1, ("DBSIZE",)) == [b":0"]
+    assert reply_codes(cluster, 1, ("DBSIZE",)) == [b":0"]
 
 
 @pytest.mark.parametrize("layout", [(), ("REPLICAS", 1), ("SHARDS", 3), ("REPLICAS", 1, "SHARDS", 3)])
@@ -57,22 +57,24 @@ def test_a_transaction_is_accepted_only_if_it_adds_nothing(layout: tuple[str | i
     cluster = full_cluster(*layout)
     for node in cluster.hosts:
         delete = ("DEL", f"k:{node}"), ("DEL", f"k:1{node}")
-        assert replies(cluster, node, ("MULTI",), *delete, ("SET", "k:0", 2), ("EXEC",))[4:] == [b"-MISCONF"]
-        done = replies(cluster, node, ("MULTI",), *delete, ("EXISTS", "k:0"), ("EXEC",))
+        assert reply_codes(cluster, node, ("MULTI",), *delete, ("SET", "k:0", 2), ("EXEC",))[4:] == [
+            b"-MISCONF"
+        ]
+        done = reply_codes(cluster, node, ("MULTI",), *delete, ("EXISTS", "k:0"), ("EXEC",))
         assert done[4:] == [b"*3", b":1", b":1", b":1"]
-    assert replies(cluster, 1, ("DEL", *(f"k:{number}" for number in range(4, 10)))) == [b":6"]
+    assert reply_codes(cluster, 1, ("DEL", *(f"k:{number}" for number in range(4, 10)))) == [b":6"]
 
 
 def test_client_once_is_admitted_according_to_its_inner_command() -> None:
     cluster = full_cluster()
-    assert replies(cluster, 1, ("CLIENT", "ONCE", "c", 1, "DEL", "0")) == [b":1"]
-    assert replies(cluster, 1, ("CLIENT", "ONCE", "c", 2, "SET", "0", 1)) == [b"-MISCONF"]
+    assert reply_codes(cluster, 1, ("CLIENT", "ONCE", "c", 1, "DEL", "0")) == [b":1"]
+    assert reply_codes(cluster, 1, ("CLIENT", "ONCE", "c", 2, "SET", "0", 1)) == [b"-MISCONF"]
 
 
 def test_a_deletion_is_rejected_while_the_log_cannot_be_written() -> None:
     cluster = full_cluster()
     cluster.hosts[1].disk.failed("No space left on device")
-    assert replies(cluster, 1, ("DEL", "0")) == [b"-MISCONF"]
+    assert reply_codes(cluster, 1, ("DEL", "0")) == [b"-MISCONF"]
 
 
 def test_each_listed_removal_is_a_write_that_maxmemory_also_allows() -> None:

@@ -31,7 +31,7 @@ def write(
     return journal.write(segment_bytes, lambda: [(5, Record(0, b"checkpoint"))], lambda group: compacted)
 
 
-def begun() -> tuple[WriteAheadLog, Disk]:
+def started_wal() -> tuple[WriteAheadLog, Disk]:
     journal, disk = WriteAheadLog.recover([]), Disk()
     journal.begin()
     first = write(journal)
@@ -42,7 +42,7 @@ def begun() -> tuple[WriteAheadLog, Disk]:
 
 
 def test_records_of_all_groups_share_one_write_and_are_recovered_in_order() -> None:
-    journal, disk = begun()
+    journal, disk = started_wal()
     journal.add(5, [Record(1, b"a"), Record(2, b"b")])
     journal.add(6, [Record(1, b"c")])
     journal.add(5, [Record(3, b"d")])
@@ -58,7 +58,7 @@ def test_records_of_all_groups_share_one_write_and_are_recovered_in_order() -> N
 
 
 def test_only_one_write_is_in_flight_and_the_rest_waits_for_the_next() -> None:
-    journal, _ = begun()
+    journal, _ = started_wal()
     journal.add(5, [Record(1, b"a")])
     first = write(journal)
     journal.add(5, [Record(2, b"b")])
@@ -71,7 +71,7 @@ def test_only_one_write_is_in_flight_and_the_rest_waits_for_the_next() -> None:
 
 
 def test_gated_message_is_released_once_earlier_records_are_durable() -> None:
-    journal, _ = begun()
+    journal, _ = started_wal()
     message = (5, 0, b"vote")
     assert not journal.gate(2, message), "nothing to wait for"
     journal.add(5, [Record(1, b"a")])
@@ -92,7 +92,7 @@ def test_gated_message_is_released_once_earlier_records_are_durable() -> None:
 
 
 def test_each_start_has_a_higher_incarnation() -> None:
-    journal, disk = begun()
+    journal, disk = started_wal()
     assert journal.incarnation == 1
     for expected in (2, 3):
         journal = WriteAheadLog.recover(disk.segments.items())
@@ -104,7 +104,7 @@ def test_each_start_has_a_higher_incarnation() -> None:
 
 
 def test_segments_are_removed_once_every_group_has_compacted_them() -> None:
-    journal, disk = begun()
+    journal, disk = started_wal()
     for index in range(1, 6):
         journal.add(5, [Record(index, b"x" * 100)])
         at = write(journal, segment_bytes=32, compacted=0)
@@ -124,7 +124,7 @@ def test_segments_are_removed_once_every_group_has_compacted_them() -> None:
 
 
 def test_torn_tail_is_truncated_on_recovery() -> None:
-    journal, disk = begun()
+    journal, disk = started_wal()
     journal.add(5, [Record(1, b"kept")])
     at = write(journal)
     assert at is not None
@@ -142,7 +142,7 @@ def test_torn_tail_is_truncated_on_recovery() -> None:
 
 
 def test_corruption_before_the_tail_is_reported_with_segment_and_offset() -> None:
-    journal, disk = begun()
+    journal, disk = started_wal()
     for index in (1, 2):
         journal.add(5, [Record(index, b"x")])
         at = write(journal)
@@ -158,7 +158,7 @@ def test_corruption_before_the_tail_is_reported_with_segment_and_offset() -> Non
 
 
 def test_log_truncated_below_the_durable_frame_is_rejected() -> None:
-    journal, disk = begun()
+    journal, disk = started_wal()
     ends = {}
     for index in (1, 2, 3):
         journal.add(5, [Record(index, b"x")])

@@ -30,12 +30,12 @@ def cluster_of(*names: str, count: int = 3) -> Cluster:
     return cluster
 
 
-def ledgers(cluster: Cluster) -> list[TxnTable]:
+def txn_tables(cluster: Cluster) -> list[TxnTable]:
     """Return the transaction tables of all groups on all nodes."""
     return [
-        served.machine.context.txns
+        group.machine.context.txns
         for host in cluster.hosts.values()
-        for served in host.directory.replicas.values()
+        for group in host.directory.replicas.values()
     ]
 
 
@@ -48,60 +48,60 @@ def test_transaction_across_keyspaces_commits_on_all_of_them(node: int) -> None:
     cluster = cluster_of(*NAMES)
     assert cluster.call(node, ("SET", "a:x", 100)) == OK
     commands = multi(("DECRBY", "a:x", 30), ("INCRBY", "b:x", 30), ("SET", "plain", "z"), ("GET", "a:x"))
-    answers = asked(cluster, *commands)
-    assert answers.endswith(b"*4\r\n:70\r\n:30\r\n+OK\r\n$2\r\n70\r\n")
+    replies = call_each(cluster, *commands)
+    assert replies.endswith(b"*4\r\n:70\r\n:30\r\n+OK\r\n$2\r\n70\r\n")
     for other in cluster.hosts:
         assert cluster.call(other, ("GET", "b:x")) == b"$2\r\n30\r\n"
     cluster.run(2000)
-    assert not any(ledger.has_pending for ledger in ledgers(cluster))
+    assert not any(txn_table.has_pending for txn_table in txn_tables(cluster))
 
 
-def prepared(cluster: Cluster, node: int) -> Callable[[], None]:
+def prepare_transfer(cluster: Cluster, node: int) -> Callable[[], None]:
     """Start a transfer from a:x to b:x, pause it after both votes, and return a function that resumes it."""
-    across = cluster.hosts[node].across
-    send = across._send
+    coordinator = cluster.hosts[node].across
+    send = coordinator._send
     held: list[Request] = []
 
     def hold(requests: Sequence[Request]) -> None:
         send([request for request in requests if request.step is Step.PREPARE])
         held.extend(request for request in requests if request.step is not Step.PREPARE)
 
-    def go_on() -> None:
-        across._send = send  # type: ignore[method-assign]
+    def resume() -> None:
+        coordinator._send = send  # type: ignore[method-assign]
         send(held)
 
-    across._send = hold  # type: ignore[method-assign]
+    coordinator._send = hold  # type: ignore[method-assign]
     cluster.send(node, cluster.connect(node), *multi(("DECRBY", "a:x", 30), ("INCRBY", "b:x", 30)))
-    while not all(ledger.votes for ledger in open_ones(cluster)):
+    while not all(txn_table.votes for txn_table in participant_tables(cluster)):
         cluster.run(1)
-    return go_on
+    return resume
 
 
-def open_ones(cluster: Cluster) -> list[TxnTable]:
+def participant_tables(cluster: Cluster) -> list[TxnTable]:
     return [
-        served.machine.context.txns
+        group.machine.context.txns
         for host in cluster.hosts.values()
-        for served in host.directory.replicas.values()
-        if served.name in NAMES
+        for group in host.directory.replicas.values()
+        if group.name in NAMES
     ]
 
 
 def test_participants_commit_within_a_second_after_the_coordinator_crashes() -> None:
     cluster = cluster_of(*NAMES)
     assert cluster.call(1, ("SET", "a:x", 100)) == OK
-    prepared(cluster, 2)
-    assert all(ledger.votes for ledger in open_ones(cluster))
+    prepare_transfer(cluster, 2)
+    assert all(txn_table.votes for txn_table in participant_tables(cluster))
     cluster.kill(2)
-    answer = cluster.call(1, ("GET", "a:x"), within_ms=1000)
-    assert answer == b"$2\r\n70\r\n"
+    reply = cluster.call(1, ("GET", "a:x"), within_ms=1000)
+    assert reply == b"$2\r\n70\r\n"
     assert cluster.call(3, ("GET", "b:x"), within_ms=100) == b"$2\r\n30\r\n"
     cluster.run(3000)
-    assert not any(ledger.votes for ledger in ledgers(cluster))
+    assert not any(txn_table.votes for txn_table in txn_tables(cluster))
 
 
 def test_only_commands_on_locked_keys_wait_for_the_outcome() -> None:
     cluster = cluster_of(*NAMES)
-    prepared(cluster, 2)
+    prepare_transfer(cluster, 2)
     for level in ("linearizable", "sequential", "session"):
         for node in (1, 3):
             connection = cluster.connect(node)
@@ -117,14 +117,14 @@ def test_commands_behind_a_lock_wait_keep_their_order() -> None:
     leader = cluster.hosts[1].directory.by_name[b"a"].core.leader
     node = leader % 3 + 1
     connection, other = cluster.connect(node), cluster.connect(node)
-    go_on = prepared(cluster, leader)
+    resume = prepare_transfer(cluster, leader)
     cluster.send(node, connection, ("SET", "a:x", "first"), ("SET", "a:y", "second"), ("INCR", "a:n"))
     cluster.send(node, connection, ("INCR", "a:n"))
     cluster.send(node, other, ("SET", "a:z", 1))
     cluster.run(20)
     assert cluster.received(node, other) == OK
     assert not cluster.received(node, connection)
-    go_on()
+    resume()
     cluster.run(100)
     assert cluster.received(node, connection) == OK + OK + b":1\r\n:2\r\n"
     assert cluster.call(1, ("GET", "a:x")) == b"$5\r\nfirst\r\n"
@@ -136,11 +136,11 @@ def test_conflicting_transactions_all_commit_serially() -> None:
     for node, connection in clients:
         cluster.send(node, connection, *multi(("INCR", "a:x"), ("INCR", "b:x")))
     cluster.run(2500)
-    answers = [cluster.received(node, connection).split(b"*2\r\n")[1] for node, connection in clients]
-    assert sorted(answers) == sorted([b":%d\r\n:%d\r\n" % (n, n) for n in range(1, 25)])
+    replies = [cluster.received(node, connection).split(b"*2\r\n")[1] for node, connection in clients]
+    assert sorted(replies) == sorted([b":%d\r\n:%d\r\n" % (n, n) for n in range(1, 25)])
 
 
-def asked(cluster: Cluster, *commands: tuple[Any, ...], node: int = 1) -> bytes:
+def call_each(cluster: Cluster, *commands: tuple[Any, ...], node: int = 1) -> bytes:
     """Send the commands one by one on a new connection, and return the concatenated replies."""
     connection = cluster.connect(node)
     found = b""
@@ -157,28 +157,28 @@ def asked(cluster: Cluster, *commands: tuple[Any, ...], node: int = 1) -> bytes:
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_multi_key_commands_work_across_keyspaces(node: int) -> None:
     cluster = cluster_of(*NAMES)
-    assert asked(cluster, ("MSET", "a:x", 1, "b:x", 2, "c", 3), node=node) == OK
-    assert asked(cluster, ("MSETNX", "a:new", 1, "b:x", 9), node=node) == b":0\r\n"
-    assert asked(cluster, ("MSETNX", "a:new", 1, "b:new", 9), node=node) == b":1\r\n"
-    assert asked(cluster, ("RENAME", "a:x", "b:y"), ("GET", "b:y"), ("EXISTS", "a:x"), node=node) == (
+    assert call_each(cluster, ("MSET", "a:x", 1, "b:x", 2, "c", 3), node=node) == OK
+    assert call_each(cluster, ("MSETNX", "a:new", 1, "b:x", 9), node=node) == b":0\r\n"
+    assert call_each(cluster, ("MSETNX", "a:new", 1, "b:new", 9), node=node) == b":1\r\n"
+    assert call_each(cluster, ("RENAME", "a:x", "b:y"), ("GET", "b:y"), ("EXISTS", "a:x"), node=node) == (
         OK + b"$1\r\n1\r\n:0\r\n"
     )
     assert (
-        asked(cluster, ("SADD", "a:s", *range(5)), ("SADD", "b:s", *range(3, 9)), node=node)
+        call_each(cluster, ("SADD", "a:s", *range(5)), ("SADD", "b:s", *range(3, 9)), node=node)
         == b":5\r\n:6\r\n"
     )
-    stored = asked(cluster, ("SUNIONSTORE", "c:s", "a:s", "b:s"), ("SCARD", "c:s"), node=node)
+    stored = call_each(cluster, ("SUNIONSTORE", "c:s", "a:s", "b:s"), ("SCARD", "c:s"), node=node)
     assert stored == b":9\r\n:9\r\n"
-    assert asked(cluster, ("RENAME", "a:no", "b:no"), node=node) == b"-ERR no such key\r\n"
+    assert call_each(cluster, ("RENAME", "a:no", "b:no"), node=node) == b"-ERR no such key\r\n"
 
 
 def test_transaction_reads_its_own_writes_across_keyspaces() -> None:
     cluster = cluster_of(*NAMES)
-    assert asked(cluster, ("RPUSH", "a:l", "x", "y"), ("SET", "b:n", 1)) == b":2\r\n" + OK
+    assert call_each(cluster, ("RPUSH", "a:l", "x", "y"), ("SET", "b:n", 1)) == b":2\r\n" + OK
     commands = (("INCR", "b:n"), ("RENAME", "a:l", "b:l"), ("RPUSH", "b:l", "z"), ("INCR", "b:n"), ("PING",))
-    answers = asked(cluster, *multi(*commands), node=2)
-    assert answers.endswith(b"*5\r\n:2\r\n+OK\r\n:3\r\n:3\r\n+PONG\r\n")
-    assert asked(cluster, ("LRANGE", "b:l", 0, -1), ("EXISTS", "a:l")) == (
+    replies = call_each(cluster, *multi(*commands), node=2)
+    assert replies.endswith(b"*5\r\n:2\r\n+OK\r\n:3\r\n:3\r\n+PONG\r\n")
+    assert call_each(cluster, ("LRANGE", "b:l", 0, -1), ("EXISTS", "a:l")) == (
         b"*3\r\n$1\r\nx\r\n$1\r\ny\r\n$1\r\nz\r\n:0\r\n"
     )
 
@@ -188,17 +188,17 @@ def test_transaction_aborts_if_a_watched_key_of_any_keyspace_changed(
     last: tuple[str, ...],
 ) -> None:
     cluster = cluster_of(*NAMES)
-    assert asked(cluster, ("MSET", "a:x", 1, "b:x", 1, "a:y", 1)) == OK
-    for changed, answer in ((None, b"*2\r\n+OK\r\n+OK\r\n"), ("a:x", b"*-1\r\n"), ("b:x", b"*-1\r\n")):
+    assert call_each(cluster, ("MSET", "a:x", 1, "b:x", 1, "a:y", 1)) == OK
+    for changed, reply in ((None, b"*2\r\n+OK\r\n+OK\r\n"), ("a:x", b"*-1\r\n"), ("b:x", b"*-1\r\n")):
         connection = cluster.connect(2)
         cluster.send(2, connection, ("WATCH", "a:x", "b:x"))
         cluster.run(30)
         assert cluster.received(2, connection) == OK
         if changed:
-            assert asked(cluster, ("INCR", changed)) == b":2\r\n"
+            assert call_each(cluster, ("INCR", changed)) == b":2\r\n"
         cluster.send(2, connection, *multi(("SET", "a:y", 5), last))
         cluster.run(60)
-        assert cluster.received(2, connection).endswith(QUEUED + answer)
+        assert cluster.received(2, connection).endswith(QUEUED + reply)
 
 
 TRANSFER = """
@@ -212,12 +212,12 @@ return redis.call('INCRBY', KEYS[2], ARGV[1])
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_script_accesses_declared_and_undeclared_keys_across_keyspaces(node: int) -> None:
     cluster = cluster_of(*NAMES)
-    assert asked(cluster, ("SET", "a:x", 100)) == OK
+    assert call_each(cluster, ("SET", "a:x", 100)) == OK
     script = ("EVAL", TRANSFER, 2, "a:x", "c", 60)
-    assert asked(cluster, script, ("GET", "a:x"), node=node) == b":60\r\n$2\r\n40\r\n"
-    answers = asked(cluster, *multi(script, ("GET", "c")), node=node)
-    assert answers.endswith(b"*2\r\n-ERR too little\r\n$2\r\n60\r\n")
-    assert asked(cluster, ("GET", "b:transfers")) == b"$1\r\n1\r\n"
+    assert call_each(cluster, script, ("GET", "a:x"), node=node) == b":60\r\n$2\r\n40\r\n"
+    replies = call_each(cluster, *multi(script, ("GET", "c")), node=node)
+    assert replies.endswith(b"*2\r\n-ERR too little\r\n$2\r\n60\r\n")
+    assert call_each(cluster, ("GET", "b:transfers")) == b"$1\r\n1\r\n"
 
 
 def test_prepare_retried_after_the_outcome_is_not_applied_twice() -> None:
@@ -237,41 +237,41 @@ def test_prepare_retried_after_the_outcome_is_not_applied_twice() -> None:
         cluster.hosts[1].peers.link_down(node, refused=False)
         cluster.hosts[1].peers.link_up(node)
     cluster.run(6000)
-    answer = cluster.received(1, connection)
-    assert answer.endswith((b"*2\r\n:1\r\n:1\r\n", b"no longer stored\r\n")) or b"-INDETERMINATE" in answer
-    assert asked(cluster, ("MGET", "a:x", "b:x")) == b"*2\r\n$1\r\n1\r\n$1\r\n1\r\n"
+    reply = cluster.received(1, connection)
+    assert reply.endswith((b"*2\r\n:1\r\n:1\r\n", b"no longer stored\r\n")) or b"-INDETERMINATE" in reply
+    assert call_each(cluster, ("MGET", "a:x", "b:x")) == b"*2\r\n$1\r\n1\r\n$1\r\n1\r\n"
 
 
 def test_xadd_in_a_transaction_keeps_values_that_end_with_a_star() -> None:
     cluster = cluster_of(*NAMES)
     for options in ((), ("NOMKSTREAM",), ("MAXLEN", "~", 100, "LIMIT", 10), ("MINID", 1)):
-        words = ("XADD", "a:s", *options, "*", "note", "hello*")
-        answers = asked(cluster, *multi(words, ("SET", "b:x", 1)))
-        assert answers.endswith(OK)
-    assert asked(cluster, ("XRANGE", "a:s", "-", "+")).count(b"$6\r\nhello*\r\n") == 4
+        args = ("XADD", "a:s", *options, "*", "note", "hello*")
+        replies = call_each(cluster, *multi(args, ("SET", "b:x", 1)))
+        assert replies.endswith(OK)
+    assert call_each(cluster, ("XRANGE", "a:s", "-", "+")).count(b"$6\r\nhello*\r\n") == 4
 
 
 def test_commands_forbidden_in_a_transaction_are_also_rejected_across_keyspaces() -> None:
     cluster = cluster_of(*NAMES)
     once = ("CLIENT", "ONCE", "c", 1, "SET", "x", 1)
-    answers = asked(cluster, *multi(once, ("SET", "a:y", 1), ("SET", "b:x", 2)))
-    assert b"'client' cannot be inside another command" in answers
-    assert asked(cluster, once, ("GET", "x")) == OK + b"$1\r\n1\r\n"
+    replies = call_each(cluster, *multi(once, ("SET", "a:y", 1), ("SET", "b:x", 2)))
+    assert b"'client' cannot be inside another command" in replies
+    assert call_each(cluster, once, ("GET", "x")) == OK + b"$1\r\n1\r\n"
     for command in ("FLUSHALL", "DBSIZE", "RANDOMKEY"):
         script = f"redis.call('SET', KEYS[1], 1) return redis.call('{command}')"
-        assert b"-CROSSSLOT a command on all keys" in asked(cluster, ("EVAL", script, 2, "a:x", "b:x"))
-    assert asked(cluster, ("GET", "a:y")) == b"$1\r\n1\r\n"
+        assert b"-CROSSSLOT a command on all keys" in call_each(cluster, ("EVAL", script, 2, "a:x", "b:x"))
+    assert call_each(cluster, ("GET", "a:y")) == b"$1\r\n1\r\n"
 
 
 def test_sort_waits_for_locks_on_the_keys_that_it_looks_up() -> None:
     cluster = cluster_of(*NAMES)
-    assert asked(cluster, ("SET", "a:x", 100), ("RPUSH", "a:l", "x")) == OK + b":1\r\n"
-    go_on = prepared(cluster, 2)
+    assert call_each(cluster, ("SET", "a:x", 100), ("RPUSH", "a:l", "x")) == OK + b":1\r\n"
+    resume = prepare_transfer(cluster, 2)
     connection = cluster.connect(1)
     cluster.send(1, connection, ("SORT", "a:l", "BY", "nosort", "GET", "a:*"))
     cluster.run(20)
     assert not cluster.received(1, connection)
-    go_on()
+    resume()
     cluster.run(150)
     assert cluster.received(1, connection) == b"*1\r\n$2\r\n70\r\n"
 
@@ -288,8 +288,8 @@ def test_concurrent_scripts_across_keyspaces_run_serially_and_publish_once() -> 
     for node, connection in clients:
         cluster.send(node, connection, ("EVAL", script, 2, "a:x", "b:x"))
     cluster.run(4500)
-    answers = {cluster.received(node, connection) for node, connection in clients}
-    assert answers == {b":%d\r\n" % number for number in range(1, 25)}
+    replies = {cluster.received(node, connection) for node, connection in clients}
+    assert replies == {b":%d\r\n" % number for number in range(1, 25)}
     assert cluster.received(1, listener).count(b"$4\r\nnews\r\n") == 24
 
 
@@ -310,10 +310,10 @@ def test_transactions_continue_during_a_migration() -> None:
     assert total > 300
     assert not cluster.hosts[1].control.catalogue.migrations
     cluster.run(500)
-    assert asked(cluster, ("GET", "a:x")) == asked(cluster, ("GET", "b:x"))
+    assert call_each(cluster, ("GET", "a:x")) == call_each(cluster, ("GET", "b:x"))
 
 
-def logged(cluster: Cluster) -> list[int]:
+def last_indexes(cluster: Cluster) -> list[int]:
     """Return the last log index of each keyspace."""
     cluster.run(1500)  # Let the outcomes be delivered and garbage-collected.
     return [cluster.hosts[1].directory.by_name[name.encode()].core.log.last for name in NAMES]
@@ -322,20 +322,22 @@ def logged(cluster: Cluster) -> list[int]:
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_read_only_transaction_writes_no_log_entry(node: int) -> None:
     cluster = cluster_of(*NAMES)
-    assert asked(cluster, ("MSET", "a:x", 1, "b:x", 2), ("SADD", "a:s", 1), ("SADD", "b:s", 2)).endswith(
+    assert call_each(cluster, ("MSET", "a:x", 1, "b:x", 2), ("SADD", "a:s", 1), ("SADD", "b:s", 2)).endswith(
         b":1\r\n"
     )
-    before = logged(cluster)
-    answers = asked(cluster, *multi(("GET", "a:x"), ("PING",), ("GET", "b:x"), ("STRLEN", "a:x")), node=node)
-    assert answers.endswith(b"*4\r\n$1\r\n1\r\n+PONG\r\n$1\r\n2\r\n:1\r\n")
-    assert asked(cluster, ("SUNION", "a:s", "b:s"), node=node) == b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n"
-    assert logged(cluster) == before
+    before = last_indexes(cluster)
+    replies = call_each(
+        cluster, *multi(("GET", "a:x"), ("PING",), ("GET", "b:x"), ("STRLEN", "a:x")), node=node
+    )
+    assert replies.endswith(b"*4\r\n$1\r\n1\r\n+PONG\r\n$1\r\n2\r\n:1\r\n")
+    assert call_each(cluster, ("SUNION", "a:s", "b:s"), node=node) == b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n"
+    assert last_indexes(cluster) == before
 
 
 @pytest.mark.slow
 def test_read_only_transaction_never_sees_a_partial_transaction() -> None:
     cluster = cluster_of(*NAMES)
-    assert asked(cluster, ("MSET", "a:x", 50, "b:x", 50)) == OK
+    assert call_each(cluster, ("MSET", "a:x", 50, "b:x", 50)) == OK
     writers = [(node, cluster.connect(node)) for node in (1, 2, 3)]
     readers = [(node, cluster.connect(node)) for node in (1, 2, 3)]
     seen = b""
@@ -358,7 +360,7 @@ def test_read_only_transaction_aborts_if_a_watched_key_changed() -> None:
     connection = cluster.connect(1)
     cluster.send(1, connection, ("WATCH", "a:x"))
     cluster.run(20)
-    assert asked(cluster, ("SET", "a:x", 1)) == OK
+    assert call_each(cluster, ("SET", "a:x", 1)) == OK
     cluster.received(1, connection)
     cluster.send(1, connection, *multi(("GET", "a:x"), ("GET", "b:x")))
     cluster.run(20)
@@ -368,9 +370,9 @@ def test_read_only_transaction_aborts_if_a_watched_key_changed() -> None:
 def test_read_only_transaction_returns_large_replies() -> None:
     cluster = cluster_of(*NAMES)
     for name in NAMES:
-        assert asked(cluster, ("SET", f"{name}:large", "x" * 3_000_000)) == OK
+        assert call_each(cluster, ("SET", f"{name}:large", "x" * 3_000_000)) == OK
     reads = [("GET", f"{name}:large") for name in NAMES for _ in range(4)]
-    assert len(asked(cluster, *multi(*reads))) > 24_000_000
+    assert len(call_each(cluster, *multi(*reads))) > 24_000_000
 
 
 def test_client_once_transaction_executes_once_across_retries() -> None:
@@ -378,7 +380,7 @@ def test_client_once_transaction_executes_once_across_retries() -> None:
 
     def sent(number: int, *commands: tuple[Any, ...], node: int = 1) -> bytes:
         ends = ("CLIENT", "ONCE", "me", number, "EXEC")
-        return asked(cluster, ("MULTI",), *commands, ends, node=node).rpartition(QUEUED)[2]
+        return call_each(cluster, ("MULTI",), *commands, ends, node=node).rpartition(QUEUED)[2]
 
     both = (("INCR", "a:x"), ("PING",), ("INCR", "b:x"))
     assert sent(1, *both) == b"*3\r\n:1\r\n+PONG\r\n:1\r\n"
@@ -390,45 +392,47 @@ def test_client_once_transaction_executes_once_across_retries() -> None:
         assert sent(3, ("INCR", "a:x"), ("GET", "a:x"), node=node) == b"*2\r\n:3\r\n$1\r\n3\r\n"
     assert sent(4, ("PING",)) == b"*1\r\n+PONG\r\n"
     assert b"cannot be in a transaction with CLIENT ONCE" in sent(5, ("RENAME", "a:x", "b:x"))
-    assert b"sequence is not an integer" in asked(cluster, ("MULTI",), ("CLIENT", "ONCE", "me", "x", "EXEC"))
-    assert asked(cluster, ("MGET", "a:x", "b:x")) == b"*2\r\n$1\r\n3\r\n$1\r\n2\r\n"
+    assert b"sequence is not an integer" in call_each(
+        cluster, ("MULTI",), ("CLIENT", "ONCE", "me", "x", "EXEC")
+    )
+    assert call_each(cluster, ("MGET", "a:x", "b:x")) == b"*2\r\n$1\r\n3\r\n$1\r\n2\r\n"
 
 
 def test_client_once_transaction_retried_after_a_coordinator_crash_executes_once() -> None:
     cluster = cluster_of(*NAMES)
-    words = (("MULTI",), ("INCR", "a:x"), ("INCR", "b:x"), ("CLIENT", "ONCE", "me", 1, "EXEC"))
-    cluster.send(2, cluster.connect(2), *words)
-    while not all(ledger.votes for ledger in open_ones(cluster)):
+    args = (("MULTI",), ("INCR", "a:x"), ("INCR", "b:x"), ("CLIENT", "ONCE", "me", 1, "EXEC"))
+    cluster.send(2, cluster.connect(2), *args)
+    while not all(txn_table.votes for txn_table in participant_tables(cluster)):
         cluster.run(1)
     cluster.kill(2)
     for node in (1, 3):
         connection = cluster.connect(node)
-        cluster.send(node, connection, *words)
+        cluster.send(node, connection, *args)
         cluster.run(1500)
         assert cluster.received(node, connection).endswith(b"*2\r\n:1\r\n:1\r\n")
-    assert asked(cluster, ("MGET", "a:x", "b:x")) == b"*2\r\n$1\r\n1\r\n$1\r\n1\r\n"
+    assert call_each(cluster, ("MGET", "a:x", "b:x")) == b"*2\r\n$1\r\n1\r\n$1\r\n1\r\n"
 
 
 def test_transactions_on_the_same_keys_are_batched() -> None:
     cluster = cluster_of(*NAMES)
-    assert asked(cluster, ("MSET", "a:x", 0, "b:x", 0)) == OK
-    across = cluster.hosts[1].across
+    assert call_each(cluster, ("MSET", "a:x", 0, "b:x", 0)) == OK
+    coordinator = cluster.hosts[1].across
     clients = [cluster.connect(1) for _ in range(20)]
     cluster.cut = {(1, 2), (1, 3)}  # Nothing commits during the partition, so the transactions queue up.
     for client in clients:
         cluster.send(1, client, *multi(("INCR", "a:x"), ("INCR", "b:x")))
     cluster.run(5)
-    before = across.core.floor
+    before = coordinator.core.floor
     cluster.cut = set()
     cluster.run(2500)
-    answers = [cluster.received(1, client).rpartition(QUEUED)[2] for client in clients]
-    assert sorted(answers) == sorted([b"*2\r\n:%d\r\n:%d\r\n" % (n, n) for n in range(1, 21)])
-    assert across.core.floor - before <= 3
+    replies = [cluster.received(1, client).rpartition(QUEUED)[2] for client in clients]
+    assert sorted(replies) == sorted([b"*2\r\n:%d\r\n:%d\r\n" % (n, n) for n in range(1, 21)])
+    assert coordinator.core.floor - before <= 3
 
 
 def test_error_in_one_transaction_does_not_affect_its_batch() -> None:
     cluster = cluster_of(*NAMES)
-    assert asked(cluster, ("SET", "a:text", "x")) == OK
+    assert call_each(cluster, ("SET", "a:text", "x")) == OK
     clients = [cluster.connect(1) for _ in range(9)]
     cluster.cut = {(1, 2), (1, 3)}
     for number, client in enumerate(clients):
@@ -436,9 +440,9 @@ def test_error_in_one_transaction_does_not_affect_its_batch() -> None:
         cluster.send(1, client, *multi(("INCR", key), ("INCR", "b:n")))
     cluster.cut = set()
     cluster.run(2500)
-    answers = [cluster.received(1, client).rpartition(QUEUED)[2] for client in clients]
-    assert sum(b"-ERR value is not an integer" in answer for answer in answers) == 3
-    assert asked(cluster, ("MGET", "a:n", "b:n")) == b"*2\r\n$1\r\n6\r\n$1\r\n9\r\n"
+    replies = [cluster.received(1, client).rpartition(QUEUED)[2] for client in clients]
+    assert sum(b"-ERR value is not an integer" in reply for reply in replies) == 3
+    assert call_each(cluster, ("MGET", "a:n", "b:n")) == b"*2\r\n$1\r\n6\r\n$1\r\n9\r\n"
 
 
 def test_oversized_transaction_is_rejected_without_affecting_its_batch() -> None:
@@ -452,33 +456,33 @@ def test_oversized_transaction_is_rejected_without_affecting_its_batch() -> None
         cluster.send(1, client, *multi(("INCR", "a:n"), *makes, ("INCR", "b:n")))
     cluster.cut = set()
     cluster.run(4000)
-    answers = [cluster.received(1, client).rpartition(QUEUED)[2] for client in clients]
-    done = [answer for answer in answers if answer.startswith(b"*2\r\n:")]
-    assert len(done) == 5, answers
-    assert answers[3].startswith(b"-TRYAGAIN")
-    assert asked(cluster, ("MGET", "a:n", "b:n")) == b"*2\r\n$1\r\n5\r\n$1\r\n5\r\n"
+    replies = [cluster.received(1, client).rpartition(QUEUED)[2] for client in clients]
+    done = [reply for reply in replies if reply.startswith(b"*2\r\n:")]
+    assert len(done) == 5, replies
+    assert replies[3].startswith(b"-TRYAGAIN")
+    assert call_each(cluster, ("MGET", "a:n", "b:n")) == b"*2\r\n$1\r\n5\r\n$1\r\n5\r\n"
 
 
 def test_vote_query_for_a_forgotten_outcome_does_not_report_an_abort() -> None:
-    ledger, name = TxnTable(), (1, 1, 7)
-    group: Any = SimpleNamespace(txns=ledger, now_ms=0)
-    ledger.end(name, True, [1, 2], 0)
-    ledger.outcomes[name] = TxnOutcome([1, 2], True, 0)
+    txn_table, name = TxnTable(), (1, 1, 7)
+    group: Any = SimpleNamespace(txns=txn_table, now_ms=0)
+    txn_table.end(name, True, [1, 2], 0)
+    txn_table.outcomes[name] = TxnOutcome([1, 2], True, 0)
     assert two_phase.query_vote(group, two_phase.encode_ask(name, [1, 2])) == two_phase.COMMITTED
-    ledger.forget(name, exactly=True)
+    txn_table.forget(name, exactly=True)
     assert two_phase.query_vote(group, two_phase.encode_ask(name, [1, 2])) == two_phase.FORGOTTEN
     assert two_phase.query_vote(group, two_phase.encode_ask((1, 1, 8), [1, 2])) == two_phase.REFUSED
 
 
 def test_backoff_of_a_key_is_not_extended_by_other_keys() -> None:
-    turns, begun = TxnWaitQueue(list), list[bytes]()
+    queue, begun = TxnWaitQueue(list), list[bytes]()
     for key in (b"x", b"y"):
-        turns.wait(QueuedTxn([key], 0, partial(begun.append, key), lambda: None))
-    turns.leave([b"x"], 0)
-    turns.leave([b"y"], REST_NS - 1)
-    assert not turns.next(REST_NS - 1)
-    assert turns.due_ns == REST_NS
-    for turn in turns.next(REST_NS):
+        queue.wait(QueuedTxn([key], 0, partial(begun.append, key), lambda: None))
+    queue.leave([b"x"], 0)
+    queue.leave([b"y"], REST_NS - 1)
+    assert not queue.next(REST_NS - 1)
+    assert queue.due_ns == REST_NS
+    for turn in queue.next(REST_NS):
         turn.begin()
     assert begun == [b"x"]
 

@@ -24,14 +24,14 @@ def _empty(cluster: Cluster) -> None:
     assert cluster.call(1, ("FLUSHALL",)) == b"+OK\r\n"
 
 
-def evaluated(cluster: Cluster, text: str, *rest: str | int, node: int = 1) -> bytes:
+def evaluate(cluster: Cluster, text: str, *rest: str | int, node: int = 1) -> bytes:
     return cluster.call(node, ("EVAL", text, *(rest or (0,))))
 
 
 def test_script_reads_its_own_writes_and_is_replicated(cluster: Cluster) -> None:
     cluster.call(2, ("SET", "a", 10))
-    assert evaluated(cluster, TRANSFER, 2, "a", "b", 7) == b":7\r\n"
-    assert evaluated(cluster, TRANSFER, 2, "a", "b", 7) == b"-POOR not enough\r\n"
+    assert evaluate(cluster, TRANSFER, 2, "a", "b", 7) == b":7\r\n"
+    assert evaluate(cluster, TRANSFER, 2, "a", "b", 7) == b"-POOR not enough\r\n"
     cluster.run(20)
     assert {cluster.call(node, ("MGET", "a", "b")) for node in (1, 2, 3)} == {encode(("3", "7"))}
 
@@ -81,7 +81,7 @@ def test_script_replies_match_redis(cluster: Cluster, text: str, reply: bytes | 
         "bit.": b"*4\r\n:15\r\n$4\r\nffff\r\n:-1\r\n:-2147483648\r\n",
         "stru": b"*4\r\n:258\r\n:-2\r\n$2\r\nab\r\n:10\r\n",
     }
-    found = evaluated(cluster, text)
+    found = evaluate(cluster, text)
     assert found.startswith(expected[text[8:12]] if reply is None else reply), found
 
 
@@ -124,9 +124,9 @@ def test_script_replies_match_redis(cluster: Cluster, text: str, reply: bytes | 
     ],
 )
 def test_script_cannot_run_forever_or_escape_the_sandbox(cluster: Cluster, text: str) -> None:
-    assert evaluated(cluster, text).startswith((b"-", b"$-1", b"*0"))
+    assert evaluate(cluster, text).startswith((b"-", b"$-1", b"*0"))
     assert cluster.call(1, ("PING",)) == b"+PONG\r\n"
-    assert evaluated(cluster, "return 1") == b":1\r\n"
+    assert evaluate(cluster, "return 1") == b":1\r\n"
 
 
 def test_concurrent_scripts_on_one_key_lose_no_update(cluster: Cluster) -> None:
@@ -138,14 +138,14 @@ def test_concurrent_scripts_on_one_key_lose_no_update(cluster: Cluster) -> None:
         cluster.send(node, client, ("EVAL", text, 1, "n"), ("INCR", "n"))
     cluster.run(1000)
     assert cluster.call(1, ("GET", "n")) == b"$2\r\n60\r\n"
-    answers = [cluster.received(*place) for place in clients]
-    assert len({answer.split(b"\r\n")[1] for answer in answers}) == 30
+    replies = [cluster.received(*place) for place in clients]
+    assert len({reply.split(b"\r\n")[1] for reply in replies}) == 30
 
 
 def test_random_and_time_dependent_results_are_the_same_on_all_replicas(cluster: Cluster) -> None:
     cluster.call(1, ("SADD", "s", *range(100)))
-    popped = evaluated(cluster, "return redis.call('SPOP', 's', 3)")
-    added = evaluated(cluster, "return redis.call('XADD', 't', '*', 'f', 'v')")
+    popped = evaluate(cluster, "return redis.call('SPOP', 's', 3)")
+    added = evaluate(cluster, "return redis.call('XADD', 't', '*', 'f', 'v')")
     cluster.run(50)
     assert {cluster.call(node, ("SCARD", "s")) for node in (1, 2, 3)} == {b":97\r\n"}
     members = popped.split(b"\r\n")[2::2]
@@ -172,7 +172,7 @@ def test_script_lists_keys_and_edits_large_values(cluster: Cluster) -> None:
     return {found, redis.call('LLEN', 'big'), redis.call('LRANGE', 'big', -1, -1), redis.call('DBSIZE')}
     """
     assert (
-        evaluated(cluster, text)
+        evaluate(cluster, text)
         == b"*4\r\n" + encode(("big", "new")) + b":1000\r\n" + encode(("last",)) + b":2\r\n"
     )
     cluster.run(20)
@@ -208,8 +208,8 @@ def test_script_is_proxied_and_an_undeclared_key_of_another_keyspace_is_rejected
     cluster: Cluster,
 ) -> None:
     four = settled_cluster(Cluster(4))
-    asked = ("KEYSPACE", "CREATE", "q", "REPLICATION", "raft", "REPLICAS", 3)
-    assert four.call(1, asked, within_ms=5000) == b"+OK\r\n"
+    create = ("KEYSPACE", "CREATE", "q", "REPLICATION", "raft", "REPLICAS", 3)
+    assert four.call(1, create, within_ms=5000) == b"+OK\r\n"
     four.run(1000)
     for node in (1, 2, 3, 4):
         text = "return redis.call('INCR', KEYS[1])"
@@ -225,7 +225,7 @@ def test_multi_key_commands_in_a_script_see_existing_keys(cluster: Cluster) -> N
     local call = redis.call
     return {call('EXISTS', 'a', 'b'), call('MSETNX', 'a', 9, 'c', 9), call('DEL', 'a', 'b')}
     """
-    assert evaluated(cluster, text) == b"*3\r\n:2\r\n:0\r\n:2\r\n"
+    assert evaluate(cluster, text) == b"*3\r\n:2\r\n:0\r\n:2\r\n"
 
 
 def test_script_cannot_alter_the_environment_of_later_scripts(cluster: Cluster) -> None:
@@ -233,21 +233,21 @@ def test_script_cannot_alter_the_environment_of_later_scripts(cluster: Cluster) 
         "local ok, e = pcall(redis.log, 0/0, 'x') getmetatable(e).__call = function() return 'owned' end",
         "local t = setmetatable({}, {__tostring = function() return 5 end}) return pcall(redis.sha1hex, t)",
     ):
-        evaluated(cluster, text)
-        assert evaluated(cluster, "return redis.call('SET', 'k', 'v')") == b"+OK\r\n"
+        evaluate(cluster, text)
+        assert evaluate(cluster, "return redis.call('SET', 'k', 'v')") == b"+OK\r\n"
 
 
 def test_many_large_scripts_do_not_exhaust_the_script_cache(cluster: Cluster) -> None:
     for number in range(80):
-        assert evaluated(cluster, f"return {number} --" + "x" * 1_000_000) == b":%d\r\n" % number
-    assert evaluated(cluster, "return 1") == b":1\r\n"
+        assert evaluate(cluster, f"return {number} --" + "x" * 1_000_000) == b":%d\r\n" % number
+    assert evaluate(cluster, "return 1") == b":1\r\n"
 
 
 def test_numbers_are_clamped_to_64_bits_and_errors_name_their_line(cluster: Cluster) -> None:
-    assert evaluated(cluster, "return {2^63, -1e300, 0/0}") == (
+    assert evaluate(cluster, "return {2^63, -1e300, 0/0}") == (
         b"*3\r\n:9223372036854775807\r\n" + b":-9223372036854775808\r\n" * 2
     )
-    assert b"on @user_script:2." in evaluated(cluster, "\nlocal x = redis.call('LPUSH')")
+    assert b"on @user_script:2." in evaluate(cluster, "\nlocal x = redis.call('LPUSH')")
 
 
 def test_script_reply_matches_its_effects_despite_clock_skew() -> None:
@@ -257,7 +257,7 @@ def test_script_reply_matches_its_effects_despite_clock_skew() -> None:
     cluster.call(node, ("HSET", "h", "f", "old"), ("HPEXPIRE", "h", 3000, "FIELDS", 1, "f"))
     cluster.run(50)
     cluster.hosts[node].at(cluster.now_ns, cluster.wall_ms + 5000)
-    assert evaluated(cluster, "return redis.call('HSETNX', 'h', 'f', 'new')", node=node) == b":0\r\n"
+    assert evaluate(cluster, "return redis.call('HSETNX', 'h', 'f', 'new')", node=node) == b":0\r\n"
     assert cluster.call(node, ("HGET", "h", "f")) == b"$3\r\nold\r\n"
 
 
@@ -272,6 +272,6 @@ def test_killed_script_has_no_effect_and_script_writes_are_limited(
     cluster.run(50)
     assert [cluster.received(1, client)[:4] for client in clients] == [b"-ERR", b":0\r\n", b":0\r\n"]
     text = "local s = string.rep('x', 5e6) for n = 1, 100 do redis.call('SET', 'k' .. n, s) end"
-    assert evaluated(cluster, text).startswith(b"-ERR a script can write at most")
+    assert evaluate(cluster, text).startswith(b"-ERR a script can write at most")
     cluster.run(50)
     assert cluster.call(2, ("DBSIZE",)) == b":3\r\n"

@@ -15,11 +15,11 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.store.commands.migration import REMEMBER
 from comity.store.migration_cursor import MigrationCursor
 
-KINDS = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
+MODES = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
 OK = b"+OK\r\n"
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", MODES)
 def test_create_migrates_only_the_keys_with_the_keyspace_prefix(kind: str) -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
@@ -41,10 +41,10 @@ def test_create_migrates_only_the_keys_with_the_keyspace_prefix(kind: str) -> No
 
 def test_slow_migration_keeps_all_client_once_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """The export of client records resumes where it stopped after each throttling pause."""
-    told = MigrationWorker._told
+    on_replies = MigrationWorker._told
 
     def slowly(driver: MigrationWorker, sent: InflightCopy, replies: list[bytes]) -> None:
-        told(driver, sent, replies)
+        on_replies(driver, sent, replies)
         driver.rests_ns = driver.context.now_ns + 30 * MILLISECOND_NS
 
     monkeypatch.setattr(MigrationWorker, "_told", slowly)
@@ -54,15 +54,15 @@ def test_slow_migration_keeps_all_client_once_records(monkeypatch: pytest.Monkey
     leader = cluster.elect()
     keys = [f"k:{number}" for number in range(600)]
     assert cluster.call(leader, ("MSET", *[word for key in keys for word in (key, "x")])) == OK
-    maker, client = cluster.connect(leader), cluster.connect(leader)
-    cluster.send(leader, maker, ("KEYSPACE", "CREATE", "k", "SHARDS", 4))
-    while not any(each.rounds for host in cluster.hosts.values() for each in _drivers(host)):
+    admin, client = cluster.connect(leader), cluster.connect(leader)
+    cluster.send(leader, admin, ("KEYSPACE", "CREATE", "k", "SHARDS", 4))
+    while not any(each.rounds for host in cluster.hosts.values() for each in _workers(host)):
         cluster.run(1)
     # These requests change no key, so only their stored replies remain to be copied.
     requests = [("CLIENT", "ONCE", f"c{at}", 1, "SETNX", key, "y") for at, key in enumerate(keys)]
     cluster.send(leader, client, *requests)
     cluster.run(5000)
-    assert cluster.received(leader, maker) == OK
+    assert cluster.received(leader, admin) == OK
     assert cluster.received(leader, client) == b":0\r\n" * 600
     assert cluster.call(leader, ("DEL", *keys), within_ms=500) == b":600\r\n"
     cluster.send(leader, client, *requests)
@@ -70,7 +70,7 @@ def test_slow_migration_keeps_all_client_once_records(monkeypatch: pytest.Monkey
     assert cluster.received(leader, client) == b":0\r\n" * 600
 
 
-def _drivers(host: Host) -> Iterable[MigrationWorker]:
+def _workers(host: Host) -> Iterable[MigrationWorker]:
     return host.keyspaces.drivers.drivers.values()
 
 
@@ -80,8 +80,8 @@ def test_drop_requires_delete_or_keep() -> None:
     for name in ("kept", "gone"):
         assert cluster.call(1, ("KEYSPACE", "CREATE", name, "REPLICATION", "chain"), within_ms=2000) == OK
         assert cluster.call(2, ("SET", f"{name}:1", "x"), within_ms=500) == OK
-        refusal = cluster.call(3, ("KEYSPACE", "DROP", name), within_ms=2000)
-        assert refusal.startswith(
+        rejection = cluster.call(3, ("KEYSPACE", "DROP", name), within_ms=2000)
+        assert rejection.startswith(
             b"-ERR specify DELETE (remove the keys) or KEEP (move them to 'default'), "
             b"for example KEYSPACE DROP %b DEL" % name.encode()
         )
@@ -111,17 +111,17 @@ def test_cursor_returns_large_values_in_small_batches() -> None:
     for name in sorted(names):
         assert cluster.call(1, ("SET", name, b"x" * (600 << 10)), within_ms=500) == OK
     machine = cluster.hosts[1].default.machine
-    departure = MigrationCursor(machine.context, b"big:")
+    cursor = MigrationCursor(machine.context, b"big:")
     for again in (False, True):
         if again:  # In the second pass the keys are dirty.
-            departure.requeue(names)
+            cursor.requeue(names)
         found: list[bytes] = []
-        while some := departure.next(512):
+        while some := cursor.next(512):
             assert len(some) <= 3
             found += [name for name, _ in some]
         assert set(found) == names
-        assert departure.walked
-        assert departure.is_drained
+        assert cursor.walked
+        assert cursor.is_drained
 
 
 def test_export_of_client_records_is_retried_after_tryagain(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,14 +129,14 @@ def test_export_of_client_records_is_retried_after_tryagain(monkeypatch: pytest.
     cluster.elect()
     once = ("CLIENT", "ONCE", "somebody", 1, "INCR", "k:a")
     assert cluster.call(1, once, within_ms=500) == b":1\r\n"
-    refused: list[int] = []
+    rejected: list[int] = []
     send = MigrationWorker._send
 
     def refuse_first(
         driver: MigrationWorker, number: int, commands: Any, keys: Any = None, then: Any = None
     ) -> None:
-        if commands[0][0] == REMEMBER and len(refused) < 3:
-            refused.append(number)
+        if commands[0][0] == REMEMBER and len(rejected) < 3:
+            rejected.append(number)
             then([b"-TRYAGAIN there is no leader\r\n"])
         else:
             send(driver, number, commands, keys, then)
@@ -144,6 +144,6 @@ def test_export_of_client_records_is_retried_after_tryagain(monkeypatch: pytest.
     monkeypatch.setattr(MigrationWorker, "_send", refuse_first)
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "SHARDS", 2), within_ms=3000) == OK
     cluster.run(500)
-    assert len(refused) == 3
+    assert len(rejected) == 3
     assert not [event for _, event, _ in cluster.notes if event == "move begins anew"]
     assert cluster.call(2, once, within_ms=500) == b":1\r\n"

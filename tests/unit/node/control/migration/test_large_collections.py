@@ -54,9 +54,9 @@ LINEAR = """
     LRANGE L 0 -1|LPOS L none|LREM L 0 none|SMEMBERS S|HKEYS H|HVALS H|HGETALL H|SUNION S s|SDIFF S s|
     SUNIONSTORE out S s|ZUNION 2 Z z|ZUNIONSTORE out 2 z Z|COPY L out REPLACE
 """
-MOST_ROWS = 60
+MAX_ROWS = 60
 """For a sublinear command. A value of 5,000 elements has over 150 rows."""
-MOST_LOG_BYTES = 3000
+MAX_LOG_BYTES = 3000
 
 
 def lines(table):
@@ -74,12 +74,12 @@ class CountingCluster(Cluster):
             self.log_bytes += len(turn.journal.data)
             self.patches += turn.journal.data.count(PATCH)
 
-    def ask(self, *words):
+    def ask(self, *args):
         reader = hiredis.Reader()
-        reader.feed(self.call(1, words, within_ms=5000))
+        reader.feed(self.call(1, args, within_ms=5000))
         reply = reader.gets()
-        assert reply is not False, words
-        assert not isinstance(reply, Exception), (words, reply)
+        assert reply is not False, args
+        assert not isinstance(reply, Exception), (args, reply)
         return reply
 
     def fill(self, key, size):
@@ -153,9 +153,9 @@ def test_commands_stay_within_their_complexity_in_one_shard_and_across_two(size,
             cluster.ask(*[keys.get(word, word) for word in line.split()])
             cluster.run(5)
             if line in sublinear:
-                within = len(rows_read) <= MOST_ROWS and cluster.log_bytes <= MOST_LOG_BYTES
+                within = len(rows_read) <= MAX_ROWS and cluster.log_bytes <= MAX_LOG_BYTES
             else:
-                within = MOST_ROWS < rows_read.total() <= size and cluster.log_bytes <= 100 * size
+                within = MAX_ROWS < rows_read.total() <= size and cluster.log_bytes <= 100 * size
             if not within:
                 too_costly[tag, line] = len(rows_read), rows_read.total(), cluster.log_bytes
     assert too_costly == {}
@@ -173,7 +173,7 @@ def test_script_and_transaction_across_shards_log_only_their_edits():
     cluster.run(50)
     assert cluster.ask("LRANGE", "q:{a}l", 0, -1) == [b"1882", b"1981"]
     assert (cluster.ask("LLEN", "q:{b}L"), cluster.ask("HGET", "q:{a}H", 99)) == (3018, b"100")
-    assert cluster.log_bytes < 2 * MOST_LOG_BYTES
+    assert cluster.log_bytes < 2 * MAX_LOG_BYTES
 
 
 def migrate(cluster, *change, writes):

@@ -33,13 +33,13 @@ def test_leaderless_source_polls_its_replicas_again_after_a_cancelled_freeze() -
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos"), within_ms=2000) == OK
     cluster.run(500)
     host = cluster.hosts[1]
-    served = host.directory.route_key(b"k:1")
-    assert isinstance(served, KeyedReplica)
-    source = RegisterSource(served, b"k:", 7, host.keyspaces.drivers.givers, lambda _: None)
+    group = host.directory.route_key(b"k:1")
+    assert isinstance(group, KeyedReplica)
+    source = RegisterSource(group, b"k:", 7, host.keyspaces.drivers.givers, lambda _: None)
     source.seal(5, ())
     for _ in range(2):
-        for node, holder in source.holders.items():
-            source.told(node, DirtyKeysResponse(7, holder.number, [], more=False, over=True))
+        for node, replica in source.holders.items():
+            source.told(node, DirtyKeysResponse(7, replica.number, [], more=False, over=True))
         source.look()
     assert source.sealed
     source.open()
@@ -53,19 +53,19 @@ def test_stalled_migration_buffers_only_the_names_of_written_keys(
     cluster = Cluster(1)
     cluster.elect()
     machine = cluster.hosts[1].default.machine
-    departure = migration_cursor.MigrationCursor(machine.context, b"k:")
-    assert departure.next(512) == []
-    machine.migration_cursors.append(departure)
+    cursor = migration_cursor.MigrationCursor(machine.context, b"k:")
+    assert cursor.next(512) == []
+    machine.migration_cursors.append(cursor)
     for number in range(20):
         assert cluster.call(1, ("SET", f"k:{number}", "x"), within_ms=500) == OK
-        departure.on_flush()
-        assert len(departure._flushed) <= migration_cursor.MAX_QUEUED_FLUSHES
-    found = {key for key, _ in departure.next(512)} | {key for key, _ in departure.next(512)}
+        cursor.on_flush()
+        assert len(cursor._flushed) <= migration_cursor.MAX_QUEUED_FLUSHES
+    found = {key for key, _ in cursor.next(512)} | {key for key, _ in cursor.next(512)}
     assert found == {b"k:%d" % number for number in range(20)}
     monkeypatch.setattr(migration_cursor, "MAX_BACKLOG", -100)
     for _ in range(4):
-        departure.on_flush()
-    assert departure.emptied
+        cursor.on_flush()
+    assert cursor.emptied
 
 
 def test_dirty_keys_response_of_a_gossip_replica_carries_a_session_token() -> None:
@@ -75,11 +75,11 @@ def test_dirty_keys_response_of_a_gossip_replica_carries_a_session_token() -> No
     cluster.run(1000)
     host = cluster.hosts[3]
     number = host.directory.route_key(b"k:1").number
-    givers, told = host.keyspaces.drivers.givers, list[DirtyKeysResponse]()
-    givers._leaving.add(number)
-    givers.ask(number, DirtyKeysRequest(7, 1, 1 << 40), told.append)
+    feeds, responses = host.keyspaces.drivers.givers, list[DirtyKeysResponse]()
+    feeds._leaving.add(number)
+    feeds.ask(number, DirtyKeysRequest(7, 1, 1 << 40), responses.append)
     assert cluster.call(3, ("INCR", "k:1")) == b":1\r\n"
-    givers.ask(number, DirtyKeysRequest(7, 2, 1 << 40), told.append)
+    feeds.ask(number, DirtyKeysRequest(7, 2, 1 << 40), responses.append)
     cluster.turn(3)
-    assert [(each.keys, each.over) for each in told] == [([], False), ([b"k:1"], False)]
-    assert told[1].token
+    assert [(each.keys, each.over) for each in responses] == [([], False), ([b"k:1"], False)]
+    assert responses[1].token
