@@ -1,1 +1,1 @@
-"""comity beside etcd, Redis and PySyncObj on one machine: `python -m benchmarks --help`."""
+"""Benchmarks of comity against etcd, Redis and PySyncObj on one machine: `python -m benchmarks --help`."""

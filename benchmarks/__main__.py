@@ -1,4 +1,4 @@
-"""Run the benchmarks, print what was found beside what is wanted, write results/."""
+"""Run the benchmarks, compare the results with their targets, and write them to results/."""
 
 from __future__ import annotations
 
@@ -67,11 +67,11 @@ PARTS = (
 
 
 def options() -> argparse.Namespace:
-    """The command line."""
+    """Parse the command line."""
     names = [row.name for row in ROWS]
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
-        description="comity (3 nodes, fsync on, RocksDB) beside etcd, Redis and PySyncObj on this machine.",
+        description="comity (3 nodes, fsync on, RocksDB) against etcd, Redis and PySyncObj on this machine.",
         epilog=f"parts: {', '.join([*names, *PARTS])}",
     )
     parser.add_argument("--only", nargs="+", metavar="PART", choices=[*names, *PARTS], help="run only these")
@@ -95,7 +95,7 @@ def options() -> argparse.Namespace:
 
 
 def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
-    """Every part asked for, as one JSON document."""
+    """Run the selected benchmarks and return their results as one JSON document."""
 
     def say(text: str) -> None:
         console.print(text, highlight=False, markup=False)
@@ -120,17 +120,17 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
         document["skipped"] = throughput.skipped
         document["throughput"] = throughput.summaries(rows)
     if "dial" in wanted:
-        say("every kind of keyspace")
+        say("throughput by replication mode")
         document.setdefault("versions", {})
         document.setdefault("throughput", {}).update(dial.run(chosen.rounds, chosen.seconds, say))
     if "secured" in wanted:
-        say("what security costs")
+        say("security overhead")
         beside = {"before": SYSTEMS["before"]} if chosen.before else {}
         versions, cells = secured.run(chosen.rounds, chosen.seconds, say, beside)
         document["versions"] = versions | document.get("versions", {})
         document.setdefault("throughput", {}).update(cells)
     if "byzantine" in wanted:
-        say("four replicas of which one may lie")
+        say("Byzantine fault tolerance on four replicas")
         document["byzantine"] = byzantine.run(chosen.rounds, chosen.seconds, say)
     if "large" in wanted:
         say("values with a million elements")
@@ -147,37 +147,37 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
         say(f"kill -9 of the leader, {chosen.failovers} times")
         document["failover"] = failover.run(chosen.failovers, say)
     if "clients" in wanted:
-        say("64 clients of each kind write, and the leader is killed")
+        say("leader failover with 64 writers per client library")
         document["clients"] = clients.run(max(1, chosen.failovers // 7), say)
     if "client-costs" in wanted:
-        say("what comity.Client and a gateway cost")
+        say("overhead of comity.Client and of a gateway")
         document["client-costs"] = client_costs.run(2 * chosen.seconds, say)
     if "moves" in wanted:
         keys = 200_000 if chosen.keys >= 200_000 else 20_000
-        say(f"a keyspace with {keys:,} keys is divided, moved and altered while 64 clients use it")
+        say(f"a keyspace with {keys:,} keys is split, migrated and altered while 64 clients use it")
         document["moves"] = {"calm": moves.run(keys, kills=False, say=say)}
-        say("the same, and a node is killed in each step")
+        say("the same, with a node killed in each step")
         document["moves"]["killed"] = moves.run(keys, kills=True, say=say)
     if "growth" in wanted:
-        say("64 clients write to each shard, a shard a node")
+        say("64 clients write to each shard, one shard per node")
         document["growth"] = growth.run(chosen.rounds, 10_000 if chosen.quick else 20_000, say)
     if "joining" in wanted:
-        say("a node is added while clients use half of what the cluster can do")
+        say("a node is added while clients use half of the CPU")
         document["joining"] = joining.run(2 * chosen.keys, say)
     if "transactions" in wanted:
-        say("transactions over two groups, beside two PostgreSQL servers")
+        say("transactions over two groups, against two PostgreSQL servers")
         document["transactions"] = transactions.run(chosen.rounds, 5_000 if chosen.quick else 20_000, say)
     if "contention" in wanted:
         say(f"transactions over the same keys, and coordinators killed {chosen.failovers} times")
         document["contention"] = contention.run(chosen.failovers, say)
     if "engines" in wanted:
-        say("a keyspace in etcd, beside etcd itself")
+        say("an etcd-backed keyspace, against etcd itself")
         document["engines"] = engines.run(chosen.rounds, chosen.seconds, say)
     if "backup" in wanted:
-        say("what a back-up costs, of the commands a second")
+        say("throughput cost of a backup")
         document["backup"] = backup.run(max(1, round(chosen.rounds * chosen.seconds)), say)
     if "seeing" in wanted:
-        say("what it costs to be seen, of the commands a second")
+        say("throughput cost of observability")
         document["seeing"] = seeing.run(max(2, round(10 * chosen.rounds * chosen.seconds)), say)
     if "dashboard" in wanted and not shutil.which("chromedriver"):
         document.setdefault("skipped", {})["dashboard"] = "a browser (Debian: chromium-driver)"
@@ -189,9 +189,11 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
 
 
 def print_results(document: dict[str, Any], console: Console) -> None:
-    """The tables."""
+    """Print the throughput table and the table of targets."""
     if document.get("throughput"):
-        table = Table("row", "system", "per second", "p50 ms", "p99 ms", "CPU s per 100,000", "comity is")
+        table = Table(
+            "row", "system", "per second", "p50 ms", "p99 ms", "CPU s per 100,000", "comity / system"
+        )
         for row, systems in document["throughput"].items():
             ours = systems.get("comity", {}).get("per_second")
             for system, cell in systems.items():
@@ -209,14 +211,14 @@ def print_results(document: dict[str, Any], console: Console) -> None:
         console.print(table)
     for name, why in document.get("skipped", {}).items():
         console.print(f"skipped: {name}: not installed: {why}", highlight=False, markup=False)
-    table = Table("target", "wanted", "measured", "reached")
+    table = Table("target", "goal", "measured", "reached")
     for judged in document["targets"]:
         table.add_row(judged["what"], judged["wanted"], judged["text"], judged["verdict"])
     console.print(table)
 
 
 def main() -> int:
-    """0 when everything asked for ran, whatever the figures; they are for people to judge."""
+    """Run the benchmarks and write the results. A missed target does not change the exit code."""
     chosen = options()
     console = Console(width=None if sys.stdout.isatty() else 130)
     document = measure(chosen, console)

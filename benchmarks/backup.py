@@ -1,5 +1,8 @@
-"""What a back-up costs. Two clusters, one of them backed up on the same machine, get the same load in turns;
-half way they change places."""
+"""The throughput cost of a continuous backup.
+
+Two clusters receive the same load alternately, and one of them is backed up on the same machine. They swap
+roles halfway through.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from benchmarks.systems import Comity
 
 
 class Loaded:
-    """A cluster, and clients that stand still until it is their turn."""
+    """A cluster with a load generator that is paused except during a measurement."""
 
     def __init__(self, stack: ExitStack) -> None:
         comity = stack.enter_context(Comity())
@@ -27,18 +30,22 @@ class Loaded:
         self.directory, leader = comity.cluster.directory, comity.cluster.wait_leader()
         self.address = leader.endpoint.redis_address
         self.client: Any = stack.enter_context(leader.client())
-        self.client.execute_command("KEYSPACE", "CREATE", "second")  # One log alone needs no barrier.
+        # A backup needs a barrier only if there are several logs.
+        self.client.execute_command("KEYSPACE", "CREATE", "second")
         self.load = stack.enter_context(load_on(leader, "set"))
         self.rate()
 
     def backup(self, *words: str) -> None:
-        """`comity backup`."""
+        """Run `comity backup` with these arguments against the cluster."""
         command = [sys.executable, "-m", "comity.console.main", "backup", *words, "--url", self.address]
         subprocess.run(command, env={**os.environ, "KEY": "5a" * 32}, check=True, capture_output=True)
 
     def rate(self) -> float:
-        """SET a second, over two moments. Before, there is load for as long as it takes that the first has a
-        whole second to fetch; so what the other cluster has left over is fetched meanwhile, too."""
+        """Return the SET rate over two seconds, which spans two recovery points.
+
+        A one-second warm-up gives the first recovery point a full second of writes to copy, and lets the
+        other cluster's backup catch up.
+        """
         self.load.send_signal(signal.SIGCONT)
         time.sleep(1.0)
         before, began = self.client.info("stats")["total_commands_processed"], time.perf_counter()
@@ -49,7 +56,7 @@ class Loaded:
 
 
 def run(pairs: int, say: Callable[[str], None]) -> dict[str, float]:
-    """Which part of the SET a second is lost, with the standard error; how old the newest moment was."""
+    """Return the fraction of SET throughput lost, its standard error, and the maximum recovery point age."""
     rates, ages = [], []
     with ExitStack() as stack:
         clusters = Loaded(stack), Loaded(stack)
@@ -68,7 +75,7 @@ def run(pairs: int, say: Callable[[str], None]) -> dict[str, float]:
     lost = [(without - within) / usual for without, within in rates]
     part, error = mean(lost), stdev(lost) / len(lost) ** 0.5
     say(
-        f"  {100 * part:.1f} ± {100 * error:.1f} % of {usual:,.0f} SET; the newest moment was "
+        f"  {100 * part:.1f} ± {100 * error:.1f} % of {usual:,.0f} SET/s; the latest recovery point was "
         f"{max(ages):.1f} s old at most"
     )
     return {"set": part, "set_error": error, "age_s": max(ages)}

@@ -1,4 +1,4 @@
-"""What it costs that replicas may lie: `byzantine` beside `raft`, on the same four nodes, round by round."""
+"""The cost of Byzantine fault tolerance: `byzantine` against `raft`, alternating on the same four nodes."""
 
 from __future__ import annotations
 
@@ -19,12 +19,16 @@ from comity.protocols.byzantine import signatures
 NODES = 4
 NAME = "vault"
 SIGNED, CHECKED = 2 * NODES + 1, 5 * NODES - 1
-"""For one block, by all replicas, at least: two votes each and the request; four votes each and the
-request."""
+"""The minimum signatures made and verified per block, over all replicas.
+
+Each replica signs two votes and verifies four. The request is signed once and verified by the other replicas.
+"""
 
 
 def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
-    """SET a second of 64 clients in each way, by those of `raft`; and what signatures take of that."""
+    """Return each mode's SET throughput with 64 clients, its ratio to Raft's, and the CPU spent on
+    signatures.
+    """
     with Cluster(NODES) as cluster:
         directory = cluster.directory / "charters"
         charter = create_charter(directory, NAME, cluster.members, open_=True)
@@ -52,12 +56,12 @@ def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, An
     for way, all_rates in rates.items():
         ratio = median(ours / raft for ours, raft in zip(all_rates[2:], rates["raft"][2:], strict=True))
         found[way] = {"per_second": median(all_rates[2:]), "ratio": ratio}
-        say(f"  {way}: {found[way]['per_second']:,.0f} SET a second, {ratio:.2f} of raft's")
+        say(f"  {way}: {found[way]['per_second']:,.0f} SET/s, {ratio:.2f} of raft's")
     sign_s, check_s = _signatures()
     block_s = SIGNED * sign_s + CHECKED * check_s
     found["signing_cores"] = block_s * found["byzantine"]["per_second"] / median(per_block)
     say(
-        f"  to sign takes {1e6 * sign_s:.0f} µs, to check {1e6 * check_s:.0f} µs: "
+        f"  signing takes {1e6 * sign_s:.0f} µs, verifying {1e6 * check_s:.0f} µs: "
         f"{1e3 * block_s:.1f} ms for a block"
     )
     say(
@@ -73,7 +77,7 @@ def _height(node: Node) -> int:
 
 
 def _signatures() -> tuple[float, float]:
-    """Seconds to make one, and to check it."""
+    """Return the seconds needed to make one signature and to verify it."""
     secret = digest = bytes(32)
     key, signature = signatures.key_of(secret), signatures.sign(secret, digest)
     return (

@@ -1,4 +1,4 @@
-"""What Dask costs a campaign, and what a history larger than memory takes. Each prints JSON.
+"""Measure Dask's overhead on simulations, or the cost of checking a history larger than memory. Prints JSON.
 
 python -m benchmarks.campaigns overhead [--seeds 25] [--rounds 2]
 python -m benchmarks.campaigns history [--operations 20000000] [--backend dask]
@@ -26,7 +26,7 @@ PLANTED = "k0"
 
 
 def _resident(pid: int) -> int:
-    """Of a process and all below it; pages that they share count for each."""
+    """Return the resident bytes of a process tree. Shared pages are counted once per process."""
     total = 0
     with suppress(OSError):
         total = machine.resident_bytes(pid)
@@ -36,7 +36,7 @@ def _resident(pid: int) -> int:
 
 
 def _comity(*words: object) -> tuple[Any, dict[str, float]]:
-    """What a command answers, and what all its processes took from start to end."""
+    """Run a comity command. Return its JSON output and the time and peak memory of its process tree."""
     command = [sys.executable, "-m", "comity.console.main", *map(str, words), "--json"]
     before, peak = os.times(), 0
     with tempfile.TemporaryFile() as output, subprocess.Popen(command, stdout=output) as process:
@@ -56,7 +56,7 @@ def _comity(*words: object) -> tuple[Any, dict[str, float]]:
 
 
 def overhead(seeds: int, rounds: int, jobs: int) -> dict[str, Any]:
-    """The same seeds of every kind on both backends, which take turns at being first."""
+    """Run the same seeds of every mode on both backends, alternating which one goes first."""
     runs: dict[str, list[dict[str, float]]] = {"loky": [], "dask": []}
     found = []
     for number in range(rounds):
@@ -73,7 +73,7 @@ def overhead(seeds: int, rounds: int, jobs: int) -> dict[str, Any]:
 
 
 def history(operations: int, jobs: int, backend: str) -> dict[str, Any]:
-    """A valid history; then the same with one more read, of a value that was overwritten."""
+    """Time the check of a valid history, and of the same history with a stale read appended."""
 
     def operation(f: str, value: int) -> bytes:
         event = {"process": 0, "f": f, "key": PLANTED, "value": value}
@@ -88,7 +88,7 @@ def history(operations: int, jobs: int, backend: str) -> dict[str, Any]:
         file.write(operation("write", -1) + operation("write", -2))
         file.flush()
         size = file.tell()
-        # A large one has to be split without being told to.
+        # A large history must be split automatically, without --by-key.
         words = ["check", file.name, "--jobs", jobs, "--backend", backend, *["--by-key"] * (size < 1 << 30)]
         valid, first = _comity(*words)
         file.write(operation("read", -1))
@@ -106,7 +106,7 @@ def history(operations: int, jobs: int, backend: str) -> dict[str, Any]:
 
 
 def main() -> int:
-    """0 where the answers were right, whatever the figures."""
+    """Return 0 if the results are correct, regardless of performance."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.campaigns", description=__doc__)
     parser.add_argument("part", choices=("overhead", "history"))
     parser.add_argument("--jobs", type=int, default=2)
@@ -118,7 +118,7 @@ def main() -> int:
     parser.add_argument("--backend", default="loky", help="history: where the keys are judged")
     chosen = parser.parse_args()
     if not Path("/proc/thread-self/children").exists():
-        parser.error("this kernel does not tell a process's children, so their memory cannot be summed")
+        parser.error("this kernel does not list a process's children, so their memory cannot be summed")
     facts = machine.facts()
     if chosen.part == "overhead":
         figures = overhead(chosen.seeds, chosen.rounds, chosen.jobs)

@@ -1,4 +1,4 @@
-"""The chart of a run: one panel a row, one bar a system, and a dot for every round."""
+"""SVG charts of the results: one panel per workload, one bar per system, and one dot per round."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ TOP, BAR = 60, 22
 def draw(
     titles: Mapping[str, str], throughput: Mapping[str, Mapping[str, Mapping[str, Any]]], facts: Sequence[str]
 ) -> str:
-    """The SVG document. titles: row -> heading; throughput: row -> system -> summary; facts: below it all."""
+    """Return the throughput chart as SVG.
+
+    `titles` maps each row to its heading, `throughput` holds summaries by row and system, and `facts` are
+    footer lines.
+    """
     title = "comity compared with other systems"
     parts = [
         text(LEFT, 34, title, "title"),
@@ -33,7 +37,7 @@ def draw(
 
 
 def draw_growth(busiest: Mapping[str, Sequence[float]], facts: Sequence[str]) -> str:
-    """The SVG document of what the busiest node spends, by number of nodes."""
+    """Return an SVG chart of the busiest node's CPU time by cluster size."""
     title = "CPU load per node by cluster size"
     parts = [
         text(LEFT, 34, title, "title"),
@@ -56,7 +60,7 @@ def draw_growth(busiest: Mapping[str, Sequence[float]], facts: Sequence[str]) ->
 def _panel(
     title: str, latency: bool, systems: Mapping[str, Mapping[str, Any]], top: float
 ) -> Iterable[Markup]:
-    """The figures stand in a column of their own, where no dot can lie."""
+    """Yield the heading and bars of one workload."""
     name = "p50_ms" if latency else "per_second"
     yield text(
         LEFT,
@@ -72,7 +76,9 @@ def _panel(
 
 
 def _bars(bars: Mapping[str, tuple[float, Sequence[float]]], figure: str, top: float) -> Iterable[Markup]:
-    """By name, what counts and what was measured in each round."""
+    """Yield one bar per name, given its median and per-round values. Labels have their own column, clear of
+    the dots.
+    """
     scale = BARS_WIDTH / (max((max(value, *rounds, 0.0) for value, rounds in bars.values()), default=0) or 1)
     for place, (name, (value, rounds)) in enumerate(bars.items()):
         y = top + 10 + BAR * place

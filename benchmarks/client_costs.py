@@ -1,4 +1,4 @@
-"""What the ways to a cluster cost while nothing fails: `comity.Client`, its near cache, and a gateway."""
+"""The fault-free overhead of `comity.Client`, its near cache, and a gateway."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from comity.client import Client
 
 CONNECTIONS = 15_000
 AT_ONCE = 500
-"""So many of these connections have a command under way."""
+"""The number of connections that have a command in flight at once."""
 IN_A_ROW = 50
-"""So many calls one client makes before the next has its turn: all meet the same noise."""
+"""Consecutive calls per client before switching to the next, so that all clients see the same noise."""
 HOT_KEYS = 100
 
 
 def run(seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
-    """Each figure is measured for so long."""
+    """Measure each figure for `seconds`, and return the results."""
     found: dict[str, Any] = {}
     with cluster_with_gateway() as cluster:
         leader, gateway = cluster.wait_leader().endpoint, cluster.network.endpoint(GATEWAY)
@@ -61,7 +61,7 @@ def _medians_ms(calls: list[partial[Any]], seconds: float) -> list[float]:
 
 
 def _near_reads(node: Endpoint, seconds: float) -> float:
-    """Reads a second of keys that nobody changes."""
+    """Return the reads per second that the near cache serves for unchanging keys."""
     keys = [f"hot:{number}" for number in range(HOT_KEYS)]
     with Client(node.host, node.redis_port, level="session", near_cache=HOT_KEYS) as client:
         client.mset(dict.fromkeys(keys, "value"))
@@ -74,7 +74,7 @@ def _near_reads(node: Endpoint, seconds: float) -> float:
 
 
 def _connections_served(gateway: Endpoint) -> int:
-    """How many connections, all open at once, have a write acknowledged."""
+    """Open many connections at once, and return how many of them get a write acknowledged."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     served = 0

@@ -1,7 +1,7 @@
-"""What clients notice when a node dies: 64 of each kind count without end, and the leader is killed.
+"""Failover as each client library sees it: 64 clients increment counters while the leader is killed.
 
-Each sends a command again after an error, and has two counters. One gets a plain INCR. The other gets what
-the docs advise for its kind: the same for `comity.Client` and behind a gateway, else INCR with CLIENT ONCE.
+Each client retries after an error and has two counters. One receives a plain INCR. The other uses the method
+that the docs recommend: plain INCR for `comity.Client` and the gateway, and CLIENT ONCE otherwise.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from comity.client import Client
 
 CLIENTS = 64
 NEVER = Retry(NoBackoff(), 0)
-"""redis-py looks for the master when it begins a command, not when it tries one again."""
+"""Disables redis-py's retries, which do not rediscover the master; only a new command does."""
 BEFORE_S, AFTER_S = 1.0, 3.0
 GIVE_UP_S = 30.0
 GATEWAY = 4
@@ -64,20 +64,20 @@ console.log(JSON.stringify(found));
 
 
 class Counted(NamedTuple):
-    """What one client has seen."""
+    """The results of one client."""
 
     longest_s: float
-    """Its longest time without a success."""
+    """The longest time between two successful writes."""
     acknowledged: int
-    """What both of its counters should be."""
+    """The number of acknowledged increments, which both counters should equal."""
 
 
 Way = Callable[[Cluster, str, threading.Event], list[Counted]]
-"""Has clients count under keys with this prefix, until the event is set."""
+"""Runs clients that increment keys with the given prefix until the event is set."""
 
 
 def run(times: int, say: Callable[[str], None]) -> dict[str, Any]:
-    """By kind of client, the longest time without a success and the wrong counts, over so many kills."""
+    """Kill the leader `times` times per client library, and return the longest outage and the miscounts."""
     found: dict[str, Any] = {}
     with cluster_with_gateway() as cluster:
         for name, way in WAYS.items():
@@ -92,15 +92,15 @@ def run(times: int, say: Callable[[str], None]) -> dict[str, Any]:
                 "plain_doubled": doubled,
             }
             say(
-                f"  {name}: {', '.join(f'{1000 * each:.0f}' for each in seconds)} ms without a success; "
-                f"{wrong} writes lost or doubled as advised, {doubled} plain INCR doubled"
+                f"  {name}: {', '.join(f'{1000 * each:.0f}' for each in seconds)} ms of outage; "
+                f"{wrong} writes lost or duplicated with the recommended method, {doubled} plain INCRs duplicated"
             )
     return found
 
 
 @contextmanager
 def cluster_with_gateway() -> Iterator[Cluster]:
-    """Three nodes with cluster ports, and a gateway."""
+    """Yield a running three-node cluster with Redis Cluster ports and a gateway."""
     network = Loopback([1, 2, 3, GATEWAY])
     with Cluster(3, network=network) as cluster:
         for at, endpoint in enumerate(cluster.endpoints):
@@ -122,12 +122,14 @@ def cluster_with_gateway() -> Iterator[Cluster]:
 
 
 def _cluster_port(endpoint: Endpoint) -> int:
-    """One that nobody else has here."""
+    """Return a port for the Redis Cluster protocol, outside the ports assigned to the nodes."""
     return endpoint.admin_port + 100
 
 
 def _kill(cluster: Cluster, way: Way) -> tuple[float, int, int]:
-    """(the longest time without a success, writes lost or doubled, plain INCR that counted twice)."""
+    """Kill the leader once. Return the longest outage, the lost or duplicated writes, and the duplicated
+    plain INCRs.
+    """
     prefix, ended = secrets.token_hex(4), threading.Event()
 
     def counters(suffix: str) -> list[int]:
@@ -137,7 +139,7 @@ def _kill(cluster: Cluster, way: Way) -> tuple[float, int, int]:
     with ThreadPoolExecutor(1) as thread:
         counting = thread.submit(way, cluster, prefix, ended)
         try:
-            while min(counters("")) < 2 and not counting.done():  # Every client is at work before the kill.
+            while min(counters("")) < 2 and not counting.done():  # Wait until every client is running.
                 time.sleep(0.1)
             time.sleep(BEFORE_S)
             leader = cluster.wait_leader()
@@ -159,7 +161,9 @@ def _kill(cluster: Cluster, way: Way) -> tuple[float, int, int]:
 def _threads(
     client: Any, advised: Callable[[str, int], object], prefix: str, ended: threading.Event
 ) -> list[Counted]:
-    """As many threads that share a client. advised: is given a key and the number of the request."""
+    """Run `CLIENTS` threads that share one client. `advised` performs a write, given a key and a sequence
+    number.
+    """
 
     def plain(key: str, _: int) -> None:
         client.incr(f"{key}-plain")
@@ -173,7 +177,7 @@ def _threads(
                     try:
                         write(f"{prefix}-{number}", count)
                         break
-                    except redis.RedisError:  # What was under way at the node that died.
+                    except redis.RedisError:  # The request was in flight at the killed node.
                         if time.monotonic() > last_s + GIVE_UP_S:
                             raise
                         time.sleep(0.01)

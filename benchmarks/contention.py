@@ -1,4 +1,4 @@
-"""Transactions that want the same keys, and those whose coordinator is killed in the middle."""
+"""Transactions under key contention, and lock wait times after a coordinator crash."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ WINDOW_S = 5.0
 WINDOWS = 4
 TIMEOUT_S = 15.0
 COORDINATORS = 16
-"""Clients whose transactions are under way when their node is killed."""
+"""The number of clients with transactions in flight on the node that is killed."""
 ACCOUNTS = 8
 KINDS = ("raft", "chain")
 
 
 class Payer(threading.Thread):
-    """A client that moves money between keyspaces, over and over."""
+    """A client thread that repeatedly transfers money between two keyspaces."""
 
     def __init__(self, node: Node, keys: int, seed: int) -> None:
         super().__init__(daemon=True)
         self.ended = threading.Event()
         self.done: list[tuple[float, float]] = []
-        """(when it was answered, how long it had waited)."""
+        """The completion time and latency of each committed transaction, in seconds."""
         self.refused = 0
         self._keys = keys
         self._draw = random.Random(seed)
         self._client = connect(node.endpoint.host, node.endpoint.redis_port, TIMEOUT_S)
 
     def run(self) -> None:
-        """Until it is ended, or its node is."""
+        """Run transactions until `ended` is set or the connection fails."""
         while not self.ended.is_set():
             one, other = (f"{name}:{self._draw.randrange(self._keys)}" for name in NAMES)
             began = time.perf_counter()
@@ -58,12 +58,12 @@ class Payer(threading.Thread):
 
 
 def run(times: int, say: Callable[[str], None]) -> dict[str, Any]:
-    """Both parts. times: how often a coordinator is killed, with each kind of keyspace."""
+    """Run both benchmarks. `times` is the number of coordinator kills per replication mode."""
     return {"crowd": _crowd(say), "orphans": {kind: _orphans(kind, times, say) for kind in KINDS}}
 
 
 def _crowd(say: Callable[[str], None]) -> dict[str, float]:
-    """64 clients on four keys, beside one alone."""
+    """Compare the throughput of 64 clients on four keys with that of a single client."""
     with Cluster(3) as cluster:
         cluster.start()
         _create(cluster, "raft")
@@ -72,7 +72,7 @@ def _crowd(say: Callable[[str], None]) -> dict[str, float]:
     least = min(many["windows"])
     say(f"  four keys, {WINDOW_S:.0f} s: one client alone {alone['windows'][0]:,.0f} transactions")
     longest, refused = many["longest_ms"], many["refused"]
-    say(f"  {CLIENTS} clients {least:,.0f} at least, longest wait {longest:,.0f} ms, {refused:.0f} refused")
+    say(f"  {CLIENTS} clients {least:,.0f} at least, longest wait {longest:,.0f} ms, {refused:.0f} failed")
     return {
         "alone": alone["windows"][0],
         "least": least,
@@ -105,12 +105,12 @@ def _paid(cluster: Cluster, clients: int, windows: int) -> dict[str, Any]:
 
 
 def _orphans(kind: str, times: int, say: Callable[[str], None]) -> dict[str, Any]:
-    """How long others wait for the keys of transactions whose coordinator was killed."""
+    """Measure how long other clients wait for keys locked by transactions whose coordinator was killed."""
     waits: list[float] = []
     with Cluster(3) as cluster:
         cluster.start()
         _create(cluster, kind)
-        victim = cluster.node(3)  # It leads nothing: else its successors would be waited for.
+        victim = cluster.node(3)  # This node leads no group, so the wait does not include an election.
         for turn in range(times):
             payers = [Payer(victim, ACCOUNTS, turn * COORDINATORS + number) for number in range(COORDINATORS)]
             for payer in payers:
@@ -125,7 +125,7 @@ def _orphans(kind: str, times: int, say: Callable[[str], None]) -> dict[str, Any
             victim.start()
             cluster.wait_ready()
     median, longest = statistics.median(waits), max(waits)
-    say(f"  {kind}: others have the keys after {median:.2f} s (median of {times}), {longest:.2f} s at most")
+    say(f"  {kind}: locks released after {median:.2f} s (median of {times}), {longest:.2f} s at most")
     return {"median_s": median, "longest_s": longest, "waits_s": waits}
 
 

@@ -1,5 +1,4 @@
-"""The dashboard in a real browser, while 64 clients write: how soon a view is there, and a killed leader
-missed."""
+"""The dashboard's page load time and failure detection time in a real browser, while 64 clients write."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ VIEWS = {
     "traces": "SET",
     "events": "linked",
 }
-"""Each with a word that it has once it is there."""
+"""For each view, a word that appears once it has loaded."""
 UNTIL = """
 const [word, done] = arguments;
 const look = () => document.body.textContent.includes(word) ? done(performance.now()) : setTimeout(look, 20);
@@ -28,7 +27,7 @@ look();
 
 
 def run(rounds: int, say: Callable[[str], None]) -> dict[str, Any]:
-    """The longest that each took, in seconds; and how many errors the browser has logged."""
+    """Return the slowest page load, the time to show a killed leader, and the number of browser errors."""
     with Cluster(3) as cluster, running(cluster.directory / "profile") as browser:
         cluster.start()
         leader = cluster.wait_leader()
@@ -40,7 +39,7 @@ def run(rounds: int, say: Callable[[str], None]) -> dict[str, Any]:
                 for number, view in enumerate(rounds * list(VIEWS)):
                     browser.get(f"http://{other.admin_address}/?{number}#{view}")
                     loads[view].append(browser.execute_async_script(UNTIL, VIEWS[view]) / 1000)
-                time.sleep(2.0)  # At first the page asks more often.
+                time.sleep(2.0)  # The page polls faster right after loading.
                 began = time.monotonic()
                 leader.kill()
                 browser.execute_async_script(UNTIL, "peer lost")
@@ -51,5 +50,5 @@ def run(rounds: int, say: Callable[[str], None]) -> dict[str, Any]:
         errors = browser.get_log("browser")  # type: ignore[no-untyped-call]
     for view, took in loads.items():
         say(f"  {view}: {', '.join(f'{each:.2f}' for each in took)} s")
-    say(f"  after {missed_s:.2f} s the event of a killed leader, and {state!r}; errors: {errors}")
+    say(f"  killed leader shown after {missed_s:.2f} s, state {state!r}; errors: {errors}")
     return {"load_s": max(map(max, loads.values())), "missed_s": missed_s, "errors": len(errors)}

@@ -1,9 +1,9 @@
-"""Every kind of keyspace on one cluster, beside etcd: SET and GET, and how reads grow with the nodes asked.
+"""SET and GET throughput of every replication mode against etcd, and read scaling across nodes.
 
-The clients are spread over all nodes, as etcd's are over its endpoints: what needs a leader pays for the way
-there. The read rows ask one, two and three nodes, with the same number of clients in all. Where all nodes and
-the load share few cores, that cannot grow; so each of these rows has another beside it, where what was read
-is divided by the processor time of the node that used most of it: what nodes with a machine each could give.
+Clients are spread over all nodes, for etcd too, so modes with a leader pay for forwarding. The read rows use
+one, two and three nodes with the same total number of clients. Reads cannot scale when all processes share a
+few cores, so each read row has a companion that divides the reads by the busiest node's CPU time. That
+estimates the throughput with one machine per node.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from comity.simulator.sim_profiles import TRIALS
 
 CLIENTS = 64
 TITLES = {
-    "dial-set64": "SET by kind of keyspace, 64 clients over all nodes",
-    "dial-get64": "GET by kind of keyspace (at its level), 64 clients over all nodes",
+    "dial-set64": "SET by replication mode, 64 clients over all nodes",
+    "dial-get64": "GET by replication mode (default level), 64 clients over all nodes",
     "reads-chain": "GET from a chain (CRAQ, linearizable), 64 clients on 1, 2 or 3 nodes",
-    "reads-chain-each": "The same, for each second of the processor of the busiest node",
+    "reads-chain-each": "The same, per CPU second of the busiest node",
     "reads-session": "GET from raft at session level, 64 clients on 1, 2 or 3 nodes",
-    "reads-session-each": "The same, for each second of the processor of the busiest node",
+    "reads-session-each": "The same, per CPU second of the busiest node",
 }
 SESSION = "raft-session"
 FIRST_GUESS = 1500
 SHORTEST_S = 0.01
-"""Processor time is counted in ticks of this."""
+"""The resolution of CPU time measurements."""
 
 
 class _Dial:
-    """One cluster with a keyspace of every kind, and etcd if it is here."""
+    """Collects the measurements of every replication mode on one cluster."""
 
     def __init__(self, say: Callable[[str], None], seconds: float) -> None:
         self.say = say
@@ -47,7 +47,7 @@ class _Dial:
         self.kinds = list(TRIALS)
 
     def create(self, comity: Comity) -> None:
-        """The keyspaces."""
+        """Create one keyspace per replication mode, and a Raft keyspace with session consistency."""
         with comity.cluster.node(1).client(10.0) as client:
             for trial in TRIALS.values():
                 client.execute_command(*trial.create(trial.name))
@@ -56,7 +56,7 @@ class _Dial:
             )
 
     def one(self, row: str, system: str, run: Callable[[int], Load], pids: list[int], measured: bool) -> None:
-        """One run of one cell."""
+        """Run one workload on one system, and record the result unless it is a warm-up."""
         rate = self.rates.get((row, system), FIRST_GUESS)
         operations = max(CLIENTS * 3, int(rate * (self.seconds if measured else 1.0)))
         os.sync()
@@ -81,7 +81,7 @@ class _Dial:
 
 
 def _spread(comity: Comity, words: list[str], nodes: int, operations: int) -> Load:
-    """The same load on several nodes at once, the clients divided among them."""
+    """Run a command on the first `nodes` nodes concurrently, with the clients divided among them."""
     chosen = comity.cluster.nodes[:nodes]
     with ThreadPoolExecutor(len(chosen)) as pool:
         loads = list(
@@ -105,7 +105,7 @@ def _spread(comity: Comity, words: list[str], nodes: int, operations: int) -> Lo
 
 
 def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, dict[str, Any]]:
-    """Summaries by row and system, as the other rows have it; etcd is left out where it is not installed."""
+    """Return summaries by row and system. etcd is skipped if it is not installed."""
     dial = _Dial(say, seconds)
     value = "x" * VALUE_BYTES
     with Comity() as comity, Etcd() as etcd:

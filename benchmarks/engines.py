@@ -1,4 +1,4 @@
-"""A keyspace in etcd through one node of comity, beside the same etcd asked by its own Go client."""
+"""Throughput of an etcd-backed keyspace through one comity node, against etcd's own Go client."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ ROWS = {"put": ["SET", "far:__rand_int__", "x" * VALUE_BYTES], "get": ["GET", "f
 
 
 def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
-    """Operations a second of 64 clients, in turns. Asked directly, etcd gets the better of two ways: all its
-    members, or its leader."""
+    """Return the throughput of 64 clients through comity and directly, measured alternately.
+
+    The direct figure is the better of two setups: connecting to all etcd members, or only to the leader.
+    """
     try:
         etcdload_program()
         if Etcd.missing():
@@ -51,5 +53,5 @@ def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, An
             through, direct = (median(rates) for rates in zip(*pairs, strict=True))
             ratio = median(ours / theirs for ours, theirs in pairs)
             found[mode] = {"through": through, "direct": direct, "ratio": ratio}
-            say(f"  {words[0]}: {through:,.0f} a second through comity, {direct:,.0f} directly: {ratio:.2f}")
+            say(f"  {words[0]}: {through:,.0f}/s through comity, {direct:,.0f} directly: {ratio:.2f}")
     return found

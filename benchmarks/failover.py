@@ -1,4 +1,4 @@
-"""How long no write is acknowledged after kill -9 of the leader, as a client on another node sees it."""
+"""Failover time: how long a client of another node gets no write acknowledged after the leader fails."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ REFUSED_PAUSE_S = 0.005
 
 
 def run(times: int, say: Callable[[str], None]) -> dict[str, Any]:
-    """Seconds until the next acknowledged write on a node left, so many times.
+    """Fail the leader repeatedly, and return the seconds until a surviving node acknowledges a write.
 
-    killed: kill -9, where the system closes the leader's connections and the others notice at once.
-    silent: SIGSTOP, where nothing closes and only silence tells, as when a machine dies.
+    After SIGKILL, the kernel closes the leader's connections, so its peers notice at once. After SIGSTOP
+    (reported as "silent"), only a timeout reveals the failure, as when a machine dies.
     """
     killed: list[float] = []
     silent: list[float] = []
@@ -52,7 +52,7 @@ def _summary(seconds: list[float]) -> dict[str, Any]:
 
 
 def _pair(comity: Comity) -> tuple[Node, Node]:
-    """The leader and another node, whose client will not be cut off."""
+    """Return the leader and a follower."""
     leader = comity.cluster.wait_leader()
     return leader, next(node for node in comity.cluster.nodes if node is not leader)
 

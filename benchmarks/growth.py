@@ -1,11 +1,11 @@
-"""What one node has to do for the writes of a keyspace with a shard a node, on few nodes and on many.
+"""Write scalability: the CPU load per node as the cluster grows, with one shard per node.
 
-64 clients write to each shard, at its leader, as cluster clients would. What the busiest node spends on as
-many writes says how a keyspace grows with its nodes, on a machine with too few cores to show it by the clock.
+64 clients write to each shard at its leader, as Redis Cluster clients would. The machine has too few cores to
+show scaling in throughput, so the benchmark reports the busiest node's CPU time per write instead.
 
-Shards on the same nodes are written to at once, those on others afterwards: nine nodes that take turns on two
-cores find their caches full of what the others did, which nodes on machines of their own do not. All clusters
-run all the time and are written to in turn, for the machine is faster in one minute than in the next.
+Only shards with the same replicas are loaded concurrently. Otherwise, nine nodes on two cores would evict
+each other's CPU caches, which separate machines do not. All clusters stay up and are loaded in rotation,
+because the machine's speed drifts.
 """
 
 from __future__ import annotations
@@ -30,18 +30,19 @@ NAME = "orders"
 NODES = (3, 5, 7, 9)
 REPLICAS = 3
 CLIENTS = 64
-"""Of each shard."""
+"""The number of clients per shard."""
 PARTS = 5
-"""Of a round. With one, the busiest node would be one that was written to in the machine's slowest
-seconds."""
+"""Slices per round. With only one, the busiest node would be whichever ran while the machine was slowest."""
 PATIENCE_S = 60.0
 
 
 def run(
     rounds: int, operations: int, say: Callable[[str], None], nodes: Sequence[int] = NODES
 ) -> dict[str, Any]:
-    """By number of nodes, the CPU seconds of the busiest per 100,000 writes, in each round. operations: of
-    each shard."""
+    """Return the busiest node's CPU seconds per 100,000 writes, by cluster size and round.
+
+    `operations` is the number of writes per shard and round.
+    """
     busiest: dict[int, list[float]] = {count: [] for count in nodes}
     with contextlib.ExitStack() as running:
         keyspaces = {count: Spread(running.enter_context(Cluster(count))) for count in nodes}
@@ -56,8 +57,8 @@ def run(
                 by_node = zip(*(part[count] for part in parts), strict=True)
                 spent = sorted(map(statistics.mean, by_node), reverse=True)
                 busiest[count].append(spent[0])
-                said = ", ".join(f"{seconds:.2f}" for seconds in spent)
-                say(f"  {count} nodes: CPU s per 100,000 writes: {said}")
+                formatted = ", ".join(f"{seconds:.2f}" for seconds in spent)
+                say(f"  {count} nodes: CPU s per 100,000 writes: {formatted}")
     ratio = statistics.median(
         last / first for first, last in zip(busiest[nodes[0]], busiest[nodes[-1]], strict=True)
     )
@@ -66,7 +67,7 @@ def run(
 
 
 class Spread:
-    """A keyspace that has a shard a node, in a cluster that has begun."""
+    """Starts a cluster and creates a keyspace with one shard per node."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -79,7 +80,7 @@ class Spread:
             client.config_set("comity-balance", "no")
 
     def write(self, operations: int) -> None:
-        """So often to each shard."""
+        """Send `operations` writes to each shard."""
         together: dict[frozenset[int], list[int]] = {}
         for number, shard in enumerate(self._shards):
             together.setdefault(frozenset(shard["nodes"]), []).append(number)
@@ -94,7 +95,7 @@ class Spread:
         redis_benchmark_command(address, ["SET", key, "x" * VALUE_BYTES], operations, CLIENTS)
 
     def spent(self, operations: int) -> list[float]:
-        """What each node spends on 100,000 writes."""
+        """Run the writes, and return each node's CPU seconds per 100,000 writes."""
         before = self._cpu()
         self.write(operations)
         writes = operations * self.count
@@ -105,15 +106,15 @@ class Spread:
 
 
 def _led(cluster: Cluster, client: redis.Redis, count: int) -> list[dict[str, Any]]:
-    """The shards, once each is led by the first of its nodes, as that says."""
+    """Wait until each shard's first replica reports itself as the leader, and return the shards."""
     until = time.monotonic() + PATIENCE_S
     while time.monotonic() < until:
         shards = _shards(client)
-        told = {}
+        reported = {}
         for node in {shard["nodes"][0] for shard in shards}:
             with cluster.node(node).client(10.0) as first:
-                told[node] = _shards(first)
-        leaders = [told[shard["nodes"][0]][at]["leader"] for at, shard in enumerate(shards)]
+                reported[node] = _shards(first)
+        leaders = [reported[shard["nodes"][0]][at]["leader"] for at, shard in enumerate(shards)]
         if len(shards) == count and leaders == [shard["nodes"][0] for shard in shards]:
             return shards
         time.sleep(0.2)
@@ -121,13 +122,13 @@ def _led(cluster: Cluster, client: redis.Redis, count: int) -> list[dict[str, An
 
 
 def _shards(client: redis.Redis) -> list[dict[str, Any]]:
-    told = json.loads(client.execute_command("KEYSPACE", "INFO", NAME))  # type: ignore[no-untyped-call]
-    shards: list[dict[str, Any]] = told.get("shards", [])
+    reported = json.loads(client.execute_command("KEYSPACE", "INFO", NAME))  # type: ignore[no-untyped-call]
+    shards: list[dict[str, Any]] = reported.get("shards", [])
     return shards
 
 
 def _tag(shards: list[dict[str, Any]], number: int) -> str:
-    """A hash tag whose keys are in that shard."""
+    """Return a hash tag that maps to the given shard."""
     start = shards[number]["start"]
     end = shards[number + 1]["start"] if number + 1 < len(shards) else 16384
     return next(tag for tag in map(str, itertools.count()) if start <= slot_of(tag.encode()) < end)

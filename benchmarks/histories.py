@@ -1,4 +1,6 @@
-"""Large valid histories to time `comity check` with: python -m benchmarks.histories KIND COUNT > FILE."""
+"""Generate large valid histories for timing `comity check`: python -m benchmarks.histories KIND
+COUNT > FILE.
+"""
 
 from __future__ import annotations
 
@@ -15,29 +17,29 @@ ELEMENTS_PER_KEY = 25
 
 
 def register(rng: random.Random, count: int) -> Iterator[dict[str, Any]]:
-    """Reads and writes of one register, every value written once, each taking effect when it is answered."""
-    under_way: dict[int, int | None] = {}
+    """Yield reads and unique writes of one register. Each operation takes effect at its response."""
+    pending: dict[int, int | None] = {}
     state: int | None = None
     begun = 0
-    while begun < count or under_way:
-        idle = [client for client in range(CLIENTS) if client not in under_way]
-        if idle and begun < count and (not under_way or rng.random() < 0.5):
+    while begun < count or pending:
+        idle = [client for client in range(CLIENTS) if client not in pending]
+        if idle and begun < count and (not pending or rng.random() < 0.5):
             client = idle[0]
             value = begun if rng.random() < 0.5 else None
             begun += 1
-            under_way[client] = value
+            pending[client] = value
             f = "read" if value is None else "write"
             yield {"process": client, "type": "invoke", "f": f, "key": None, "value": value}
         else:
-            client = rng.choice(list(under_way))
-            value = under_way.pop(client)
+            client = rng.choice(list(pending))
+            value = pending.pop(client)
             f = "read" if value is None else "write"
             state = state if value is None else value
             yield {"process": client, "type": "ok", "f": f, "key": None, "value": state}
 
 
 def list_append(rng: random.Random, count: int) -> Iterator[dict[str, Any]]:
-    """Transactions of one to four reads and appends, strictly serializable, one after the other."""
+    """Yield sequential, strictly serializable transactions of one to four reads and appends."""
     lists: dict[str, list[int]] = {}
     element = 0
     for _ in range(count):
@@ -50,15 +52,17 @@ def list_append(rng: random.Random, count: int) -> Iterator[dict[str, Any]]:
                 element += 1
                 lists.setdefault(key, []).append(element)
                 steps.append(["append", key, element])
-        asked = [[f, key, None if f == "r" else value] for f, key, value in steps]
+        invoked = [[f, key, None if f == "r" else value] for f, key, value in steps]
         event = {"process": rng.randrange(CLIENTS), "f": "txn", "key": None}
-        yield {**event, "type": "invoke", "value": asked}
+        yield {**event, "type": "invoke", "value": invoked}
         yield {**event, "type": "ok", "value": steps}
 
 
 def registers(rng: random.Random, count: int) -> Iterator[dict[str, Any]]:
-    """As `register`, on `KEYS` keys that are all in use from beginning to end. Half of the operations go to
-    the key of the one before, so that clients meet."""
+    """Yield a `register` history spread over `KEYS` keys, all of which stay in use throughout.
+
+    Half of the operations reuse the previous key, to create contention.
+    """
     keys: dict[int, str] = {}
     state: dict[str, int] = {}
     key = "k0"
@@ -78,7 +82,6 @@ KINDS = {"register": register, "registers": registers, "list-append": list_appen
 
 
 def main() -> None:
-    """The command."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.histories", description=__doc__)
     parser.add_argument("kind", choices=KINDS)
     parser.add_argument("count", type=int)

@@ -1,4 +1,4 @@
-"""What a node costs while nothing happens: 1,000 idle connections and 1,000 idle keyspaces."""
+"""The CPU and memory use of an idle node with 1,000 connections and 1,000 keyspaces."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from comity.chaos.cluster import connect
 
 SETTLE_S = 5.0
 LAST = 10
-"""Of so many creations at the end the median counts."""
+"""The creation time reported is the median over this many final keyspaces."""
 
 
 def run(connections: int, groups: int, seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
-    """CPU (percent of one core) and memory of each node of three, all connections on every node."""
+    """Return the CPU (percent of one core) and memory use of three nodes, each with `connections`
+    connections.
+    """
     with Comity() as comity, contextlib.ExitStack() as held:
         comity.start()
         created_ms = []

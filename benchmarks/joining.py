@@ -1,4 +1,4 @@
-"""A node is added to a cluster with much data and clients: how it gets its share, and what they notice."""
+"""Adding a node to a loaded cluster: the time to rebalance, and the effect on client latency."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ CLIENTS = 64
 VALUE = b"x" * 64
 CAPACITY_S = 5.0
 HALF = 0.5
-"""Of the processors' time: so busy are they with clients, and with half of that time a node can join."""
+"""The target CPU utilization from client load. The rest is available for rebalancing."""
 USUAL_S = 30.0
 WORK_S = 10.0
 QUIET_S = 30.0
-"""Balance is there once nothing has moved for so long."""
+"""The cluster counts as balanced once no shard has moved for this long."""
 PATIENCE_S = 600.0
 
 Waits = list[tuple[float, float]]
-"""(when it was due, how long it took until it was answered), in seconds."""
+"""The scheduled start time and the latency of each request, in seconds."""
 
 
 class Load:
-    """Clients that read and write random keys, together at a steady rate, or as fast as they can."""
+    """Clients that read and write random keys, at a fixed total rate or as fast as possible."""
 
     def __init__(self, nodes: Sequence[Node], keys: int) -> None:
         self.nodes = nodes
@@ -49,7 +49,7 @@ class Load:
         self.over = False
 
     async def run(self, rate: float) -> None:
-        """Until `over`; as fast as they can where the rate is 0."""
+        """Run until `over` is set. A rate of 0 means unthrottled."""
         await asyncio.gather(*[self._client(number, rate / CLIENTS) for number in range(CLIENTS)])
 
     async def _client(self, number: int, rate: float) -> None:
@@ -74,7 +74,9 @@ class Load:
 
 
 def run(keys: int, say: Callable[[str], None]) -> dict[str, Any]:
-    """How long it took, what share the new node has, and the usual p99 beside that of meanwhile."""
+    """Return the rebalancing time, the new node's share of the load, and p99 latency before and during the
+    join.
+    """
     network = Loopback(range(1, NODES + 2))
     with Cluster(NODES, network=network) as cluster:
         cluster.start()
@@ -88,7 +90,7 @@ def run(keys: int, say: Callable[[str], None]) -> dict[str, Any]:
             command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--joining"]
             added = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
             try:
-                added.start()  # Beforehand: on a machine of its own that would cost the others nothing.
+                added.start()  # Start it early: on a separate machine, its startup would not slow the others.
                 _settle(client)
                 return asyncio.run(_join(cluster, added, client, keys, say))
             finally:
@@ -112,8 +114,8 @@ async def _join(
     await asyncio.sleep(USUAL_S)
     usual = _p99_ms(load.waits, time.perf_counter() - USUAL_S)
     share, _ = busy(since)
-    say(f"  {most:,.0f} operations a second are the most it can do")
-    say(f"  with {rate:,.0f} the processors are {share:.0%} busy: p99 {usual:.1f} ms")
+    say(f"  peak throughput: {most:,.0f} operations/s")
+    say(f"  at {rate:,.0f} operations/s, CPU utilization is {share:.0%}: p99 {usual:.1f} ms")
     began = time.perf_counter()
     await asyncio.to_thread(_add, cluster, added)
     share = await _balanced(added, client, began, say)
@@ -125,8 +127,8 @@ async def _join(
     fair = f"{1 / (NODES + 1):.0%} would be fair"
     say(f"  after {ended - began:.0f} s node {added.number} does {work:.0%} of all work ({fair})")
     say(f"  it has {share:.0%} of all replicas")
-    times = f"{meanwhile / usual:.1f} times the usual"
-    say(f"  p99 meanwhile {meanwhile:.1f} ms, {times}; {len(load.errors)} errors")
+    times = f"{meanwhile / usual:.1f} times the baseline"
+    say(f"  p99 during the join {meanwhile:.1f} ms, {times}; {len(load.errors)} errors")
     for error in load.errors[:5]:
         say(f"    {error}")
     return {
@@ -143,8 +145,11 @@ async def _join(
 
 
 async def _half(cluster: Cluster, keys: int, rate: float) -> float:
-    """The rate that takes half of the processors' time, found from one that takes more: operations that come
-    together cost less each, so that half of the most that is possible takes nearly all of it."""
+    """Lower `rate` iteratively until the load uses half of the CPU, and return it.
+
+    Half of the peak throughput would use nearly all of the CPU, because batching makes operations cheaper at
+    high load.
+    """
     for _ in range(3):
         load = Load(cluster.nodes, keys)
         running = asyncio.create_task(load.run(rate))
@@ -159,16 +164,16 @@ async def _half(cluster: Cluster, keys: int, rate: float) -> float:
 
 
 def _add(cluster: Cluster, added: Node) -> None:
-    """As `comity member add` and `promote` do."""
+    """Add and promote the node, as `comity member add` and `comity member promote` do."""
     leader, endpoint = cluster.wait_leader(), added.endpoint
     where = {"node": added.number, "peer": endpoint.peer_address, "redis": endpoint.redis_address}
     for body in ({"action": "add", **where}, {"action": "promote", "node": added.number}):
         while post_json(leader.endpoint.admin_address, "/members", {**body, "keyspace": "default"})[0] != 200:
-            time.sleep(0.2)  # It has not caught up.
+            time.sleep(0.2)  # The learner has not caught up yet.
 
 
 async def _balanced(added: Node, client: redis.Redis, began: float, say: Callable[[str], None]) -> float:
-    """Wait until nothing moves any more; the part of all replicas that the new node has then."""
+    """Wait until shards stop moving, and return the fraction of all replicas that the new node holds."""
     last, changed = -1, began
     address = client.connection_pool.connection_kwargs
     while time.perf_counter() - changed < QUIET_S or not last:
@@ -184,13 +189,13 @@ async def _balanced(added: Node, client: redis.Redis, began: float, say: Callabl
 
 
 def _work(client: redis.Redis, node: int) -> float:
-    """Which part of the time that all nodes have a processor is that node's."""
+    """Return a node's fraction of the cluster's total CPU time."""
 
     def spent() -> dict[int, int]:
-        told = json.loads(client.execute_command("COMITY.CLUSTER"))  # type: ignore[no-untyped-call]
-        return {each["node"]: each["sight"]["spent_ns"] for each in told["nodes"]}
+        status = json.loads(client.execute_command("COMITY.CLUSTER"))  # type: ignore[no-untyped-call]
+        return {each["node"]: each["sight"]["spent_ns"] for each in status["nodes"]}
 
-    spent()  # Who was not asked for long has old figures.
+    spent()  # The first query returns stale figures and triggers a refresh.
     time.sleep(1.0)
     before = spent()
     time.sleep(WORK_S)
@@ -199,12 +204,12 @@ def _work(client: redis.Redis, node: int) -> float:
 
 
 def _settle(client: redis.Redis) -> None:
-    """Filling is work, too, and has shards moved: wait until none was for a while."""
+    """Wait until the shard migrations caused by the initial data load have stopped."""
     last, changed = "", time.perf_counter()
     while time.perf_counter() - changed < QUIET_S:
-        told = json.loads(client.execute_command("KEYSPACE", "INFO", NAME))  # type: ignore[no-untyped-call]
-        placed = json.dumps([shard["nodes"] for shard in told["shards"]])
-        if placed != last or told.get("move"):
+        status = json.loads(client.execute_command("KEYSPACE", "INFO", NAME))  # type: ignore[no-untyped-call]
+        placed = json.dumps([shard["nodes"] for shard in status["shards"]])
+        if placed != last or status.get("move"):
             last, changed = placed, time.perf_counter()
         time.sleep(0.5)
 
@@ -213,7 +218,7 @@ def _fill(client: redis.Redis, keys: int) -> None:
     for start in range(0, keys, AT_ONCE):
         chosen = [b"%b:%d" % (NAME.encode(), number) for number in range(start, min(start + AT_ONCE, keys))]
         with client.pipeline(transaction=False) as pipe:
-            for key in sorted(chosen, key=slot_of):  # What is for one shard goes there together.
+            for key in sorted(chosen, key=slot_of):  # Group the keys by shard, so that they are batched.
                 pipe.set(key, VALUE)
             pipe.execute()
 

@@ -1,4 +1,4 @@
-"""Whether a value with a million elements is as fast as one with a hundred, and who notices its end."""
+"""Command throughput on collections of 100 and 1,000,000 elements, and the stall caused by deleting one."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from comity.chaos.network import Endpoint
 
 FEW, MANY = 100, 1_000_000
 AT_ONCE = 1000
-"""Elements that one command of the filling brings."""
+"""The number of elements added per command while filling."""
 
 LOOK = 100
-"""Elements that LRANGE asks for."""
+"""The number of elements that LRANGE reads."""
 
 COMMANDS: dict[str, tuple[Callable[[str, int], list[str]], Callable[[str, int], list[str]]]] = {
     "zadd": (
@@ -34,7 +34,7 @@ COMMANDS: dict[str, tuple[Callable[[str, int], list[str]], Callable[[str, int], 
         lambda key, _size: ["HGET", key, "e:__rand_int__"],
     ),
 }
-"""What is measured -> (the command that fills, from an element on; the one that is measured)."""
+"""For each benchmark, functions that build the fill command (from a start index) and the measured command."""
 
 
 def _range(start: int) -> range:
@@ -42,13 +42,15 @@ def _range(start: int) -> range:
 
 
 def _pairs(start: int, value: Callable[[int], str], swapped: bool = False) -> list[str]:
-    """Elements and values; swapped: values first."""
+    """Return alternating elements and values, with the values first if `swapped`."""
     pairs = ((f"e:{number:012}", value(number)) for number in _range(start))
     return [each for pair in pairs for each in (pair[::-1] if swapped else pair)]
 
 
 def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
-    """How many a second, and the longest wait of another client while each value goes."""
+    """Return the throughput at both sizes, and another client's worst latency while a large value
+    is deleted.
+    """
     with Comity() as comity:
         comity.start()
         leader = comity.cluster.wait_leader().endpoint
@@ -70,11 +72,11 @@ def _one(
             load = redis_benchmark_command((leader.host, leader.redis_port), words, operations, numbers=size)
             measurements.append(load.per_second)
     few, many = (statistics.median(each) for each in rates.values())
-    time.sleep(2.0)  # Until what was written is flushed.
+    time.sleep(2.0)  # Wait for the writes to be flushed.
     before = _longest_wait_ms(leader, lambda: None)
     during = _longest_wait_ms(leader, lambda: client.delete(f"{name}:{MANY}"))
     say(f"  {name:8} {few:>9,.0f}/s with {FEW} elements, {many:>9,.0f}/s with {MANY:,}")
-    say(f"  while these are deleted another client waits {during:.1f} ms at most, before {before:.1f} ms")
+    say(f"  worst latency of another client: {during:.1f} ms during deletion, {before:.1f} ms before")
     return {
         "few_per_second": few,
         "many_per_second": many,
@@ -95,7 +97,9 @@ def _fill(client: Any, name: str, filling: Callable[[str, int], list[str]]) -> N
 
 
 def _longest_wait_ms(leader: Endpoint, act: Callable[[], object]) -> float:
-    """Of a client who asks for another key again and again, from a little before something is done on."""
+    """Return the worst GET latency on an unrelated key, from shortly before `act` runs until a
+    second after.
+    """
     longest = 0.0
     over = threading.Event()
 
@@ -108,11 +112,11 @@ def _longest_wait_ms(leader: Endpoint, act: Callable[[], object]) -> float:
                 client.get("other")
                 longest = max(longest, time.perf_counter() - began)
 
-    asking = threading.Thread(target=ask)
-    asking.start()
+    reader = threading.Thread(target=ask)
+    reader.start()
     time.sleep(0.2)
     act()
     time.sleep(1.0)
     over.set()
-    asking.join()
+    reader.join()
     return 1000 * longest

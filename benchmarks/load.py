@@ -20,16 +20,16 @@ DEBIAN_GO_LIBRARIES = Path("/usr/share/gocode")
 
 
 class LoadFailed(RuntimeError):
-    """A load generator did not do what it was asked; the text is what it said."""
+    """A load generator failed. The message includes its output."""
 
 
 class NotInstalled(RuntimeError):
-    """A program of the comparison is not here; the text names it and says how to get it."""
+    """A required program is not installed. The message says how to install it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What one run of a load generator measured."""
+    """The result of one run of a load generator."""
 
     operations: int
     per_second: float
@@ -45,7 +45,9 @@ def redis_benchmark(
     pipeline: int = 1,
     login: Sequence[str] = (),
 ) -> Load:
-    """redis-benchmark -t test with 256-byte values over 10,000 random keys. login: its options for that."""
+    """Run `redis-benchmark -t TEST` with 256-byte values over 10,000 keys. `login` holds authentication
+    options.
+    """
     options = [*login, "-t", test, "-r", str(KEYS)]
     return _redis_benchmark(address, options, [], operations, clients, pipeline)
 
@@ -58,8 +60,10 @@ def redis_benchmark_command(
     pipeline: int = 1,
     numbers: int = KEYS,
 ) -> Load:
-    """redis-benchmark of a command of one's own; __rand_int__ in it is one of so many numbers. A reply that
-    is an error fails."""
+    """Run redis-benchmark with a custom command, in which `__rand_int__` takes one of `numbers` values.
+
+    An error reply fails the run.
+    """
     return _redis_benchmark(address, ["-e", "-r", str(numbers)], words, operations, clients, pipeline)
 
 
@@ -80,8 +84,8 @@ def _redis_benchmark(
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=300)
     rows = [line for line in done.stdout.splitlines() if line.startswith('"')]
     if done.returncode or len(rows) < 2:
-        said = (done.stderr + done.stdout).strip()[-500:]
-        raise LoadFailed(f"{' '.join(command)}: exit code {done.returncode}: {said}")
+        output = (done.stderr + done.stdout).strip()[-500:]
+        raise LoadFailed(f"{' '.join(command)}: exit code {done.returncode}: {output}")
     measured = list(csv.DictReader(io.StringIO("\n".join(rows))))[-1]
     return Load(
         operations,
@@ -92,7 +96,7 @@ def _redis_benchmark(
 
 
 def etcdload_program() -> Path:
-    """The built generator, in a cache; built when missing or older than its source."""
+    """Return the path of the cached etcd load generator, building it if it is missing or outdated."""
     program = CACHE / "etcdload" / "etcdload"
     if program.exists() and program.stat().st_mtime > ETCDLOAD_SOURCE.stat().st_mtime:
         return program
@@ -118,7 +122,9 @@ def etcdload_program() -> Path:
 
 
 def etcdload(endpoints: list[str], mode: str, operations: int, clients: int = 64) -> Load:
-    """Load by etcd's own client: mode put, get (linearizable) or sget; 16 connections for 64 clients."""
+    """Generate load with etcd's Go client, over at most 16 connections. `mode` is put, get (linearizable) or
+    sget.
+    """
     connections = min(16, clients)
     command = [str(etcdload_program()), "-eps", ",".join(endpoints), "-mode", mode, "-clients", str(clients)]
     command += ["-conns", str(connections), "-n", str(operations), "-size", str(VALUE_BYTES)]
@@ -133,7 +139,7 @@ def etcdload(endpoints: list[str], mode: str, operations: int, clients: int = 64
 
 
 def go_duration_ms(text: str) -> float:
-    """A duration as Go prints it ("1m2.5s", "17.097004ms", "814.5µs") in milliseconds."""
+    """Convert a Go duration ("1m2.5s", "17.097004ms", "814.5µs") to milliseconds."""
     units = {"h": 3_600_000.0, "m": 60_000.0, "s": 1000.0, "ms": 1.0, "µs": 1e-3, "us": 1e-3, "ns": 1e-6}
     parts = re.findall(r"([\d.]+)(ms|µs|us|ns|h|m|s)", text)
     return sum(float(number) * units[unit] for number, unit in parts)

@@ -1,4 +1,4 @@
-"""What the operating system knows of a process and of this machine (Linux: /proc)."""
+"""Process and machine statistics, read from Linux's /proc."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 def cpu_seconds(pids: Iterable[int], *, with_children: bool = False) -> float:
-    """User and system time all threads of the processes have used so far. with_children: also those processes
-    that they had begun, and that have ended."""
+    """Return the user and system CPU time of the processes. `with_children` adds that of their exited
+    children.
+    """
     total = 0
     for pid in pids:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -24,20 +25,19 @@ def cpu_seconds(pids: Iterable[int], *, with_children: bool = False) -> float:
 
 
 def busy(since: tuple[int, int] = (0, 0)) -> tuple[float, tuple[int, int]]:
-    """How much of their time the processors have worked since this was asked before, and what to ask with the
-    next time."""
+    """Return the machine's CPU utilization since an earlier sample, and a new sample for the next call."""
     fields = [int(field) for field in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]]
     worked, total = sum(fields) - fields[3] - fields[4], sum(fields)
     return (worked - since[0]) / max(1, total - since[1]), (worked, total)
 
 
 def resident_bytes(pid: int) -> int:
-    """Memory of the process that is in RAM now."""
+    """Return the resident set size of a process."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_BYTES
 
 
 def facts() -> dict[str, Any]:
-    """Processor, memory, kernel, file system of the working directory: what figures depend on."""
+    """Return the hardware and software details that benchmark results depend on."""
     processor = "unknown"
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):
@@ -55,7 +55,7 @@ def facts() -> dict[str, Any]:
 
 
 def first_line_of(*command: str) -> str:
-    """The first line a program prints, for its version; empty when it cannot be run."""
+    """Return the first line of a command's output, such as a version, or "" if it cannot be run."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=30)
     except (OSError, subprocess.TimeoutExpired):

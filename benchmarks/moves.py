@@ -1,5 +1,4 @@
-"""What clients notice while their keyspace is divided, moved to other nodes, joined, and changes its
-protocol."""
+"""Client latency while a keyspace is split, migrated, merged and switched to other replication modes."""
 
 from __future__ import annotations
 
@@ -31,36 +30,36 @@ STEPS = {
 }
 NODES = 5
 SPARED = 2
-"""Clients are at the first nodes, which are not killed."""
+"""Clients connect to this many of the first nodes, which are never killed."""
 CLIENTS = 64
 PER_SECOND = 640
 CHECKED = 400
-"""So many keys are written and read again; all others are written once."""
+"""The number of keys that clients read and overwrite. All other keys are written once."""
 CALM_S = 20.0
 AWAY_S = 3.0
-"""So long after it was killed a node is started again."""
+"""How long a killed node stays down."""
 PATIENCE_S = 300.0
 CLIENT_TIMEOUT_S = 10.0
 
 
 class Client(threading.Thread):
-    """A stock client that writes and reads, and notes how long it waits."""
+    """A redis-py client thread that reads and writes, and records its latencies."""
 
     def __init__(self, number: int, node: Node, recorder: Recorder, seed: int) -> None:
         super().__init__(daemon=True)
         self.number = number
         self.waits: list[tuple[float, float]] = []
-        """(when it asked, how long it waited)."""
+        """The start time and latency of each successful request."""
         self.node = node.name
         self.errors: list[tuple[float, str]] = []
-        """The same, and what it was told."""
+        """The start time and description of each failed request."""
         self.ended = threading.Event()
         self._client = connect(node.endpoint.host, node.endpoint.redis_port, CLIENT_TIMEOUT_S)
         self._recorder = recorder
         self._draw = random.Random(f"{number} {seed}")
 
     def run(self) -> None:
-        """Write and read until the end."""
+        """Read and write until `ended` is set."""
         written = 0
         while not self.ended.wait(self._draw.expovariate(PER_SECOND / CLIENTS)):
             key = f"{NAME}:{self._draw.randrange(CHECKED)}"
@@ -78,13 +77,15 @@ class Client(threading.Thread):
                 self._recorder.info(process, time_ns=time.monotonic_ns())
                 continue
             self.waits.append((began, time.perf_counter() - began))
-            told = "OK" if value is not None else answer and answer.decode()
-            self._recorder.ok(process, told, time_ns=time.monotonic_ns())
+            result = "OK" if value is not None else answer and answer.decode()
+            self._recorder.ok(process, result, time_ns=time.monotonic_ns())
         self._client.close()
 
 
 def run(keys: int, kills: bool, say: Callable[[str], None]) -> dict[str, Any]:
-    """By step, the longest that a client of a living node waited; errors, and whether all was kept."""
+    """Return the worst client latency per step, the error count, lost keys and the linearizability
+    verdict.
+    """
     disk_ms = _longest_of_disk_ms()
     say(f"  the disk alone, nothing else running: longest wait {disk_ms:.0f} ms")
     with Cluster(NODES) as cluster:
@@ -100,7 +101,7 @@ def run(keys: int, kills: bool, say: Callable[[str], None]) -> dict[str, Any]:
                 for number in range(CLIENTS)
             ]
             started = time.perf_counter()
-            gc.disable()  # It would look through the whole history, and stop all clients meanwhile.
+            gc.disable()  # A collection would scan the whole history and pause all clients.
             for each in clients:
                 each.start()
             time.sleep(2.0)
@@ -134,7 +135,9 @@ def run(keys: int, kills: bool, say: Callable[[str], None]) -> dict[str, Any]:
 
 
 def _longest_of_disk_ms() -> float:
-    """The longest that one writer waits for a few bytes to be on disk: no store can promise less."""
+    """Return the worst fsync latency of the disk alone, which is a lower bound for the store's
+    worst latency.
+    """
     longest = 0.0
     with tempfile.TemporaryFile() as file:
         ended = time.perf_counter() + CALM_S
@@ -178,7 +181,9 @@ def _step(
     kills: bool,
     say: Callable[[str], None],
 ) -> dict[str, float]:
-    """Have a change made, and wait until nothing of it is left to do."""
+    """Alter the keyspace, wait for the change to complete, and return its duration and the client
+    latencies.
+    """
     began = time.perf_counter()
     client.execute_command("KEYSPACE", "ALTER", NAME, *STEPS[what].split())  # type: ignore[no-untyped-call]
     answered = time.perf_counter()
@@ -188,9 +193,9 @@ def _step(
         victim.kill()
         time.sleep(AWAY_S)
         victim.start()
-    while not _settled(told := _info(client)):
+    while not _settled(result := _info(client)):
         if time.perf_counter() - began > PATIENCE_S:
-            raise TimeoutError(f"{what} is not done after {PATIENCE_S:.0f} s: {told}")
+            raise TimeoutError(f"{what} is not done after {PATIENCE_S:.0f} s: {result}")
         time.sleep(0.05)
     ended = time.perf_counter()
     cluster.wait_ready()
@@ -215,17 +220,17 @@ def _info(client: redis.Redis) -> dict[str, Any]:
     return found
 
 
-def _settled(told: dict[str, Any]) -> bool:
-    """Whether nothing is left to do: no keys are on their way, and every shard is where it is to be."""
-    if told["state"] != "active" or "move" in told or "view" not in told:
+def _settled(result: dict[str, Any]) -> bool:
+    """Return whether the keyspace has no migration running and every shard is on its target nodes."""
+    if result["state"] != "active" or "move" in result or "view" not in result:
         return False
-    nodes = [shard["nodes"] for shard in told.get("shards", [])] or [told["view"]["nodes"]]
-    homes = set(told["homes"]) or set(range(1, NODES + 1))
-    busy = told["view"]["joining"] or told["view"]["outgoing"]
+    nodes = [shard["nodes"] for shard in result.get("shards", [])] or [result["view"]["nodes"]]
+    homes = set(result["homes"]) or set(range(1, NODES + 1))
+    busy = result["view"]["joining"] or result["view"]["outgoing"]
     return not busy and all(set(each) <= homes for each in nodes)
 
 
 def _holder(cluster: Cluster, client: redis.Redis) -> Node:
-    """A node that has a part in the keyspace, and no clients."""
+    """Return a node to kill: one without clients, and with a replica of the keyspace if possible."""
     holding = _info(client)["nodes"]
     return cluster.node(max(node for node in (*holding, SPARED + 1) if node > SPARED))

@@ -1,4 +1,4 @@
-"""One PySyncObj process; the one that leads makes the calls and prints what it measured.
+"""One PySyncObj process. The leader generates the load and prints its measurements.
 
 python pysyncobj_node.py PACKAGES PORT OTHER_PORT... --calls N --in-flight N
 """
@@ -18,7 +18,7 @@ ELECTION_TIMEOUT_S = 30
 
 
 class Loop:
-    """Keeps a number of calls in flight until enough have been answered."""
+    """A load generator that keeps a fixed number of calls in flight until all have completed."""
 
     def __init__(self, replicated: Any, calls: int, in_flight: int) -> None:
         self._replicated = replicated
@@ -31,7 +31,7 @@ class Loop:
         self._done = threading.Event()
 
     def run(self, timeout_s: float) -> dict[str, Any]:
-        """Make the calls; what was measured."""
+        """Make the calls, and return their throughput and latency."""
         began = time.perf_counter()
         for _ in range(self._in_flight):
             self._next()
@@ -65,7 +65,7 @@ class Loop:
 
 
 def main() -> None:
-    """Join the others; lead or follow."""
+    """Join the cluster, and generate the load if this process is elected leader."""
     parser = argparse.ArgumentParser()
     parser.add_argument("packages")
     parser.add_argument("port")

@@ -1,7 +1,6 @@
-"""What security costs: a cluster as it was, asked by everybody and by a user who may use some keys only, and
-the same with TLS at every port, and encrypted on the disk.
+"""The throughput cost of security features: ACL key patterns, TLS on all ports, and encryption at rest.
 
-One after the other, round by round: idle nodes beside them would take some of the processor.
+Only one cluster runs at a time, because idle nodes would use some of the CPU.
 """
 
 from __future__ import annotations
@@ -26,22 +25,22 @@ TITLES = {
 
 
 class Plain(Comity):
-    """Without TLS or encryption; whoever has not logged in may do everything."""
+    """A cluster without TLS or encryption, whose default user has all permissions."""
 
     def start(self) -> None:
-        """Make the user."""
+        """Start the cluster and create a user that is restricted to a key pattern."""
         super().start()
         with self.cluster.node(1).client(10.0) as client:
             client.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~key:*", "+@read", "+@write")
 
     def run(self, row: str, operations: int) -> Load | None:
-        """Log in where the row says so."""
+        """Run a workload, as the restricted user if the row's name ends in -users."""
         self.login = ["--user", "app", "-a", "secret"] if row.endswith("-users") else []
         return super().run(row, operations)
 
 
 class Tls(Comity):
-    """TLS between nodes and with clients, who have logged in too."""
+    """A cluster with TLS for peers and clients, and authenticated clients."""
 
     name = "tls"
 
@@ -52,7 +51,7 @@ class Tls(Comity):
 
 
 class Encrypted(Comity):
-    """The log and the state are sealed."""
+    """A cluster with encryption at rest."""
 
     name = "encrypted"
 
@@ -74,7 +73,9 @@ def run(
     say: Callable[[str], None],
     beside: Mapping[str, Callable[[], System]],
 ) -> tuple[dict[str, str], dict[str, Any]]:
-    """(versions, summaries by row and system). beside: another commit, where it is wanted."""
+    """Return the versions, and summaries by row and system. `beside` adds systems, such as an
+    earlier commit.
+    """
     systems = {**SYSTEMS, **beside}
     rows = [row if row.name.endswith("-users") else replace(row, systems=tuple(systems)) for row in ROWS]
     throughput = Throughput(1, seconds, say, systems)
@@ -82,6 +83,6 @@ def run(
     for number in range(rounds):
         turn = number % len(names)
         for name in names[turn:] + names[:turn]:
-            # What comes second in a round finds another state of the disk: each row does so as often.
+            # Alternate the row order, because later rows see a different disk state.
             throughput.run(rows[::-1] if number % 2 else rows, [name])
     return throughput.versions, throughput.summaries(rows)

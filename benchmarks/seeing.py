@@ -1,9 +1,9 @@
-"""What it costs to be seen: all that is on by default, one request in a hundred traced, three dashboards.
+"""The throughput cost of observability: the defaults, tracing 1 % of requests, and three open dashboards.
 
-A machine's speed changes by more from second to second than any of these costs. So what dashboards and
-`comity watch` do in a second, they do within a slice of it, where it shows five times as much. Tracing cannot
-be gathered like that. For it two clusters work at the same time, with their leaders on one processor, and
-take turns at tracing more: whatever the machine does, it does to both.
+The machine's speed varies from second to second by more than any of these costs. So one second's work of the
+dashboards or the consistency probe is compressed into a fifth of a second, which magnifies its effect five
+times. Tracing cannot be compressed. Instead, two clusters run concurrently with their leaders on one CPU and
+alternate in tracing more, so that noise affects both equally.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ from comity.cli.probe import RATE
 
 SLICES = ("usual", "usual", "usual", "watch", "dashboards")
 PART = 1 / len(SLICES)
-"""Of a second."""
+"""The length of one slice, in seconds."""
 LOSSES = {
     "defaults": ("watch", "usual"),
     "one in 100 traced": ("often",),
     "three dashboards": ("dashboards",),
 }
-"""Of which losses each is the sum."""
+"""For each reported cost, the measured costs that add up to it."""
 TRACED = {"usual": (0, 1000), "often": (1000, 100)}
-"""One request in so many: without, and with it."""
+"""The trace sampling intervals (one request in N; 0 is off) of the baseline and of the measured cluster."""
 TURN_S = 0.25
 TESTS = ("set", "get")
 
@@ -59,15 +59,20 @@ def running(*command: object) -> Iterator[subprocess.Popen[bytes]]:
 
 
 class Slices:
-    """Of one cluster under load. client: at the node that has the load."""
+    """Measures a loaded cluster's throughput in slices of a second. `client` is connected to the
+    loaded node.
+    """
 
     def __init__(self, cluster: Cluster, client: redis.Redis, watcher: subprocess.Popen[bytes]) -> None:
         self.client, self.watcher = client, watcher
         self.heard = {HTTPConnection(endpoint.admin_address): 0 for endpoint in cluster.endpoints}
 
     def second(self) -> dict[str, float]:
-        """Which part of a second's commands is lost. Dashboards are always last: asked sooner, a node would
-        do less."""
+        """Return the fraction of one second's throughput lost to the probe and to dashboards.
+
+        The dashboard slice is always last, because a node does less work if it is polled again within a
+        second.
+        """
         *others, last = SLICES
         rates = [(name, self._slice(name)) for name in [*random.sample(others, len(others)), last]]
         usual = mean(rate for name, rate in rates if name == "usual")
@@ -91,17 +96,17 @@ def _count(client: redis.Redis) -> tuple[int, float]:
 
 
 def load_on(node: Node, test: str) -> AbstractContextManager[subprocess.Popen[bytes]]:
-    """64 clients that never stop."""
+    """Return a context manager that runs 64 redis-benchmark clients against a node."""
     words = ("-p", node.endpoint.redis_port, "-c", 64, "-d", VALUE_BYTES, "-r", KEYS, "-n", 10**9)
     return running("redis-benchmark", *words, "-t", test)
 
 
 Losses = dict[tuple[str, str], list[float]]
-"""By what causes them, and test."""
+"""Samples of the lost fraction of throughput, by cause and command."""
 
 
 def looked_at(seconds: int) -> Losses:
-    """Of `comity watch`, and of dashboards."""
+    """Measure the throughput lost to the consistency probe and to dashboards."""
     found: Losses = defaultdict(list)
     with Comity() as comity:
         comity.start()
@@ -113,7 +118,7 @@ def looked_at(seconds: int) -> Losses:
             leader.client() as client,
         ):
             assert watcher.stderr is not None
-            watcher.stderr.readline()  # It has begun.
+            watcher.stderr.readline()  # Wait until the probe has started.
             slices = Slices(cluster, client, watcher)
             for test in TESTS:
                 with load_on(leader, test):
@@ -124,12 +129,12 @@ def looked_at(seconds: int) -> Losses:
 
 
 def traced(seconds: int) -> Losses:
-    """Of tracing."""
+    """Measure the throughput lost to tracing."""
     found: Losses = defaultdict(list)
     processors = os.sched_getaffinity(0)
     with ExitStack() as stack:
         stack.callback(os.sched_setaffinity, 0, processors)
-        os.sched_setaffinity(0, processors - {min(processors)} or processors)  # For all that it starts.
+        os.sched_setaffinity(0, processors - {min(processors)} or processors)  # Child processes inherit this.
         leaders = []
         for _ in range(2):
             comity = stack.enter_context(Comity())
@@ -148,7 +153,9 @@ def traced(seconds: int) -> Losses:
 
 
 def _ratio(clients: Sequence[redis.Redis], ones_in: Sequence[int]) -> float:
-    """The commands a second of the second cluster, by those of the first."""
+    """Set each cluster's trace sampling interval, and return the second one's throughput divided by the
+    first's.
+    """
     for client, one_in in zip(clients, ones_in, strict=True):
         client.config_set("comity-trace-one-in", one_in)
     order = random.sample(clients, 2)
@@ -162,15 +169,17 @@ def _ratio(clients: Sequence[redis.Redis], ones_in: Sequence[int]) -> float:
 
 
 def _middle(values: Sequence[float]) -> tuple[float, float]:
-    """The mean without the highest and lowest fifth, and its standard error (Tukey & McLaughlin 1963): a
-    flush or a stalled disk hits either side."""
+    """Return the 20 % trimmed mean and its standard error (Tukey & McLaughlin 1963).
+
+    Trimming removes outliers in both directions, caused by flushes and disk stalls.
+    """
     cut = len(values) // 5
     kept = sorted(values)[cut : len(values) - cut]
     return mean(kept), stdev(kept[:1] * cut + kept + kept[-1:] * cut) * len(values) ** 0.5 / len(kept)
 
 
 def run(seconds: int, say: Callable[[str], None]) -> dict[str, Any]:
-    """Which part of the commands a second each way costs, by test, with the standard error."""
+    """Return the fraction of throughput that each feature costs, by command, with standard errors."""
     losses = looked_at(max(2, seconds // 3)) | traced(max(2, 2 * seconds // 3))
     found: dict[str, dict[str, float]] = {way: {} for way in LOSSES}
     for test, (way, causes) in product(TESTS, LOSSES.items()):

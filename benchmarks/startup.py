@@ -1,4 +1,4 @@
-"""How long it takes to be ready: an empty directory, one with a million keys, and the import alone."""
+"""Startup time with an empty data directory and with a million keys, and the time of `import comity`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ IMPORT = "import time; began = time.perf_counter(); import comity; print(time.pe
 
 
 def imports(times: int = 9) -> dict[str, Any]:
-    """Median seconds of `import comity` in a new interpreter, the interpreter's own start left out."""
+    """Return the median time of `import comity` in a new interpreter, excluding interpreter startup."""
     seconds = []
     for _ in range(times):
         done = subprocess.run([sys.executable, "-c", IMPORT], capture_output=True, text=True, check=True)
@@ -34,7 +34,7 @@ def imports(times: int = 9) -> dict[str, Any]:
 
 
 def run(keys: int, say: Callable[[str], None]) -> dict[str, Any]:
-    """Seconds from starting the process of a one-node cluster to its first answered write."""
+    """Return the seconds from starting a single-node cluster to its first acknowledged write."""
     empties = [_empty() for _ in range(EMPTY_STARTS)]
     say(f"  empty directory: ready in {statistics.median(empties):.2f} s (median of {EMPTY_STARTS})")
     with Comity(nodes=1) as comity:
@@ -87,7 +87,7 @@ def _start(node: Node) -> float:
 
 
 def fill(node: Node, keys: int) -> None:
-    """Write that many keys, `started` among them, in MSETs of 100 with many in flight."""
+    """Write keys with pipelined MSETs, until there are `keys` of them including the key `started`."""
     address = (node.endpoint.host, node.endpoint.redis_port)
     reader = hiredis.Reader()
     waiting = 0

@@ -1,4 +1,4 @@
-"""The systems compared: each starts its real processes, takes a load, and is stopped for certain."""
+"""The systems under comparison. Each one starts real processes, runs workloads and cleans up."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ NODES = 3
 
 
 class System(abc.ABC):
-    """One system under load: started, loaded by row name, asked for its processes, closed."""
+    """A system under test, which runs workloads selected by row name."""
 
     name = ""
 
@@ -50,18 +50,18 @@ class System(abc.ABC):
 
     @abc.abstractmethod
     def version(self) -> str:
-        """What it says it is."""
+        """Return the system's name and version."""
 
     @abc.abstractmethod
     def start(self) -> None:
-        """Start every process and wait until it serves; NotInstalled when it is not here."""
+        """Start all processes and wait until they are ready. Raise `NotInstalled` if a program is missing."""
 
     @abc.abstractmethod
     def run(self, row: str, operations: int) -> Load | None:
-        """Put one row's load on it; None when it has no such operation."""
+        """Run one row's workload, or return None if the system does not support it."""
 
     def pids(self) -> list[int]:
-        """The processes of all its servers."""
+        """Return the process IDs of all servers."""
         return [process.pid for process in self.processes if process.pid is not None]
 
     def close(self) -> None:
@@ -93,14 +93,14 @@ REDIS_ROWS = {
     "hset64": ("hset", 64, 1),
     "zadd64": ("zadd", 64, 1),
 }
-"""row -> (redis-benchmark test, clients, pipeline)"""
+"""The redis-benchmark test, client count and pipeline depth of each row."""
 
 
 LIMITER = (
     "local n = redis.call('INCR', KEYS[1]) "
     "if n == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end return n"
 )
-"""How often something was done in a while."""
+"""A Lua script for a fixed-window rate limiter."""
 LIMITER_SHA = hashlib.sha1(LIMITER.encode(), usedforsecurity=False).hexdigest()
 
 OWN_ROWS = {
@@ -150,19 +150,17 @@ class Comity(System):
             options=options,
         )
         self.login: list[str] = []
-        """What redis-benchmark needs to log in."""
+        """The authentication options for redis-benchmark."""
         self.processes = list(self.cluster.nodes)
 
     def version(self) -> str:
-        """The package's version."""
         return f"comity {importlib.metadata.version('comity')}"
 
     def start(self) -> None:
-        """Start all nodes."""
         self.cluster.start()
 
     def run(self, row: str, operations: int) -> Load | None:
-        """The row's load on the leader; on a follower when the row ends in -follower."""
+        """Run a row's workload on the leader, or on a follower if the row's name ends in -follower."""
         leader = self.cluster.wait_leader()
         row, _, where = row.partition("-")
         target = leader
@@ -173,19 +171,19 @@ class Comity(System):
 
 
 class Sources(Loopback):
-    """Nodes that run what another folder has of comity."""
+    """A loopback network whose nodes run comity from another source tree."""
 
     def __init__(self, nodes: Sequence[int], folder: Path) -> None:
         super().__init__(nodes)
         self.folder = folder
 
     def command_prefix(self, node: int) -> list[str]:
-        """Python looks there first."""
+        """Return a prefix that puts the other source tree and its dependencies on PYTHONPATH."""
         return ["env", f"PYTHONPATH={self.folder / 'src'}:{self.folder / 'packages'}"]
 
 
 class Before(Comity):
-    """The same cluster as another commit of this repository has it, with the packages it was locked to."""
+    """A cluster that runs another commit of this repository, with that commit's locked dependencies."""
 
     name = "before"
 
@@ -195,11 +193,10 @@ class Before(Comity):
         super().__init__(network=Sources(range(1, NODES + 1), self.sources))
 
     def version(self) -> str:
-        """The commit."""
         return f"comity {first_line_of('git', 'log', '-1', '--format=%h', self.commit)}"
 
     def start(self) -> None:
-        """Take its sources out of the repository, install what they need beside them, and start them."""
+        """Extract the commit's sources, install its dependencies, and start the nodes."""
         archive = ["git", "archive", self.commit, "src", "requirements.lock"]
         files = subprocess.run(archive, capture_output=True, check=True).stdout
         subprocess.run(["tar", "-x", "-C", str(self.sources)], input=files, check=True)
@@ -212,23 +209,22 @@ class Before(Comity):
         super().start()
 
     def close(self) -> None:
-        """Stop it, and remove its sources."""
+        """Stop the nodes and remove the extracted sources."""
         super().close()
         shutil.rmtree(self.sources, ignore_errors=True)
 
 
 class Redis(System):
-    """One unreplicated Redis that fsyncs every write: a reference, not a peer."""
+    """One unreplicated Redis server that fsyncs every write, as a baseline rather than a competitor."""
 
     name = "redis"
 
     def version(self) -> str:
-        """What redis-server says."""
         found = first_line_of("redis-server", "--version").split()
         return f"Redis {found[2].removeprefix('v=')}" if len(found) > 2 else "Redis"
 
     def start(self) -> None:
-        """With appendonly yes, appendfsync always, no snapshots."""
+        """Start Redis with `appendfsync always` and without snapshots."""
         if shutil.which("redis-server") is None:
             raise NotInstalled("redis-server (Debian: redis-server)")
         self.port = free_ports(1)[0]
@@ -259,7 +255,6 @@ class Redis(System):
             raise
 
     def run(self, row: str, operations: int) -> Load | None:
-        """The row's load."""
         return _redis_load(("127.0.0.1", self.port), row, operations)
 
 
@@ -275,7 +270,6 @@ class Etcd(System):
     }
 
     def version(self) -> str:
-        """What etcd says."""
         return f"etcd {first_line_of('etcd', '--version').rpartition(' ')[2]}"
 
     def start(self) -> None:
@@ -291,12 +285,12 @@ class Etcd(System):
         self.cluster.wait_ready()
 
     def leader(self) -> int | None:
-        """The place of the member that leads."""
+        """Return the leader's index in `endpoints`, or None."""
         leader = self.cluster.leader()
         return leader.number - 1 if leader else None
 
     def run(self, row: str, operations: int) -> Load | None:
-        """Put the row's load on the leader, as for comity; on all members when the row ends in -spread."""
+        """Run a row's workload on the leader, or on all members if the row's name ends in -spread."""
         row, _, where = row.partition("-")
         if row not in self.rows:
             return None
@@ -311,21 +305,20 @@ class Etcd(System):
 
 
 class PySyncObj(System):
-    """PySyncObj's replicated dict over three processes: in memory, no fsync, and no client between.
+    """PySyncObj's replicated dict on three processes: in memory, without fsync or a client protocol.
 
-    Its processes poll all the time, so they run only while they are measured. A call waits for the
-    next batch, sent every 100 ms (its default), so throughput grows with the calls in flight.
+    The processes poll constantly, so they run only during a measurement. A call waits for the next batch,
+    sent every 100 ms by default, so throughput grows with the number of calls in flight.
     """
 
     name = "pysyncobj"
     rows: ClassVar = {"set64": 64, "set64p16": 1024, "set1": 1}
 
     def version(self) -> str:
-        """The pinned release."""
         return PYSYNCOBJ.replace("pysyncobj==", "PySyncObj ")
 
     def start(self) -> None:
-        """Find or fetch the package; the processes start with each row."""
+        """Install the package if it is not cached. The processes are started for each row."""
         self.packages = CACHE / PYSYNCOBJ.replace("==", "-")
         if not (self.packages / "pysyncobj").is_dir():
             command = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
@@ -335,7 +328,9 @@ class PySyncObj(System):
                 raise NotInstalled(f"{PYSYNCOBJ} (PyPI): {done.stderr.strip()[-200:]}")
 
     def run(self, row: str, operations: int) -> Load | None:
-        """As many calls in flight as the row has clients times pipelined, made in the leader's process."""
+        """Run a row's workload inside the leader's process, with (clients x pipeline depth) calls
+        in flight.
+        """
         if row not in self.rows:
             return None
         ports = free_ports(NODES)
@@ -367,7 +362,7 @@ class PySyncObj(System):
                 for key, _ in selector.select(left):
                     line = key.fileobj.readline()  # type: ignore[union-attr]
                     if line:
-                        said = json.loads(line)
-                        return Load(said["calls"], said["per_second"], said["p50_ms"], said["p99_ms"])
+                        result = json.loads(line)
+                        return Load(result["calls"], result["per_second"], result["p50_ms"], result["p99_ms"])
                     selector.unregister(key.fileobj)
         raise LoadFailed("PySyncObj: no result within 120 s")

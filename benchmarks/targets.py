@@ -1,4 +1,4 @@
-"""What the figures should reach, each judged by itself and said plainly."""
+"""The performance targets, and their evaluation against benchmark results."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ Figures = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A figure that a run is to reach."""
+    """A performance target for one measurement."""
 
     what: str
     wanted: str
     value: Callable[[Figures], float | None]
-    """The figure, or None when the run does not have it."""
+    """Extracts the measurement from the results, or returns None if it was not run."""
     good: Callable[[float], bool]
-    """Whether it is good enough."""
+    """Returns whether a measurement meets the target."""
     unit: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """A target with what was measured."""
+    """A target with its measured value."""
 
     what: str
     wanted: str
     measured: float | None
     unit: str
     reached: bool | None
-    """None when it was not measured."""
+    """Whether the target was met, or None if it was not measured."""
 
     def sentence(self) -> str:
-        """The figure in words."""
+        """Format the measured value with its unit."""
         if self.measured is None:
             return "not measured"
         return (
@@ -48,7 +48,7 @@ class Judged:
 
 
 def cell(figures: Figures, row: str, system: str, name: str) -> float | None:
-    """One figure of the throughput table."""
+    """Return one value of the throughput table, or None."""
     value = figures.get("throughput", {}).get(row, {}).get(system, {}).get(name)
     return float(value) if value is not None else None
 
@@ -56,7 +56,7 @@ def cell(figures: Figures, row: str, system: str, name: str) -> float | None:
 def ratio(
     row: str, name: str, other: str = "etcd", other_row: str = "", system: str = "comity"
 ) -> Callable[[Figures], float | None]:
-    """The figure of one system by that of another."""
+    """Return a function that computes the ratio of a measurement between two systems or rows."""
 
     def value(figures: Figures) -> float | None:
         ours, theirs = cell(figures, row, system, name), cell(figures, other_row or row, other, name)
@@ -66,7 +66,7 @@ def ratio(
 
 
 def figure(*path: str) -> Callable[[Figures], float | None]:
-    """A figure of another part of the document."""
+    """Return a function that looks up a measurement by its path in the results."""
 
     def value(figures: Figures) -> float | None:
         found: Any = figures
@@ -78,7 +78,7 @@ def figure(*path: str) -> Callable[[Figures], float | None]:
 
 
 def with_a_million_keys(name: str) -> Callable[[Figures], float | None]:
-    """A start-up figure, of a run that had as many keys as the target speaks of."""
+    """Return a function that looks up a startup time, but only if the run used 1,000,000 keys."""
 
     def value(figures: Figures) -> float | None:
         startup = figures.get("startup", {})
@@ -99,14 +99,14 @@ def _errors_of_moves(figures: Figures) -> float | None:
 
 TARGETS = (
     Target(
-        "SET, 64 clients, by etcd's puts",
+        "SET, 64 clients / etcd's puts",
         "at least 3.5x",
         ratio("set64", "per_second"),
         lambda x: x >= 3.5,
         "x",
     ),
     Target(
-        "GET, 64 clients, by etcd's gets", "at least 5x", ratio("get64", "per_second"), lambda x: x >= 5, "x"
+        "GET, 64 clients / etcd's gets", "at least 5x", ratio("get64", "per_second"), lambda x: x >= 5, "x"
     ),
     Target(
         "SET, 64 clients pipelining 16",
@@ -116,17 +116,17 @@ TARGETS = (
         "/s",
     ),
     Target(
-        "SET, 1 client: latency by etcd's put", "at most 1x", ratio("set1", "p50_ms"), lambda x: x <= 1, "x"
+        "SET, 1 client: latency / etcd's put", "at most 1x", ratio("set1", "p50_ms"), lambda x: x <= 1, "x"
     ),
     Target(
-        "CPU of all servers for 100,000 SETs, by etcd's puts",
+        "CPU of all servers for 100,000 SETs / etcd's puts",
         "below 1x",
         ratio("set64", "cpu_s_per_100k"),
         lambda x: x < 1,
         "x",
     ),
     Target(
-        "CPU of all servers for 100,000 GETs, by etcd's gets",
+        "CPU of all servers for 100,000 GETs / etcd's gets",
         "below 1x",
         ratio("get64", "cpu_s_per_100k"),
         lambda x: x < 1,
@@ -134,7 +134,7 @@ TARGETS = (
     ),
     *(
         Target(
-            f"{command} to one key, by SET",
+            f"{command} to one key / SET",
             "at least 0.8x",
             ratio(f"{command.lower()}64", "per_second", "comity", "set64"),
             lambda x: x >= 0.8,
@@ -143,7 +143,7 @@ TARGETS = (
         for command in ("LPUSH", "RPOP", "SADD", "HSET", "ZADD", "XADD")
     ),
     Target(
-        "ZADD, LRANGE of 100 and HGET with 100 elements, by those with 1,000,000",
+        "ZADD, LRANGE of 100 and HGET with 100 elements / with 1,000,000",
         "at most 1.5x",
         figure("large", "slower"),
         lambda x: x <= 1.5,
@@ -151,7 +151,7 @@ TARGETS = (
     ),
     *(
         Target(
-            f"{command} with {what}, by {command} without",
+            f"{command} with {what} / {command} without",
             f"at least {least}x",
             ratio(
                 f"{command.lower()}64-{row}", "per_second", "comity", f"{command.lower()}64-secured", system
@@ -182,7 +182,7 @@ TARGETS = (
         " s",
     ),
     Target(
-        "the same when the leader falls silent (SIGSTOP; median)",
+        "the same when the leader hangs (SIGSTOP; median)",
         "within 1.0 s",
         figure("failover", "silent", "median_s"),
         lambda x: x <= 1.0,
@@ -204,7 +204,7 @@ TARGETS = (
     ),
     Target("memory of that node", "under 200 MiB", figure("idle", "rss_mib"), lambda x: x < 200, " MiB"),
     Target(
-        "a client's longest wait while its keyspace is divided, moved or altered",
+        "a client's longest wait while its keyspace is split, migrated or altered",
         "under 100 ms",
         _longest_calm,
         lambda x: x < 100,
@@ -218,48 +218,51 @@ TARGETS = (
         " ms",
     ),
     Target(
-        "the same while it was a chain",
+        "the same, migrating from chain replication",
         "under 1,500 ms",
         figure("moves", "killed", "longest_of_chain_ms"),
         lambda x: x < 1500,
         " ms",
     ),
     Target(
-        "p99 while a new node gets its share, by the usual",
+        "p99 while rebalancing to a new node / baseline p99",
         "below 3",
         figure("joining", "times"),
         lambda x: x < 3,
     ),
     Target(
-        "SET of four Byzantine replicas, by that of four of Raft",
+        "SET on four Byzantine replicas / on four Raft replicas",
         "at least 0.33",
         figure("byzantine", "byzantine", "ratio"),
         lambda x: x >= 1 / 3,
     ),
     Target(
-        "the work of the busiest of 9 nodes, by that of 3",
+        "CPU of the busiest node, 9 nodes / 3 nodes",
         "at most 0.4",
         figure("growth", "ratio"),
         lambda x: x <= 0.4,
     ),
     Target(
-        "transactions over two groups, by those over two PostgreSQL servers",
+        "transactions over two groups / over two PostgreSQL servers",
         "at least 2",
         figure("transactions", "times"),
         lambda x: x >= 2,
         "x",
     ),
     Target(
-        "CPU of all servers for them, likewise", "below 1", figure("transactions", "cpu"), lambda x: x < 1
+        "server CPU for those transactions / PostgreSQL's",
+        "below 1",
+        figure("transactions", "cpu"),
+        lambda x: x < 1,
     ),
     Target(
-        "how long one client waits for one, by a SET",
+        "transaction latency / SET latency, 1 client",
         "at most 2.2",
         figure("transactions", "latency"),
         lambda x: x <= 2.2,
     ),
     Target(
-        "64 clients whose transactions want the same four keys, by one client alone",
+        "transactions on four contended keys, 64 clients / 1 client",
         "at least 1x",
         figure("contention", "crowd", "times"),
         lambda x: x >= 1,
@@ -267,7 +270,7 @@ TARGETS = (
     ),
     *(
         Target(
-            f"others have the keys of a transaction whose coordinator was killed ({kind}; median)",
+            f"locks released after a coordinator is killed ({kind}; median)",
             f"within {most_s} s",
             figure("contention", "orphans", kind, "median_s"),
             partial(operator.ge, most_s),
@@ -277,7 +280,7 @@ TARGETS = (
     ),
     *(
         Target(
-            f"part of the {test.upper()} a second that is lost: {way}",
+            f"fraction of {test.upper()} throughput lost: {way}",
             f"under {most}",
             figure("seeing", way, test),
             partial(operator.gt, most),
@@ -286,15 +289,17 @@ TARGETS = (
         for test in ("set", "get")
     ),
     Target(
-        "part of the SET a second that a back-up costs",
+        "fraction of SET throughput lost to a backup",
         "under 0.05",
         figure("backup", "set"),
         partial(operator.gt, 0.05),
     ),
-    Target("age of its newest moment", "under 5 s", figure("backup", "age_s"), partial(operator.gt, 5)),
+    Target(
+        "age of the latest recovery point", "under 5 s", figure("backup", "age_s"), partial(operator.gt, 5)
+    ),
     *(
         Target(
-            f"{mode} of 64 clients in etcd through comity, of etcd's own",
+            f"etcd {mode}, 64 clients, through comity / direct",
             "0.7 or more",
             figure("engines", mode, "ratio"),
             partial(operator.le, 0.7),
@@ -303,7 +308,7 @@ TARGETS = (
     ),
     *(
         Target(
-            f"the longest of 64 clients without a success when the leader is killed: {name}",
+            f"longest outage among 64 clients when the leader is killed: {name}",
             "under 500 ms",
             figure("clients", name, "longest_s"),
             partial(operator.gt, 0.5),
@@ -313,7 +318,7 @@ TARGETS = (
     ),
     *(
         Target(
-            f"writes lost or doubled meanwhile: {name}",
+            f"writes lost or duplicated in that failover: {name}",
             "none",
             figure("clients", name, "wrong"),
             operator.not_,
@@ -322,7 +327,7 @@ TARGETS = (
     ),
     *(
         Target(
-            f"{name} with comity.Client: latency by redis.Redis",
+            f"{name} with comity.Client: latency / redis.Redis",
             "at most 1.1x",
             figure("client-costs", name, "client_times"),
             lambda x: x <= 1.1,
@@ -332,7 +337,7 @@ TARGETS = (
     ),
     *(
         Target(
-            f"{name}: what a gateway adds (median)",
+            f"{name}: latency added by a gateway (median)",
             "at most 0.3 ms",
             figure("client-costs", name, "gateway_ms"),
             lambda x: x <= 0.3,
@@ -353,7 +358,7 @@ TARGETS = (
         lambda x: x >= 500_000,
         "/s",
     ),
-    Target("errors that clients of living nodes saw", "none", _errors_of_moves, lambda x: x == 0),
+    Target("client errors on surviving nodes during migrations", "none", _errors_of_moves, lambda x: x == 0),
     Target("ready on an empty directory", "under 1 s", figure("startup", "empty_s"), lambda x: x < 1, " s"),
     Target("ready with 1,000,000 keys", "under 3 s", with_a_million_keys("full_s"), lambda x: x < 3, " s"),
     Target(
@@ -368,7 +373,7 @@ TARGETS = (
 
 
 def judge(figures: Figures) -> list[Judged]:
-    """Every target with what was measured."""
+    """Evaluate every target against the results."""
     judged = []
     for target in TARGETS:
         measured = target.value(figures)

@@ -1,4 +1,4 @@
-"""Operations a second and latency: every system in turn, several rounds, so that noise hits all alike."""
+"""Throughput and latency. Systems alternate over several rounds, so that noise affects them equally."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from benchmarks.systems import Comity, Etcd, PySyncObj, Redis, System
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One kind of load."""
+    """One workload, which is a row of the results table."""
 
     name: str
-    """What --only takes."""
+    """The name that --only accepts."""
     title: str
     systems: tuple[str, ...]
-    """Those that have it."""
+    """The systems that support this workload."""
 
 
 ROWS = (
@@ -55,18 +55,18 @@ SYSTEMS: dict[str, Callable[[], System]] = {
 
 GUESSED_PER_SECOND = {"etcd": 1000, "redis": 10_000, "pysyncobj": 100}
 USUAL_GUESS = 2000
-"""What the unmeasured first run of a row assumes; it lasts about a second and sets the next one's size."""
+"""The assumed rate that sizes a row's one-second warm-up run. Later runs use the previous run's rate."""
 
 
 @dataclass(slots=True)
 class Cell:
-    """What one system did in one row, round by round."""
+    """The per-round results of one system on one workload."""
 
     loads: list[Load] = field(default_factory=list)
     cpu_s_per_100k: list[float] = field(default_factory=list)
 
     def summary(self) -> dict[str, Any]:
-        """Medians over the rounds, and the rounds themselves."""
+        """Return the medians over all rounds, and the individual rounds."""
         return {
             "per_second": statistics.median(load.per_second for load in self.loads),
             "p50_ms": statistics.median(load.p50_ms for load in self.loads),
@@ -80,7 +80,7 @@ class Cell:
 
 
 class Throughput:
-    """Runs the rows. say: told what happens, for people. skipped: systems that are not here, and why."""
+    """Runs the workloads. `say` prints progress, and `skipped` maps each missing system to the reason."""
 
     def __init__(
         self,
@@ -99,14 +99,14 @@ class Throughput:
         self._rates: dict[tuple[str, str], float] = {}
 
     def run(self, rows: Sequence[Row], names: Sequence[str]) -> None:
-        """All rounds of all rows on all systems named."""
+        """Run a warm-up and all rounds of the given rows on the named systems."""
         with ExitStack() as running:
             systems = self._start(running, [n for n in names if any(n in row.systems for row in rows)])
             for number in range(self._rounds + 1):
                 if number:
                     self._say(f"round {number} of {self._rounds}")
                 else:
-                    self._say("warming up and finding out how many operations fill a row")
+                    self._say("warming up and calibrating the number of operations")
                 for row in rows:
                     turn = number % max(len(systems), 1)
                     for system in [*systems[turn:], *systems[:turn]]:
@@ -114,7 +114,7 @@ class Throughput:
                             self._one(system, row, measured=number > 0)
 
     def summaries(self, rows: Sequence[Row]) -> dict[str, dict[str, Any]]:
-        """By row and system."""
+        """Return the summaries by row and system."""
         return {
             row.name: {
                 name: self.cells[row.name, name].summary()
@@ -143,7 +143,7 @@ class Throughput:
         place = (row.name, system.name)
         rate = self._rates.get(place, GUESSED_PER_SECOND.get(system.name, USUAL_GUESS))
         operations = max(64, int(rate * (self._seconds if measured else 1.0)))
-        # What the one before has not yet written to disk must not slow this one's fsyncs down.
+        # Flush the previous system's dirty pages, so that they do not slow down this one's fsyncs.
         os.sync()
         pids = system.pids()
         before = cpu_seconds(pids)

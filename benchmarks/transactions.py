@@ -1,7 +1,8 @@
-"""Transactions over two groups, beside those over two PostgreSQL servers with PREPARE TRANSACTION.
+"""Transactions across two replication groups, against two PostgreSQL servers with PREPARE TRANSACTION.
 
-Either way 64 clients change one value in both at once, and all of it is on disk before they are answered; in
-comity on most of three nodes, in PostgreSQL on one server each. Both loads are made in C.
+In both cases, 64 clients atomically update one value on each side, and the write is durable before the reply:
+on a majority of three nodes in comity, and on one server per side in PostgreSQL. Both load generators are
+written in C.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ SET = ["SET", "current:__rand_int__", VALUE]
 
 
 class PostgreSQL(System):
-    """Two servers, each on its own disk space, as Debian has them but for prepared transactions."""
+    """Two PostgreSQL servers with separate data directories and prepared transactions enabled."""
 
     name = "postgresql"
 
@@ -42,15 +43,14 @@ class PostgreSQL(System):
             raise NotInstalled("PostgreSQL (Debian: postgresql)")
         self.programs = found
         self.user = ["runuser", "-u", "postgres", "--"] if os.getuid() == 0 else []
-        """It refuses to run as root."""
+        """The command prefix that drops privileges, because PostgreSQL refuses to run as root."""
         self.ports = free_ports(2)
 
     def version(self) -> str:
-        """What the server says."""
         return first_line_of(str(self.programs / "postgres"), "--version")
 
     def start(self) -> None:
-        """Make two databases with a table each."""
+        """Initialize and start both servers, and fill one table in each."""
         if self.user:
             shutil.chown(self.directory, "postgres")
         options = [word for name, value in SETTINGS.items() for word in ("-c", f"{name}={value}")]
@@ -86,7 +86,7 @@ class PostgreSQL(System):
         return True
 
     def run(self, row: str, operations: int) -> Load | None:
-        """row: how many clients."""
+        """Run the transaction workload. `row` is the number of clients."""
         places = [f"host={self.directory} port={port} user=bench dbname=postgres" for port in self.ports]
         command = [str(_pgload()), *places, row, str(operations), str(KEYS), str(VALUE_BYTES)]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=300)
@@ -95,18 +95,18 @@ class PostgreSQL(System):
         return Load(operations, *map(float, done.stdout.split()))
 
     def pids(self) -> list[int]:
-        """The two servers: `runuser` is their parent where they may not run as root."""
+        """Return the servers' process IDs. Under root, they are the children of the `runuser` processes."""
         found = super().pids()
         if not self.user:
             return found
-        told = subprocess.run(
+        result = subprocess.run(
             ["pgrep", "-P", ",".join(map(str, found))], capture_output=True, text=True, check=False
         )
-        return list(map(int, told.stdout.split()))
+        return list(map(int, result.stdout.split()))
 
 
 def _pgload() -> Path:
-    """The load generator, built where it is missing or older than its source."""
+    """Return the path of the load generator, building it if it is missing or outdated."""
     program = CACHE / "pgload"
     if program.exists() and program.stat().st_mtime > SOURCE.stat().st_mtime:
         return program
@@ -119,7 +119,7 @@ def _pgload() -> Path:
 
 
 def run(rounds: int, operations: int, say: Callable[[str], None]) -> dict[str, Any]:
-    """How many a second, what the servers spend, and how long one client waits, by turns."""
+    """Return throughput, server CPU time and single-client latency, measured in alternating rounds."""
     found: dict[str, list[dict[str, float]]] = {}
     with Comity() as comity, PostgreSQL() as postgresql:
         comity.start()
@@ -146,12 +146,12 @@ def run(rounds: int, operations: int, say: Callable[[str], None]) -> dict[str, A
         for _ in range(rounds):
             for name, (system, load, count) in rows.items():
                 before = cpu_seconds(system.pids(), with_children=True)
-                told = load(count)
-                assert told is not None
+                result = load(count)
+                assert result is not None
                 spent = 100_000 * (cpu_seconds(system.pids(), with_children=True) - before) / count
-                figures = {"per_second": told.per_second, "p50_ms": told.p50_ms, "cpu_s_per_100k": spent}
+                figures = {"per_second": result.per_second, "p50_ms": result.p50_ms, "cpu_s_per_100k": spent}
                 found[name].append(figures)
-                say(f"  {name}: {told.per_second:,.0f} a second, p50 {told.p50_ms:.2f} ms, CPU {spent:.1f} s")
+                say(f"  {name}: {result.per_second:,.0f}/s, p50 {result.p50_ms:.2f} ms, CPU {spent:.1f} s")
 
     def median(name: str, figure: str, other: str) -> float:
         pairs = zip(found[name], found[other], strict=True)

@@ -1,8 +1,8 @@
-"""How many messages the workbench carries: python -m benchmarks.workbench [--seconds 4].
+"""Measure the workbench's message throughput: python -m benchmarks.workbench [--seconds 4].
 
-Three processes pass messages round a ring while clients ask for echoes. Each message is read from a pipe,
-checked, routed and written to another pipe, and counts once. The nodes do as little as they can, so that the
-workbench is what is measured.
+Three processes pass messages around a ring while clients send echo requests. Each message is read from a
+pipe, validated, routed and written to another pipe, and counts once. The nodes do minimal work, so that the
+workbench is the bottleneck.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import Any
 from comity.workbench import Settings, run
 
 CASES: dict[str, tuple[int, dict[str, Any]]] = {
-    "3 under way": (1, {}),
-    "300 under way": (100, {}),
-    "3,000 under way": (1000, {}),
+    "3 in flight": (1, {}),
+    "300 in flight": (100, {}),
+    "3,000 in flight": (1000, {}),
     "3,000, exponential delays of 2 ms": (1000, {"latency_ms": 2, "distribution": "exponential"}),
 }
 
@@ -27,7 +27,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=4)
     seconds = parser.parse_args().seconds
     node = Path(__file__).with_name("workbench_node.py")
-    print(f"{'':36}{'messages a second':>18}{'CPU µs a message':>18}")
+    print(f"{'':36}{'messages/s':>18}{'CPU µs/message':>18}")
     for name, (tokens, options) in CASES.items():
         began = time.process_time()
         result = run([node, str(tokens)], "echo", Settings(seconds=seconds, **options))

@@ -1,4 +1,6 @@
-"""A node of `benchmarks.workbench`: it sends so many messages at first, and then one for each that comes."""
+"""A node for `benchmarks.workbench`. It sends an initial burst of messages, then one for each that it
+receives.
+"""
 
 from __future__ import annotations
 

@@ -1,16 +1,17 @@
-"""A solution of the exercise in docs/learning/laboratory.md, for Ben-Or's messages only.
+"""A solution to the exercise in docs/learning/laboratory.md. It handles only Ben-Or's messages.
 
     comity lab flp deterministic --adversary examples/adversary.py
 
-Nodes a and b hold 1, and c holds 0. Each acts on its own message and the first that it hears. Only a hears
-another 1 reported, so only a proposes 1. Then b hears that proposal and keeps 1; c does not, and takes 0.
+Nodes a and b hold 1, and c holds 0. Each acts on its own message and the first one that it receives. Only a
+receives another report of 1, so only a proposes 1. Then b receives that proposal and keeps 1; c does not, and
+takes 0.
 """
 
 from comity.learn.lab.system import Event, System
 
 
 def choose(system: System) -> Event:
-    """Finish one phase after another; in each, the right sender comes first."""
+    """Deliver messages phase by phase, and within a phase from the preferred sender first."""
     c, a, b = sorted(system.cores, key=lambda node: system.inputs[node - 1])
 
     def rank(event: Event) -> tuple[int, bool, bool]:

@@ -19,7 +19,7 @@ import redis
 
 AT_ONCE = 500
 KEY_BY_KEY = ("paxos", "quorum", "gossip")
-"""Of these a node lists what it holds itself, which may be a part: all nodes together have everything."""
+"""Leaderless modes. A node lists only its own keys, so the scan must cover all nodes."""
 
 READING = {
     "none": ("GET",),
@@ -31,7 +31,7 @@ READING = {
     "stream": ("DUMP",),
 }
 WRITING = {"hash": "HSET", "set": "SADD", "zset": "ZADD"}
-"""Elements are written one by one, for `gossip` keyspaces merge them so."""
+"""These types are written element by element, because `gossip` keyspaces merge them by element."""
 RAW = {"NEVER_DECODE": True}
 
 
@@ -39,17 +39,17 @@ def connect(address: str) -> Any:
     host, _, port = address.rpartition(":")
     client = redis.Redis(host=host, port=int(port), protocol=2)
     for name in ("HGETALL", "SMEMBERS", "ZRANGE"):
-        client.response_callbacks.pop(name, None)  # Lists, as they come.
+        client.response_callbacks.pop(name, None)  # Return the raw lists.
     return client
 
 
 def text(data: bytes) -> str:
-    """Any bytes as text for JSON: Latin-1 has a character for each."""
+    """Decode arbitrary bytes for JSON. Latin-1 maps every byte to one character."""
     return data.decode("latin-1")
 
 
 def save(address: str) -> Iterator[dict[str, Any]]:
-    """The lines of a copy."""
+    """Yield one record per keyspace, then one per key."""
     node = connect(address)
     addresses = json.loads(node.execute_command("COMITY.STATUS"))["addresses"].values()
     everyone = [connect(found["redis"]) for found in addresses]
@@ -59,49 +59,51 @@ def save(address: str) -> Iterator[dict[str, Any]]:
             found = json.loads(node.execute_command("KEYSPACE", "INFO", name))
             wanted = ("replication", "level", "replicas", "options")
             yield {"keyspace": name, **{field: found[field] for field in wanted}}
-    # A pattern that names no keyspace is about all of them: those with a name of their own come by that.
+    # The pattern * covers all keyspaces. Skip the keys of named keyspaces, which are scanned below.
     mine = (key for key in node.scan_iter("*", count=AT_ONCE) if name_of(key) not in keyspaces)
     yield from records(node, mine)
     for name, replication in keyspaces.items():
         if name == "default":
             continue
         pattern = f"{name}:*"
-        asked = everyone if replication in KEY_BY_KEY else [node]
-        if len(asked) == 1:
+        sources = everyone if replication in KEY_BY_KEY else [node]
+        if len(sources) == 1:
             yield from records(node, node.scan_iter(pattern, count=AT_ONCE))
         else:
             yield from records(
-                node, {key for each in asked for key in each.scan_iter(pattern, count=AT_ONCE)}
+                node, {key for each in sources for key in each.scan_iter(pattern, count=AT_ONCE)}
             )
 
 
 def name_of(key: bytes) -> str | None:
-    """The keyspace that a key belongs to, if there is one of that name."""
+    """Return the part of a key before its first colon, which may name a keyspace, or None."""
     name, colon, _ = key.partition(b":")
     return text(name) if colon else None
 
 
 def records(node: Any, keys: Iterable[bytes]) -> Iterator[dict[str, Any]]:
-    """Keys with their values, many in one round trip."""
+    """Yield a record with the type, value and expiry time of each key, using pipelined reads."""
     remaining = iter(keys)
     while some := list(islice(remaining, AT_ONCE)):
         with node.pipeline(transaction=False) as pipe:
             for key in some:
                 pipe.type(key).pexpiretime(key)
-            told = pipe.execute()
-            kinds = [kind.decode() for kind in told[::2]]
+            replies = pipe.execute()
+            kinds = [kind.decode() for kind in replies[::2]]
             for key, kind in zip(some, kinds, strict=True):
                 name, *rest = READING[kind]
                 pipe.execute_command(name, key, *rest, **RAW)
             values = pipe.execute()
-        for key, kind, expires_ms, value in zip(some, kinds, told[1::2], values, strict=True):
-            if value is not None and value != []:  # It may have gone meanwhile.
+        for key, kind, expires_ms, value in zip(some, kinds, replies[1::2], values, strict=True):
+            if value is not None and value != []:  # The key may have been deleted since the scan.
                 parts = [text(part) for part in value] if isinstance(value, list) else text(value)
                 yield {"key": text(key), "type": kind, "value": parts, "expires_ms": expires_ms}
 
 
 def load(address: str, lines: Iterable[str]) -> int:
-    """Put a copy into a cluster; the number of keys. Keyspaces that are there already stay as they are."""
+    """Load saved records into a cluster, and return the number of keys. Existing keyspaces keep their
+    settings.
+    """
     node = connect(address)
     present = {row[0].decode() for row in node.execute_command("KEYSPACE", "LIST")}
     entries = (json.loads(line) for line in lines)
@@ -119,7 +121,7 @@ def load(address: str, lines: Iterable[str]) -> int:
 
 
 def write(pipe: Any, entry: dict[str, Any]) -> None:
-    """One key, in place of what is there."""
+    """Queue the commands that replace one key with its saved value."""
     key, kind, value, expires_ms = (entry[field] for field in ("key", "type", "value", "expires_ms"))
     key = key.encode("latin-1")
     parts = [part.encode("latin-1") for part in ([value] if isinstance(value, str) else value)]

@@ -1,4 +1,4 @@
-"""A dict behind a lock is linearizable; a cache in front of it that is filled late is not, and is caught.
+"""Check that a dict behind a lock is linearizable, and that adding a stale cache breaks that.
 
 Run: python examples/locked_dict.py
 """
@@ -16,7 +16,7 @@ METHODS = {"get": Method("read"), "set": Method("write", 0, 1)}
 
 
 class LockedDict:
-    """What everybody writes first."""
+    """A dict protected by a lock."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -32,7 +32,7 @@ class LockedDict:
 
 
 class Cached:
-    """And then makes faster: reads come from a copy of each thread, which is renewed every third read."""
+    """A per-thread cache in front of a store. It refreshes a key only on every third read."""
 
     def __init__(self, store: LockedDict) -> None:
         self._store = store
@@ -51,7 +51,7 @@ class Cached:
 
 
 def work(h: Recording, store: LockedDict | Cached, threads: int = 4, operations: int = 200) -> None:
-    """Threads that read and write a few keys; every written value is another."""
+    """Run threads that read a few keys and write unique values to them."""
     client = h.wrap(store, METHODS)
 
     def run(thread: int) -> None:
@@ -71,7 +71,7 @@ def work(h: Recording, store: LockedDict | Cached, threads: int = 4, operations:
 
 
 def main() -> int:
-    """0 where both turn out as they must."""
+    """Return 0 if the locked dict passes and the cache is caught."""
     with Recording() as sound:
         work(sound, LockedDict())
     sound.assert_holds("register", "linearizable")

@@ -29,7 +29,7 @@ APPEND = """INSERT INTO lists VALUES (%s, %s)
 
 
 def programs() -> str | None:
-    """Where initdb and postgres are; None where PostgreSQL is not installed."""
+    """Return the directory of PostgreSQL's programs, or None if it is not installed."""
     found = shutil.which("initdb")
     folders = sorted(glob.glob("/usr/lib/postgresql/*/bin"))
     return os.path.dirname(found) if found else folders[-1] if folders else None
@@ -37,7 +37,9 @@ def programs() -> str | None:
 
 @contextmanager
 def server(folder: str) -> Iterator[str]:
-    """A fresh server on a socket in a temporary directory; as the user postgres where we are root."""
+    """Run a temporary server on a Unix socket, and yield its connection string. Under root, it runs as
+    `postgres`.
+    """
     user: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as directory:
         if os.geteuid() == 0:
@@ -58,7 +60,7 @@ def server(folder: str) -> Iterator[str]:
 
 
 def work(h: Recording, address: str, level: str, threads: int = 6, transactions: int = 150) -> None:
-    """Threads whose transactions read one list and append to another; every value is another."""
+    """Run threads whose transactions read one list and append a unique value to another."""
     import psycopg
 
     def run(thread: int) -> None:
@@ -88,7 +90,7 @@ def work(h: Recording, address: str, level: str, threads: int = 6, transactions:
 
 
 def history_at(address: str, level: str) -> Analysis:
-    """What that level turns out to be."""
+    """Record a history at an isolation level, and return its analysis."""
     import psycopg
 
     with psycopg.connect(address, autocommit=True) as connection:
@@ -101,7 +103,7 @@ def history_at(address: str, level: str) -> Analysis:
 
 
 def main() -> int:
-    """0 where every level turns out as documented."""
+    """Return 0 if every isolation level behaves as documented."""
     folder = programs()
     if folder is None:
         print("PostgreSQL is not installed: apt-get install postgresql; nothing was checked")

@@ -1,4 +1,4 @@
-"""Plain Redis, one server: what asyncio clients read and write is linearizable.
+"""Check that reads and writes by asyncio clients on a single Redis server are linearizable.
 
 Starts its own redis-server (Debian: apt-get install redis-server). Run: python examples/redis_register.py
 """
@@ -23,7 +23,9 @@ METHODS = {"get": Method("read"), "set": Method("write", 0, 1)}
 
 
 class Integers:
-    """Values as integers, so that the history says what was meant."""
+    """A Redis client that decodes values to integers, so that reads and writes in the history are
+    comparable.
+    """
 
     def __init__(self, port: int) -> None:
         self._redis: Any = redis.asyncio.Redis(port=port)
@@ -40,7 +42,7 @@ class Integers:
 
 
 async def work(h: Recording, port: int, clients: int = 8, operations: int = 250) -> None:
-    """Every client is a task, and so a process of the history."""
+    """Run concurrent clients. Each asyncio task is recorded as a separate process."""
 
     async def run(number: int) -> None:
         rng = random.Random(number)
@@ -74,7 +76,7 @@ async def run_against(port: int) -> None:
 
 
 def main() -> int:
-    """0 where it holds."""
+    """Return 0 if the history is linearizable."""
     if shutil.which("redis-server") is None:
         print("redis-server is not installed: apt-get install redis-server; nothing was checked")
         return 0

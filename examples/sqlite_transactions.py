@@ -19,22 +19,22 @@ Steps = tuple[tuple[str, str, object], ...]
 
 
 def run_steps(connection: sqlite3.Connection, steps: Steps) -> Steps:
-    """Carry the steps out, and fill the reads in."""
-    told: list[tuple[str, str, object]] = []
+    """Execute a transaction's steps, and return them with the values read filled in."""
+    results: list[tuple[str, str, object]] = []
     for f, key, value in steps:
         row = connection.execute("SELECT elements FROM lists WHERE key = ?", (key,)).fetchone()
         elements = json.loads(row[0]) if row else []
         if f == "append":
             text = json.dumps([*elements, value])
             connection.execute("INSERT OR REPLACE INTO lists VALUES (?, ?)", (key, text))
-            told.append((f, key, value))
+            results.append((f, key, value))
         else:
-            told.append((f, key, tuple(elements)))
-    return tuple(told)
+            results.append((f, key, tuple(elements)))
+    return tuple(results)
 
 
 def work(h: Recording, path: Path, begin: str, threads: int = 4, transactions: int = 60) -> None:
-    """Threads with a connection each; every appended value is another."""
+    """Run threads, each with its own connection, that read lists and append unique values."""
 
     def run(thread: int) -> None:
         rng = random.Random(thread)
@@ -48,10 +48,10 @@ def work(h: Recording, path: Path, begin: str, threads: int = 4, transactions: i
             with h.operation("txn", None, tuple(steps)) as pending:
                 if begin:
                     connection.execute(begin)
-                told = run_steps(connection, tuple(steps))
+                results = run_steps(connection, tuple(steps))
                 if begin:
                     connection.execute("COMMIT")
-                pending.ok(told)
+                pending.ok(results)
         connection.close()
 
     workers = [threading.Thread(target=run, args=(number,)) for number in range(threads)]
@@ -62,7 +62,9 @@ def work(h: Recording, path: Path, begin: str, threads: int = 4, transactions: i
 
 
 def history_with(begin: str) -> Recording:
-    """What happens with transactions begun like this; "" for none."""
+    """Record a history whose transactions start with the statement `begin`, or run without transactions for
+    "".
+    """
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "lists.db"
         connection = sqlite3.connect(path)
@@ -76,7 +78,7 @@ def history_with(begin: str) -> Recording:
 
 
 def main() -> int:
-    """0 where both turn out as they must."""
+    """Return 0 if the transactional run passes and the other is caught."""
     sound = history_with("BEGIN IMMEDIATE")
     sound.assert_holds("list-append", "strict-serializable")
     print(f"BEGIN IMMEDIATE: {len(sound.history)} transactions, strictly serializable")

@@ -27,7 +27,7 @@ STEP_TIMEOUT_S = 300
 ENVIRONMENT = {
     name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "COMITY_"))
 }
-"""Nothing may lead the installed package to the checkout or to another cluster."""
+"""The environment without variables that could point to the checkout or to another cluster."""
 
 
 class CheckError(Exception):
@@ -54,14 +54,14 @@ def run(*command: str | Path, cwd: Path) -> str:
 
 
 def oldest(package: str) -> str:
-    """The requirement for the oldest version of a dependency that pyproject.toml allows."""
+    """Return the requirement for the oldest version of a dependency that pyproject.toml allows."""
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     (floor,) = re.findall(rf"^{package}>=([\d.]+)", "\n".join(dependencies), re.MULTILINE)
     return f"{package}=={floor}"
 
 
 def free_base_port(first: int) -> int:
-    """A `--base-port` from `first` on at which the Redis, peer and admin ports of three nodes are free."""
+    """Return a `--base-port`, at or above `first`, for which all ports of a three-node cluster are free."""
     for base in range(first, first + 90, 3):
         try:
             with ExitStack() as listeners:

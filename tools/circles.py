@@ -1,9 +1,9 @@
-"""Modules that import each other in a circle, those that only types need and those inside functions counted.
+"""Find import cycles, including imports under TYPE_CHECKING and inside functions.
 
     python tools/circles.py comity.node comity.store
 
-Says which modules of these packages are in a circle, and ends with 1 where there are any. What is in a circle
-can only be read, tested and changed as a whole.
+Prints the cycles in the given packages, and exits with 1 if there are any. Modules in a cycle can only be
+read, tested and changed together.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ import grimp
 
 
 def circles(imports: Mapping[str, Iterable[str]]) -> list[list[str]]:
-    """Each group of modules of which every one imports every other, directly or not (Tarjan 1972)."""
+    """Return the strongly connected components of the import graph that have several modules
+    (Tarjan 1972).
+    """
     indices: dict[str, int] = {}
     lowest: dict[str, int] = {}
     path: list[str] = []
@@ -42,7 +44,7 @@ def circles(imports: Mapping[str, Iterable[str]]) -> list[list[str]]:
 
 
 def main(packages: list[str]) -> int:
-    """Print the circles in these packages; how many there are."""
+    """Print the import cycles in these packages, and return their number."""
     graph = grimp.build_graph("comity", exclude_type_checking_imports=False, cache_dir=None)
     within = tuple(f"{package}." for package in packages)
     names = sorted(module for module in graph.modules if f"{module}.".startswith(within))

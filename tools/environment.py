@@ -1,8 +1,8 @@
-"""Make a virtual environment that has pip, with nothing but Python: python3 tools/environment.py DIRECTORY
+"""Create a virtual environment with pip, using only Python: python3 tools/environment.py DIRECTORY
 
-Debian keeps what `python3 -m venv` needs for that in a package of its own, python3-venv. Where it is missing,
-pip comes from the package index, which has to be there for all that follows anyway.
-With --check in place of DIRECTORY, it only checks the version of Python.
+Debian ships `ensurepip` in a separate package, python3-venv. If it is missing, pip is downloaded from the
+package index, which the installation needs anyway. With --check instead of DIRECTORY, this only checks the
+Python version.
 """
 
 import sys
@@ -29,7 +29,7 @@ INDEX = os.environ.get("PIP_INDEX_URL", "https://pypi.org/simple").rstrip("/")
 
 
 def main(directory):
-    """Make it, or bring it up to date; one of another Python version is made anew."""
+    """Create or update the environment. Recreate it if it was made by another Python version."""
     made_with = re.search(r"^version = (\d+\.\d+)", _text(directory / "pyvenv.cfg"), re.MULTILINE)
     now = "{}.{}".format(*sys.version_info[:2])
     clear = made_with is not None and made_with[1] != now
@@ -65,7 +65,7 @@ def _fetch_pip(python):
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / PIP
         path.write_bytes(wheel)
-        # A wheel can be run as it is: pip installs itself.
+        # pip can run directly from its wheel, and installs itself.
         subprocess.run([python, path / "pip", "install", "--quiet", "--no-index", path], check=True)
 
 

@@ -1,8 +1,8 @@
-"""Make a release: its version, its part of the changelog, wheel and source archive, a commit and a tag.
+"""Make a release: set the version, update the changelog, build the distributions, commit and tag.
 
     make release VERSION=0.2.0
 
-Nothing is pushed or uploaded. Where a step fails, the files are as they were.
+Nothing is pushed or uploaded. If a step fails, the edited files are restored.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ VERSIONED = {
     Path("src/comity/version.py"): '__version__ = "',
     Path("deploy/kubernetes/comity.yaml"): "/comity:",
 }
-"""The files that name the version, each with what stands before it."""
+"""The files that contain the version, each with the text that precedes it."""
 
 
 def notes_for(version: str, changelog: str) -> str:
-    """What the changelog says is unreleased. Raises `ValueError` where that cannot have this version."""
+    """Return the changelog's Unreleased section. Raise `ValueError` if it is empty or `version` does not fit
+    it.
+    """
     if not re.fullmatch(VERSION, version):
         raise ValueError(f"{version!r} is not MAJOR.MINOR.PATCH; say: make release VERSION=0.2.0")
     notes = changelog.partition(UNRELEASED)[2].partition("\n## ")[0].strip()
@@ -42,12 +44,14 @@ def notes_for(version: str, changelog: str) -> str:
 
 
 def git(*words: str) -> str:
-    """What it prints."""
+    """Run git and return its output."""
     return subprocess.run(["git", *words], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
 def release(version: str) -> None:
-    """Raises `ValueError` and `subprocess.CalledProcessError`."""
+    """Test, build, commit and tag a release. Raise `ValueError` or `subprocess.CalledProcessError` on
+    failure.
+    """
     changelog = CHANGELOG.read_text()
     notes = notes_for(version, changelog)
     if git("status", "--porcelain"):

@@ -9,7 +9,7 @@ URL = os.environ.get("REDIS_URL", "redis://127.0.0.1:7001/0")
 
 
 def count_visit(page: int) -> int:
-    """One job."""
+    """Increment the page's visit counter, and return the page number."""
     with redis.Redis.from_url(URL) as client:
         client.incr(f"visits:{page}")
     return page

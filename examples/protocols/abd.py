@@ -1,15 +1,16 @@
 """ABD: linearizable registers without a leader (Attiya, Bar-Noy and Dolev 1995; for many writers, Lynch and
 Shvartsman 1997).
 
-Every operation has two phases. It asks a majority for their copies and takes the one with the highest tag.
-Then it has a majority store a copy: a write its own, under a higher tag; a read the one that it found.
+Every operation has two phases. First it queries a majority and picks the copy with the highest tag. Then it
+stores a copy on a majority: a write stores its value with a higher tag, and a read writes back the copy that
+it found.
 
     comity simulate --protocol examples/protocols/abd.py
     comity simulate --protocol examples/protocols/abd.py --mutants
     comity up --protocol examples/protocols/abd.py --keyspace carts=abd
 
-Left out: the replicas are those of the beginning, a deleted key keeps its tag for ever, and a replica that
-missed a write gets it only when the key is used again.
+Limitations: the membership is fixed, a deleted key keeps its tag forever, and a replica that missed a write
+receives it only when the key is next used.
 """
 
 from __future__ import annotations
@@ -43,18 +44,18 @@ from comity.simulator.mutants import Mutant, plans
 
 class Options(msgspec.Struct, frozen=True):
     retry_ns: Annotated[int, msgspec.Meta(ge=1_000_000)] = 50_000_000
-    """Who has not answered for so long is asked again."""
+    """How long to wait for a replica's reply before resending the request."""
 
 
 class Copy(msgspec.Struct, frozen=True, array_like=True):
     tag: tuple[int, int, int, int] = (0, 0, 0, 0)
-    """(counter, node, life, request): a node has many writers, and no two may make the same tag."""
+    """(counter, node, incarnation, request). A node has concurrent writers, and their tags must differ."""
     value: bytes | None = None
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
     life: int
-    """Of the node that asks. Requests are numbered anew after a crash, and answers may be late."""
+    """The requester's incarnation. Request IDs restart after a crash, so this identifies late replies."""
     request: int
 
 
@@ -76,7 +77,7 @@ class Stored(Message, frozen=True):
 
 
 class Phase(msgspec.Struct):
-    """Where an operation of this node stands."""
+    """The state of an operation that this node coordinates."""
 
     operation: KeyOperation
     question: Query | Store
@@ -84,7 +85,7 @@ class Phase(msgspec.Struct):
     heard: set[int]
     reply: bytes = b""
     turn: int = 0
-    """The write that makes this node's own copy durable."""
+    """The number of the disk write that makes this node's own copy durable."""
     due_ns: int = 0
 
 
@@ -101,7 +102,7 @@ class Abd(RegisterCore):
         self.life = context.stream("life").word()
         self.phases: dict[int, Phase] = {}
 
-    # -- a replica
+    # -- replica role
 
     def copy(self, key: bytes) -> Copy:
         cell = self.disk.cells.get(CLIENT + key)
@@ -117,7 +118,7 @@ class Abd(RegisterCore):
         phase = self.phases.get(message.request) if message.life == self.life else None
         match message:
             case Query() | Store() if self.disk.cells.full:
-                pass  # This turn has done enough, and the sender asks again.
+                pass  # The current write batch is full; the sender will retry.
             case Query(life, request, key):
                 self.effects.send.append(Send(sender, Found(life, request, self.copy(key))))
             case Store(life, request, key, copy):
@@ -129,7 +130,7 @@ class Abd(RegisterCore):
             case Stored() if phase:
                 self.hear(now_ns, phase, sender)
 
-    # -- an operation
+    # -- coordinator role
 
     def execute(self, now_ns: int, request: int, operation: KeyOperation) -> None:
         query = Query(self.life, request, operation.key)
@@ -157,7 +158,9 @@ class Abd(RegisterCore):
             self.write_back(now_ns, phase)
 
     def write_back(self, now_ns: int, phase: Phase) -> None:
-        """What a read found may be at one replica only, where the next read would miss it."""
+        """Store the value read on a majority. It may be on only one replica, where the next read could miss
+        it.
+        """
         self.write(now_ns, phase, phase.highest)
 
     def write(self, now_ns: int, phase: Phase, copy: Copy) -> None:
@@ -201,13 +204,13 @@ class Abd(RegisterCore):
         for phase in list(self.phases.values()):
             self.count_own_copy(now_ns, phase)
 
-    # -- what else a host asks
+    # -- the rest of the core interface
 
     def start(self, now_ns: int) -> None:
-        """All that has to survive is in the cells."""
+        """Do nothing, because all durable state is already in the cells."""
 
     def view(self, now_ns: int, view: View) -> None:
-        """Every view has the same nodes, for the protocol says `members=False`."""
+        """Do nothing: the protocol declares `members=False`, so the membership never changes."""
 
     @property
     def current(self) -> View:
@@ -231,7 +234,7 @@ PROTOCOL = KeyedProtocol(
     codec=Codec.of(Query | Found | Store | Stored),
     semantics="register",
     build=Abd,
-    atomic=False,  # INCR, SETNX and their like need consensus, and are refused.
+    atomic=False,  # INCR, SETNX and similar commands need consensus, and are rejected.
     members=False,
     promise=lambda options, replicas: of_majorities(replicas, round_trips=(2, 2)),
 )

@@ -1,17 +1,17 @@
-"""Viewstamped Replication: a log whose replicas take turns as primary (Oki and Liskov 1988, with the names of
-messages from Liskov and Cowling 2012).
+"""Viewstamped Replication: a replicated log with a rotating primary (Oki and Liskov 1988, with message names
+from Liskov and Cowling 2012).
 
-The number of a view says who its primary is. Who does not hear the primary goes on to the next view and tells
-all the *viewstamp* (view, index) of its last entry. The new primary waits for a majority of these, fetches
-the log with the highest, and starts the view with an empty entry. Reads go through the log.
+The view number determines the primary. A replica that stops hearing from the primary moves to the next view
+and broadcasts the *viewstamp* (view, index) of its last entry. The new primary waits for a majority of these,
+fetches the log with the highest, and starts the view with an empty entry. Reads go through the log.
 
     comity simulate --protocol examples/protocols/viewstamped.py
     comity simulate --protocol examples/protocols/viewstamped.py --mutants
     comity up --protocol examples/protocols/viewstamped.py --keyspace orders=viewstamped
 
-Unlike in the papers, view and log are on disk and every message waits for it. So there is no protocol of
-recovery, and no round of StartViewChange. Left out: the replicas are those of the beginning, and there are no
-snapshots. While a replica is away the log is kept for it, and at `max_log_bytes` requests are refused.
+Unlike in the papers, the view and the log are on disk, and messages wait until they are durable. So there is
+no recovery protocol and no StartViewChange round. Limitations: the membership is fixed, and there are no
+snapshots. The log is retained while a replica is down, and requests are rejected at `max_log_bytes`.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ from comity.replica.sim_profiles import DiagramStyle
 from comity.simulator.mutants import Mutant, plans
 
 PATIENCE = 10
-"""So many ticks without a word of the primary end a view."""
+"""A replica starts a view change after this many ticks without a message from the primary."""
 STATE_BYTES = 256 << 10
-"""Of one NewState, about."""
+"""The approximate maximum size of one NewState message."""
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -62,7 +62,9 @@ class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Prepare(Message, frozen=True):
-    """Without entries it is the paper's Commit; the first of a view is its StartView."""
+    """Replicates entries. Without entries it is the paper's Commit, and the first one in a view is
+    StartView.
+    """
 
     after: Natural
     entries: list[Entry]
@@ -102,12 +104,12 @@ class Viewstamped(Core):
         replay = LogRecovery()
         decode = msgspec.msgpack.Decoder(Appended | Base | int).decode
         self.term: int = max(replay.read(recovered, decode, "viewstamped"), default=1)
-        """The number of the view. By this name simulations see to it that no view has two primaries."""
+        """The view number. It is named `term` so that the simulator checks that no view has two primaries."""
         self.disk = DurabilityTracker(self.effects, DebugTrail(f"viewstamped replica {self.node}"))
         self.log = DurableLog(replay.log, recovered.applied, replay.recorded[0], self.disk)
         self.committed = recovered.applied
         self.saved = dict.fromkeys(self.nodes, 0)
-        """Up to where the state of each replica is durable, so that it never asks for those entries."""
+        """The index up to which each replica's state is durable. It never needs those entries again."""
         self.saved_by_all = 0
         self.forget_view()
 
@@ -115,7 +117,7 @@ class Viewstamped(Core):
         self.viewstamps: dict[int, tuple[int, int]] = {}
         self.prepared = dict.fromkeys(self.nodes, 0)
         self.source = 0
-        """Whose log is that of this view. The one here equals it up to `log.matched`."""
+        """The replica whose log this view adopts. The local log equals it up to `log.matched`."""
         self.log.matched = self.log.last if self.leader else self.log.commit
         self.silent_ticks, self.fetching = 0, False
 
@@ -125,7 +127,9 @@ class Viewstamped(Core):
 
     @property
     def leader(self) -> int:
-        """The status is normal once the log has the entry that started the view."""
+        """The primary, once the log has the entry that started the view (the paper's normal status), and else
+        0.
+        """
         return self.primary if self.log.last_term == self.term else 0
 
     def tell_all(self, message: Message) -> None:
@@ -158,7 +162,9 @@ class Viewstamped(Core):
                 self.request(NOOP, mark)
 
     def take(self, now_ns: int) -> Effects:
-        """The end of a turn: draw the conclusions from all that came in it."""
+        """Finish an event-loop iteration: start the view, commit and apply as needed, and return
+        the effects.
+        """
         if self.primary == self.node and not self.leader:
             self.start_view()
         if self.leader == self.node:
@@ -174,7 +180,7 @@ class Viewstamped(Core):
         self.effects.reply.append(Reply(request, self.request(COMMAND, payload)))
 
     def read(self, now_ns: int, request: int) -> None:
-        """Have a mark put into the log: all that was acknowledged until now comes before it."""
+        """Append a marker entry for a read. Every write acknowledged so far precedes it in the log."""
         mark = self.life + request.to_bytes(8)
         if self.leader == self.node:
             self.request(NOOP, mark)
@@ -198,7 +204,9 @@ class Viewstamped(Core):
             self.log.matched = self.log.last
 
     def take_over(self, after: int, entries: list[Entry]) -> None:
-        """Entries of the source. Own ones go only where they differ: they may have been acknowledged."""
+        """Append the source's entries. Replace local ones only where they conflict, as they may be
+        acknowledged.
+        """
         if after > self.log.matched:
             self.fetch()
             return
@@ -213,7 +221,9 @@ class Viewstamped(Core):
             self.disk.send_durable(self.source, GetState(self.term, self.log.matched))
 
     def commit(self) -> None:
-        """Only a viewstamp of this view outranks all that other replicas may still have."""
+        """Commit by majority, but only an entry of this view: it outranks anything that other replicas may
+        hold.
+        """
         self.prepared[self.node] = self.log.durable
         self.saved_by_all = min(self.saved.values())
         index = sorted(self.prepared.values())[-self.majority]
@@ -222,7 +232,7 @@ class Viewstamped(Core):
             self.prepare()
 
     def apply(self) -> None:
-        """Only what is durable here: else a crash could leave a state whose entries the log lacks."""
+        """Apply only locally durable entries. Otherwise, a crash could leave the state ahead of the log."""
         index = min(self.committed, self.log.matched, self.log.durable)
         if index > self.log.commit:
             self.log.commit_to(index)
@@ -248,7 +258,7 @@ class Viewstamped(Core):
                 self.fetch()
 
     def most_recent(self) -> int:
-        """Of any majority, the replica with the highest viewstamp has all that was committed."""
+        """Return the replica with the highest viewstamp. Within a majority, it has every committed entry."""
         return max(self.viewstamps, key=lambda node: (self.viewstamps[node], node))
 
     # -- time and disk
@@ -283,7 +293,7 @@ class Viewstamped(Core):
     def checkpoint(self) -> list[Record]:
         return [Record(0, msgspec.msgpack.encode(self.term)), *self.log.checkpoint()]
 
-    # -- what else a host asks
+    # -- the rest of the core interface
 
     @property
     def members(self) -> Members:

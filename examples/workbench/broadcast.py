@@ -1,4 +1,6 @@
-"""Tells each neighbour of a new message until it is acknowledged; with the argument `once`, only once."""
+"""Forwards each new message to the neighbours, retrying until acknowledged. The argument `once` disables
+retries.
+"""
 
 import sys
 

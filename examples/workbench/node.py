@@ -1,4 +1,6 @@
-"""All that a Python program needs for `comity workbench`, by either clock. Copy it beside your program."""
+"""A minimal Python library for `comity workbench`, with real or virtual time. Copy it next to your
+program.
+"""
 
 import heapq
 import itertools
@@ -10,7 +12,7 @@ import time
 
 
 class Node:
-    """Calls one handler at a time, and never waits inside one."""
+    """An event loop that calls one handler at a time. Handlers must not block."""
 
     def __init__(self):
         self.name, self.names = "", []
@@ -19,24 +21,24 @@ class Node:
         self._numbers = itertools.count(1)
 
     def on(self, handler):
-        """A decorator: `handler(message)` gets the messages whose type is its name."""
+        """Register `handler(message)` for messages whose type equals its name. Use this as a decorator."""
         self._handlers[handler.__name__] = handler
         return handler
 
     def send(self, dest, body, then=None):
-        """Send a body. `then(body)` gets the reply, if one comes."""
+        """Send a message. If a reply arrives, call `then` with its body."""
         if then:
             body = {**body, "msg_id": next(self._numbers)}
             self._callbacks[body["msg_id"]] = then
         sys.stdout.write(json.dumps({"src": self.name, "dest": dest, "body": body}) + "\n")
 
     def reply(self, message, **fields):
-        """Answer a request; the type is its own with _ok, unless one is given."""
+        """Reply to a request. The reply's type defaults to the request's type plus "_ok"."""
         body = message["body"]
         self.send(message["src"], {"type": body["type"] + "_ok", **fields, "in_reply_to": body["msg_id"]})
 
     def after(self, seconds, function):
-        """Call it once, so much later."""
+        """Call `function` once after a delay."""
         heapq.heappush(
             self._timers, (self.now_ns + max(1, int(seconds * 1e9)), next(self._numbers), function)
         )

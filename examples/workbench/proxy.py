@@ -1,4 +1,4 @@
-"""Passes the requests of lin-kv on to the service that its argument names: it is as good as that service."""
+"""Forwards lin-kv requests to the service named in its argument, so it has that service's consistency."""
 
 import sys
 

@@ -1,10 +1,10 @@
-"""Make the tour: its pictures and the generated parts of its page, from the histories beside this file.
+"""Generate the pictures and marked sections of the consistency anomalies page from docs/tour/*.jsonl.
 
-    python tools/docs/anomalies.py            # what `make docs` runs
-    python tools/docs/anomalies.py --check    # exit 1 and say what is out of date
+    python tools/docs/anomalies.py            # write them
+    python tools/docs/anomalies.py --check    # list outdated files and exit with 1
 
-The page is written by hand but for what lies between its markers. A picture has the title of the section
-its marker is in. The output shown is that of `comity check` without the time it took.
+Only the text between markers is generated. Each picture takes the title of the section that contains its
+marker. The output shown is that of `comity check`, without timings.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PICTURES = Path("docs/images/tour")
 PAGE = Path("docs/learning/consistency-anomalies.md")
 
 ABOUT = {"05-answer-before-question": "causal"}
-"""Which violated model a picture is about, where it is not the weakest."""
+"""The violated model that a history's picture illustrates, if it is not the weakest one."""
 
 TABLE = "all of them"
 BLOCK = re.compile(
@@ -39,8 +39,9 @@ TIME = re.compile(r", checked in [\d.]+ s\b")
 
 
 def made() -> dict[Path, str]:
-    """Everything the build makes, by its path in the repository. Raises ValueError for a page and
-    histories that do not belong together."""
+    """Return the content of every generated file by path. Raise `ValueError` if markers and histories do not
+    match.
+    """
     with contextlib.chdir(ROOT):
         text = PAGE.read_text(encoding="utf-8")
         names = sorted(path.stem for path in HISTORIES.glob("*.jsonl"))
@@ -71,14 +72,14 @@ def made() -> dict[Path, str]:
 
 
 def judged(name: str) -> tuple[Reading, Analysis]:
-    """A history, and every model asked of it."""
+    """Read a history and check it against every model."""
     reading = open_history(str(HISTORIES / f"{name}.jsonl"))
     assert reading.data_type is not None
     return reading, analyse(reading.history, reading.data_type, semantics=reading.semantics)
 
 
 def about(name: str, analysis: Analysis) -> Verdict | None:
-    """The verdict that the picture shows; None for the one it would choose itself."""
+    """Return the verdict to illustrate, or None for the default."""
     model = ABOUT.get(name)
     return next((verdict for verdict in analysis.verdicts if verdict.model == model), None)
 
@@ -87,14 +88,14 @@ HEAD = ("| History | Strongest models satisfied | Anomalies |", "|---|---|---|")
 
 
 def row(title: str, analysis: Analysis) -> str:
-    """A history's line in the table of all."""
+    """Return a history's row in the summary table."""
     holds = ", ".join(f"`{model}`" for model in analysis.strongest)
     anchor = re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
     return f"| [{title}](#{anchor}) | {holds} | {', '.join(analysis.anomalies) or 'none'} |"
 
 
 def block(name: str, title: str) -> str:
-    """The picture, and the command with what it prints."""
+    """Return the Markdown for a history: its picture, and the check command with its output."""
     history = HISTORIES / f"{name}.jsonl"
     status, output = run("check", str(history))
     verdict = next(line for line in reversed(output) if line.startswith(("valid:", "violation:", "unknown:")))
@@ -121,7 +122,7 @@ def block(name: str, title: str) -> str:
 
 
 def run(*arguments: str) -> tuple[int, list[str]]:
-    """The exit status of a command, and the lines it prints, as to a file and without times."""
+    """Run a comity command in this process, and return its exit code and output lines without timings."""
     printed = io.StringIO()
     status = 0
     with plain_terminal(), contextlib.redirect_stdout(printed):
@@ -134,7 +135,7 @@ def run(*arguments: str) -> tuple[int, list[str]]:
 
 @contextlib.contextmanager
 def plain_terminal() -> Iterator[None]:
-    """No colours and 80 columns, whatever the environment asks for."""
+    """Force 80 columns and no colours, regardless of the environment."""
     before = dict(os.environ)
     for name in ("FORCE_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE", "CLICOLOR_FORCE"):
         os.environ.pop(name, None)
@@ -147,7 +148,7 @@ def plain_terminal() -> Iterator[None]:
 
 
 def stale(files: dict[Path, str]) -> list[Path]:
-    """What is not as the build makes it, and pictures of histories that are gone."""
+    """Return the outdated files, and the pictures whose histories no longer exist."""
     there = {path.relative_to(ROOT) for path in (ROOT / PICTURES).glob("*.svg")}
     changed = [
         path
@@ -158,7 +159,7 @@ def stale(files: dict[Path, str]) -> list[Path]:
 
 
 def main(arguments: list[str]) -> int:
-    """Write what is out of date, or only say so."""
+    """Update the outdated files, or with --check only list them."""
     files = made()
     paths = stale(files)
     if arguments == ["--check"]:

@@ -1,7 +1,7 @@
 """The table of attacks in docs/operating/threat-model.md, from the docstrings of the tests that try them.
 
 python tools/docs/attack_table.py            # write it
-python tools/docs/attack_table.py --check    # exit status 1 where it is not up to date
+python tools/docs/attack_table.py --check    # exit with 1 if it is out of date
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ABOUT = {
 
 
 def attacks() -> list[tuple[str, str, str]]:
-    """(what it is about, the attack, the test) of each that has a docstring."""
+    """Return the area, description and name of each attack test that has a docstring."""
     found = []
     for path in sorted(TESTS.glob("test_attacks_on_*.py")):
         about = ABOUT[path.stem.removeprefix("test_attacks_on_")]
@@ -39,7 +39,7 @@ def attacks() -> list[tuple[str, str, str]]:
 
 
 def main() -> int:
-    """0 where the page is up to date."""
+    """Write the table, or with --check return 1 if it is out of date."""
     before, _, rest = PAGE.read_text(encoding="utf-8").partition(BEGIN)
     _, _, after = rest.partition(END)
     rows = [f"| {number} | {about} | {text} |\n" for number, (about, text, _) in enumerate(attacks(), 1)]

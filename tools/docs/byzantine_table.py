@@ -18,13 +18,13 @@ WORDS = {"liveness": "stalled", "invariant": "error", "exception": "error"}
 Cell = tuple[str, int, str]
 
 
-def cell(asked: Cell) -> tuple[Cell, str]:
-    """What comes of one lie."""
-    kind, liars, lie = asked
+def cell(key: Cell) -> tuple[Cell, str]:
+    """Simulate one Byzantine behaviour against one mode, and return the table cell with its text."""
+    kind, liars, lie = key
     plan = Plan(protocol=kind, nodes=4, duration_ms=4000, per_second=30, liars=liars, lies=(lie,))
     found = [run_seed(plan, seed)[0].violation for seed in range(SEEDS)]
     words = [WORDS.get(each.kind, "**wrong**") for each in found if each is not None]
-    return asked, ", ".join(f"{word} {words.count(word)}" for word in sorted(set(words))) or "passed"
+    return key, ", ".join(f"{word} {words.count(word)}" for word in sorted(set(words))) or "passed"
 
 
 def main() -> None:

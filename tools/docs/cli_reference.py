@@ -1,9 +1,9 @@
-"""Make the commands and options of docs/reference/cli.md from the command line itself.
+"""Generate the command reference in docs/reference/cli.md from the Typer application.
 
-    python tools/docs/cli_reference.py            # what `make docs` runs
-    python tools/docs/cli_reference.py --check    # exit 1 when the page is out of date
+    python tools/docs/cli_reference.py            # write the page
+    python tools/docs/cli_reference.py --check    # exit with 1 if the page is out of date
 
-The page is written by hand but for what lies below its marker.
+Only the text below the marker is generated.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ COMMON = {
 
 
 def written() -> str:
-    """The page as it ought to be."""
+    """Return the up-to-date text of the page."""
     by_hand = PAGE.read_text().partition(MARKER)[0]
     root: Any = get_command(application(COMMANDS))
     lines = [line for heading, section in SECTIONS.items() for line in _section(heading, section, root)]
@@ -39,7 +39,7 @@ def written() -> str:
 
 
 def _section(heading: str, section: Mapping[str, tuple[str, str]], root: Any) -> Iterator[str]:
-    """One group of `comity --help`: a table of its commands, then each command."""
+    """Yield one section of `comity --help`: a table of its commands, then each command."""
     yield from (f"## {heading}", "", "| Command | Summary |", "|---|---|")
     commands = {}
     for name, (_, summary) in section.items():
@@ -54,7 +54,7 @@ def _section(heading: str, section: Mapping[str, tuple[str, str]], root: Any) ->
 
 
 def _command(name: str, command: Any) -> Iterator[str]:
-    """The heading, description, examples and options of a command."""
+    """Yield the heading, description, examples and options of a command."""
     yield from (f"### `comity {name}`", "")
     for paragraph in inspect.cleandoc(command.help).split("\n\n"):
         if paragraph.startswith("\b\n"):
@@ -86,7 +86,7 @@ def _row(parameter: Any) -> str:
 
 
 def main() -> int:
-    """Write the page, or with --check say whether it is as it ought to be."""
+    """Write the page, or with --check report whether it is up to date."""
     wanted = written()
     current = PAGE.read_text() == wanted
     if "--check" in sys.argv:

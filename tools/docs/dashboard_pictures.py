@@ -1,4 +1,4 @@
-"""Takes the pictures of the dashboard: three nodes under a little load, a leader killed on the way."""
+"""Take the dashboard screenshots, on three lightly loaded nodes whose leader is killed and restarted."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ PICTURES = {
 
 
 def load(cluster: Cluster, ended: threading.Event, number: int) -> None:
-    """One client, as busy with `orders` as with all others together."""
+    """Run one client, which sends most of its requests to the `orders` keyspace."""
     draw = random.Random(number)
     node = cluster.nodes[number % len(cluster.nodes)]
     while not ended.is_set():
@@ -43,7 +43,7 @@ def load(cluster: Cluster, ended: threading.Event, number: int) -> None:
             with node.client(2.0) as client:
                 while not ended.wait(draw.expovariate(60)):
                     name = draw.choice([*KEYSPACES, "orders", "orders", "orders"])
-                    # Some orders are asked for more often than others.
+                    # Use a skewed distribution, so that some keys are hot.
                     key = f"{name}:{int(draw.paretovariate(0.5))}"
                     if draw.random() < 0.3:
                         client.set(key, draw.randbytes(100))
@@ -54,7 +54,6 @@ def load(cluster: Cluster, ended: threading.Event, number: int) -> None:
 
 
 def main() -> None:
-    """Run it."""
     options = webdriver.ChromeOptions()
     for flag in ("--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars"):
         options.add_argument(flag)

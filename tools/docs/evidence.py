@@ -96,7 +96,7 @@ def _mode_row(mode: str, found: dict[str, Any]) -> str:
 
 
 def page(found: dict[str, Any]) -> str:
-    """The page's text."""
+    """Return the text of the page."""
     text = HEAD + "".join(_mode_row(mode, found) for mode in sorted(MODES)) + MUTANT_HEAD
     known = [mutant for mutant in MUTANTS if mutant.name in found["mutants"]]
     for protocol in dict.fromkeys(mutant.protocol for mutant in known):
@@ -109,7 +109,9 @@ def page(found: dict[str, Any]) -> str:
 
 
 def yardstick(found: dict[str, Any]) -> dict[str, dict[str, int]]:
-    """How many seeds each mutant took, by protocol: campaigns measure themselves against that."""
+    """Return the seeds needed to catch each mutant, by protocol. Simulation reports use this as their
+    baseline.
+    """
     took: dict[str, dict[str, int]] = {}
     for mutant in MUTANTS:
         if mutant.name in found["mutants"]:

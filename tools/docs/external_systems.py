@@ -1,9 +1,9 @@
-"""Write the table of `verifying/etcd-and-postgresql.md` from runs of `comity chaos --target`.
+"""Generate the table in docs/verifying/etcd-and-postgresql.md from runs of `comity chaos --target`.
 
-    python tools/docs/external_systems.py        # every row, two minutes each; as root, for links are cut
-    python tools/docs/external_systems.py 3 4    # these rows
+    python tools/docs/external_systems.py        # all rows, two minutes each; needs root to cut links
+    python tools/docs/external_systems.py 3 4    # only these rows
 
-Ends with 1 when a run contradicts the text of the page.
+Exits with 1 if a run contradicts the text of the page.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ COMMON = "--cut-links --minutes 2 --rate 100 --seed 1"
 
 
 class Row(NamedTuple):
-    """One run, and what the text says of it."""
+    """The configuration of one run, and the result that the page claims for it."""
 
     target: str
     settings: str
     faults: str = ""
     shows: str = ""
-    """The anomaly that it has; none for a run that is linearizable."""
+    """The anomaly that the run must show, or "" if it must be linearizable."""
     never: tuple[str, ...] = ("lost",)
 
 
@@ -49,7 +49,7 @@ ROWS = (
 
 
 def run(number: int, row: Row) -> dict[str, Any]:
-    """What the command finds."""
+    """Run `comity chaos` for a row, and return its JSON result."""
     command = [sys.executable, "-m", "comity", "chaos", "--target", row.target, *COMMON.split()]
     command += [f"--setting={setting}" for setting in row.settings.split()]
     command += ["--faults", row.faults, "--history", f"results/target-{number}.jsonl", "--json"]
@@ -60,7 +60,7 @@ def run(number: int, row: Row) -> dict[str, Any]:
 
 
 def line(number: int, row: Row, found: dict[str, Any]) -> str:
-    """A row of the table."""
+    """Format a result as a Markdown table row."""
     cells = [
         str(number),
         found["target"]["version"],
@@ -75,7 +75,7 @@ def line(number: int, row: Row, found: dict[str, Any]) -> str:
 
 
 def contradictions(row: Row, found: dict[str, Any]) -> list[str]:
-    """What the run has shown and the text does not say."""
+    """Return the ways in which a result contradicts the page."""
     if not row.shows:
         return [] if found["status"] == "valid" else [found["status"], *found["problems"]]
     wrong = [f"there are {ANOMALIES[name]}" for name in row.never if found["anomalies"][name]]
@@ -85,14 +85,14 @@ def contradictions(row: Row, found: dict[str, Any]) -> list[str]:
 
 
 def main() -> int:
-    """Replace each row as soon as it has run."""
+    """Run the selected rows, and update the page after each one."""
     contradicted = False
     for number in [int(word) for word in sys.argv[1:]] or range(1, len(ROWS) + 1):
         row = ROWS[number - 1]
         found = run(number, row)
-        told, wrong = line(number, row, found), contradictions(row, found)
-        PAGE.write_text(re.sub(rf"(?m)^\| {number} \|.*", told, PAGE.read_text()))
-        print(told, *wrong, sep="\n  contradicts the page: ")
+        text_row, wrong = line(number, row, found), contradictions(row, found)
+        PAGE.write_text(re.sub(rf"(?m)^\| {number} \|.*", text_row, PAGE.read_text()))
+        print(text_row, *wrong, sep="\n  contradicts the page: ")
         contradicted |= bool(wrong)
         if found["kept"] and not wrong:
             shutil.rmtree(found["kept"])

@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGE = Path("docs/learning/failure-detectors.md")
 PICTURE = Path("docs/images/detectors.svg")
 SMALL = (3,)
-"""Measured in a few seconds; a table whose small sizes are as measured was made by this code."""
+"""The cluster sizes that --check measures. They take seconds, and suffice to detect an outdated table."""
 
 BLOCK = re.compile(
     r"(?P<begin><!-- make docs: measured -->\n).*?(?P<end><!-- end of what make docs made -->\n)", re.DOTALL
@@ -28,7 +28,7 @@ BLOCK = re.compile(
 
 
 def made(rows: Sequence[Row]) -> dict[Path, str]:
-    """Everything the build makes, by its path in the repository."""
+    """Return the content of every generated file by path."""
     text = (ROOT / PAGE).read_text(encoding="utf-8")
     if len(BLOCK.findall(text)) != 1:
         raise ValueError(f"{PAGE} must have one pair of markers for the table")
@@ -37,19 +37,19 @@ def made(rows: Sequence[Row]) -> dict[Path, str]:
 
 
 def stale(rows: Sequence[Row]) -> list[str]:
-    """Lines of the table that these rows have otherwise than the page."""
+    """Return the table lines for these rows that are missing from the page."""
     there = (ROOT / PAGE).read_text(encoding="utf-8").splitlines()
     return [line for line in markdown(rows).splitlines() if line not in there]
 
 
 def main(arguments: list[str]) -> int:
-    """Write what is out of date, or only say so."""
+    """Update the outdated files, or with --check only report them."""
     if arguments == ["--check"]:
         lines = stale(measure(SMALL))
         for line in lines:
             print(f"{PAGE} is out of date, run make docs: expected this line:\n{line}")
         return 1 if lines else 0
-    # Millions of small objects and no cycles among them: looking for some takes a third of the time.
+    # The run creates millions of acyclic objects, and the cycle collector would take a third of the time.
     gc.disable()
     for path, text in made(measure(SIZES)).items():
         there = ROOT / path

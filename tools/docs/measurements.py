@@ -25,22 +25,22 @@ DEADLINE_MS = 5_000
 
 
 def pacelc_chart() -> str:
-    """Draw it, and the table beside it. Fails where explain and measure do not agree."""
+    """Write the PACELC chart and return its table. Exit if a measurement contradicts a declared guarantee."""
     topology = named("three-regions")
     plans = [Plan(kind=kind, topology=topology) for kind in KINDS.values()]
     measured = [each for each in measure_all(plans, SEEDS, jobs=cores()) if each is not None]
     promises = {plan.kind.name: plan.kind.guarantees(plan.replicas) for plan in plans}
-    told = {name: promise for name, promise in promises.items() if promise is not None}
-    wrong = [line for each in measured for line in discrepancies(each, told[each.kind])]
+    declared = {name: promise for name, promise in promises.items() if promise is not None}
+    wrong = [line for each in measured for line in discrepancies(each, declared[each.kind])]
     if wrong:
         raise SystemExit("\n".join(wrong))
-    (IMAGES / "pacelc.svg").write_text(pacelc(measured, told, topology.source))
+    (IMAGES / "pacelc.svg").write_text(pacelc(measured, declared, topology.source))
     rows = [
         "| Mode | PACELC | Read | Write | Minority: reads / writes | Max staleness | Lost | Convergence |",
         "|---|---|--:|--:|--:|--:|--:|--:|",
     ]
     for each in measured:
-        promise = told[each.kind]
+        promise = declared[each.kind]
         rows.append(f"| {each.kind} | P{promise.partition}/E{promise.otherwise} | {_row(each)} |")
     return "\n".join(rows)
 
@@ -60,7 +60,7 @@ def _row(each: Measurement) -> str:
 
 
 def gap_chart() -> str:
-    """Draw it, and the table beside it."""
+    """Write the failover chart and return its table."""
     topology = named("lan")
     gaps: list[FailoverSummary] = []
     kinds = list(KINDS.values())
@@ -76,12 +76,12 @@ def gap_chart() -> str:
 
 
 def balancing_chart() -> None:
-    """Draw it."""
+    """Write the load balancing chart."""
     (IMAGES / "balancing.svg").write_text(balancing(*compare(lambda: None, cores())))
 
 
 def put(page: str, name: str, table: str) -> str:
-    """The page with what is between two comments replaced."""
+    """Return the page with the text between the named pair of markers replaced by `table`."""
     before, rest = page.split(f"<!-- {name} -->\n", 1)
     _, after = rest.split(f"<!-- end of {name} -->", 1)
     return f"{before}<!-- {name} -->\n{table}\n<!-- end of {name} -->{after}"

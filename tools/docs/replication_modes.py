@@ -1,9 +1,9 @@
-"""Make the tables of docs/concepts/replication-modes.md from what the protocols promise.
+"""Generate the tables in docs/concepts/replication-modes.md from the protocols' declared guarantees.
 
-    python tools/docs/replication_modes.py            # what `make docs` runs
-    python tools/docs/replication_modes.py --check    # exit 1 and say what is out of date
+    python tools/docs/replication_modes.py            # write the page
+    python tools/docs/replication_modes.py --check    # exit with 1 if the page is out of date
 
-The page is written by hand but for what lies between its markers.
+Only the text between markers is generated.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ KINDS: dict[str, tuple[str, dict[str, str]]] = {
     "`gossip`": ("gossip", {}),
     "`byzantine`, four replicas": ("byzantine", {}),
 }
-"""What a row is called -> protocol and options."""
+"""The protocol and options of each table row, by label."""
 
 BLOCK = re.compile(
     r"(?P<begin><!-- make docs: (?P<name>[^>]+?) -->\n).*?(?P<end><!-- end of what make docs made -->\n)",
@@ -48,7 +48,7 @@ SERVED = {"yes": "served", "no": "rejected", "some": "sometimes"}
 
 
 def explained(kind: str) -> dict[str, Any]:
-    """What a kind promises at its strongest level."""
+    """Return a mode's guarantees at its strongest consistency level."""
     name, words = KINDS[kind]
     protocol = load()[name]
     options = checked_options(protocol, words)
@@ -57,14 +57,14 @@ def explained(kind: str) -> dict[str, Any]:
 
 
 def table(head: tuple[str, ...], row: Callable[[dict[str, Any]], tuple[str, ...]]) -> str:
-    """One row a kind."""
+    """Return a Markdown table with one row per mode."""
     lines = [" | ".join(["| Mode", *head]) + " |", "|" + "---|" * (len(head) + 1)]
     lines += [" | ".join([f"| {kind}", *row(explained(kind))]) + " |" for kind in KINDS]
     return "\n".join(["", *lines, "", ""])
 
 
 def promises() -> str:
-    """The summary."""
+    """Return the summary table of guarantees."""
 
     def row(found: dict[str, Any]) -> tuple[str, ...]:
         here = found["at"][found["level"]]
@@ -98,7 +98,7 @@ def promises() -> str:
 
 
 def levels() -> str:
-    """What a read costs at each level."""
+    """Return the table of read cost and availability at each consistency level."""
 
     def row(found: dict[str, Any]) -> tuple[str, ...]:
         def cell(level: str) -> str:
@@ -113,7 +113,7 @@ def levels() -> str:
 
 
 def commands() -> str:
-    """Which commands are refused."""
+    """Return the table of unsupported commands."""
     rows: dict[str, str] = {}  # Options that do not change the list get no row of their own.
     for kind in KINDS:
         if names := [name for group in explained(kind)["commands"]["refused"] for name in group["names"]]:
@@ -126,7 +126,7 @@ TABLES = {"promises": promises, "levels": levels, "commands": commands}
 
 
 def made() -> str:
-    """The page with its tables. Raises ValueError for markers that do not belong."""
+    """Return the page with up-to-date tables. Raise `ValueError` if its markers do not match them."""
     text = (ROOT / PAGE).read_text(encoding="utf-8")
     marked = [match["name"] for match in BLOCK.finditer(text)]
     if sorted(marked) != sorted(TABLES):
@@ -135,7 +135,7 @@ def made() -> str:
 
 
 def main(arguments: list[str]) -> int:
-    """Write the page if it is out of date, or only say so."""
+    """Update the page, or with --check only report whether it is out of date."""
     page = made()
     current = (ROOT / PAGE).read_text(encoding="utf-8") == page
     if arguments == ["--check"]:

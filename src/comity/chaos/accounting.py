@@ -1,14 +1,14 @@
-"""Every acknowledged write accounted for, by plain bookkeeping beside the linearizability check.
+"""Accounts for every acknowledged write by simple counting, in addition to the linearizability check.
 
-It needs no search and says in one sentence which write was lost, so it is what people read first:
+This needs no search and names the lost write in one sentence, so it is reported first. The rules are:
 
-    ledger     an acknowledged value is there at the end; a refused one is not
-    log        an acknowledged word is there exactly once; one of unknown outcome at most once
-    counter    between the acknowledged INCRs and those plus the unknown ones; no answer given twice
-    register   the last value is one that somebody may have written, and no acknowledged write that began
-               after that one was acknowledged is missing
+    ledger     an acknowledged value is present at the end; a rejected one is not
+    log        an acknowledged element is present exactly once; one of unknown outcome at most once
+    counter    between the acknowledged INCRs and those plus the unknown ones; no value returned twice
+    register   the final value may have been written by a client, and no acknowledged write began
+               after the write of that value was acknowledged
 
-Keys are read after the cluster is whole again, so `final` is what a client finds then.
+The final reads happen after all faults are healed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ WRITES = frozenset({"SET", "cas", "INCR", "APPEND"})
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """What became of the writes."""
+    """Counts of writes by outcome, and the writes that could not be accounted for."""
 
     acknowledged: int
     refused: int
@@ -37,9 +37,9 @@ class Account:
 
 
 def account_for(history: History, final: Mapping[str, str | None]) -> Account:
-    """Compare the writes of a history with what was found at the end, key -> value or None.
+    """Compare the writes of a history with each key's final value (None if the key is absent).
 
-    A key of the history that final lacks is a problem too: it was not looked for.
+    A written key that is missing from `final` is also a problem, because it was never read back.
     """
     counts: Counter[Outcome] = Counter()
     by_key: dict[str, list[Operation]] = defaultdict(list)
@@ -66,7 +66,7 @@ def _problems(key: str, writes: Sequence[Operation], found: str | None) -> Itera
 
 
 def written_value(operation: Operation) -> str:
-    """The value a set or cas writes."""
+    """Return the value that a SET or compare-and-set writes."""
     return str(operation.value[1] if operation.f == "cas" else operation.value)
 
 
@@ -88,7 +88,9 @@ def _register(key: str, writes: Sequence[Operation], found: str | None) -> Itera
 
 
 def _lost_since(key: str, acknowledged: Sequence[Operation], found: str) -> Iterator[str]:
-    """A write begun after the one found was acknowledged, and itself acknowledged, has been undone."""
+    """Report acknowledged writes that began after the write of the final value was acknowledged: they were
+    lost.
+    """
     kept = [write for write in acknowledged if written_value(write) == found]
     if not kept or kept[0].completed is None:
         return
@@ -133,7 +135,7 @@ def _who(write: Operation) -> str:
 
 
 def acknowledged_ns(history: History) -> list[int]:
-    """When each acknowledged write was acknowledged, in order (monotonic ns)."""
+    """Return the sorted times at which writes were acknowledged, in monotonic nanoseconds."""
     return sorted(
         operation.completed_ns
         for operation in history.operations
@@ -142,20 +144,20 @@ def acknowledged_ns(history: History) -> list[int]:
 
 
 def longest_silence_ns(history: History, since_ns: int = 0) -> tuple[int, int]:
-    """The longest time in which no write was acknowledged to anybody: (ns, monotonic ns it began at).
+    """Return the length and start time of the longest period in which no write was acknowledged.
 
-    Silences that ended before since_ns do not count, nor what came before the first and after the last
-    acknowledgement.
+    Periods that ended before `since_ns` are ignored, as is the time before the first acknowledgement and
+    after the last.
     """
     pairs = itertools.pairwise(acknowledged_ns(history))
     return max(((later - earlier, earlier) for earlier, later in pairs if later >= since_ns), default=(0, 0))
 
 
 def slowest_recovery_ns(history: History, faults: Sequence[tuple[int, int]]) -> int:
-    """The longest time from the end of a fault to the next acknowledged write.
+    """Return the longest time from the end of a fault to the next acknowledged write.
 
-    faults: (began, healed) in monotonic ns. A fault after which the next one began before any write was
-    acknowledged says nothing and does not count.
+    `faults` holds (start, heal) times in monotonic nanoseconds. A fault is ignored if the next one began
+    before any write was acknowledged.
     """
     times = acknowledged_ns(history)
     slowest = 0

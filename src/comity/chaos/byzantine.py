@@ -17,11 +17,11 @@ BYZANTINE_ENTRY_POINT = "comity.cli.byzantine_node"
 VAULT = "vault"
 SESSIONS = 3
 MOOD_NS = 2_000_000_000
-"""For so long the same lies are reply."""
+"""How long the attacker keeps one random set of attacks before it picks another."""
 
 
 class ByzantineRun:
-    """Prepares a cluster that has not started yet."""
+    """Configures a cluster, before it starts, with a Byzantine keyspace and one malicious node."""
 
     def __init__(self, cluster: Cluster) -> None:
         directory = cluster.directory / "charters"
@@ -34,12 +34,16 @@ class ByzantineRun:
         quorums = [quorum_of(path, directory / "client-app.key", 5.0) for _ in listeners]
         self.charter = quorums[0].charter
         self.addresses: list[tuple[str, int]] = [listener.getsockname() for listener in listeners]
-        """Of the verifiers that a `Client(trust="quorum")` has inside."""
+        """The addresses of the verifying proxies, the same kind that `Client(trust="quorum")` runs
+        internally.
+        """
         self.verifiers = list(map(Verifier, quorums, listeners))
 
     def finish(self) -> tuple[str, list[str]]:
-        """(what is proved of the traitor, what is wrong). It is ended then, so that the others come to
-        rest."""
+        """Return a summary of the evidence against the attacker, and a list of honest nodes that voted twice.
+
+        Also kill the attacker, so that the honest replicas can converge.
+        """
         proofs = double_votes(self.charter, replica_statuses(self.charter))
         proof = proofs.pop(self.traitor.number, None)
         self.traitor.kill()

@@ -29,11 +29,11 @@ ENTRY_POINT = "comity.console.main"
 
 
 class NotConverged(RuntimeError):
-    """The nodes did not become ready, catch up or agree in the time given."""
+    """The nodes did not become ready, catch up or agree before the timeout."""
 
 
 class Node(Server):
-    """One node of a cluster. login: how to log in there."""
+    """One `comity serve` process, with its data directory and the credentials to connect to it."""
 
     def __init__(
         self, endpoint: Endpoint, command: Sequence[str], log: Path, data: Path, login: Login
@@ -43,7 +43,9 @@ class Node(Server):
         self.login = login
 
     def ask(self, path: str, timeout_s: float = 1.0) -> tuple[int, bytes] | None:
-        """GET from the admin port: (HTTP status, body), or None when it does not answer."""
+        """Send a GET to the admin port. Return the HTTP status and body, or None if the node is
+        unreachable.
+        """
         host, port, context = self.endpoint.host, self.endpoint.admin_port, self.login.context
         connection = (
             http.client.HTTPSConnection(host, port, timeout=timeout_s, context=context)
@@ -60,12 +62,12 @@ class Node(Server):
             connection.close()
 
     def healthy(self) -> bool:
-        """Whether the node says that it serves."""
+        """Return whether the node's /health endpoint reports success."""
         answer = self.ask("/health")
         return answer is not None and answer[0] == 200
 
     def status(self) -> dict[str, Any] | None:
-        """What /status says, or None when it does not answer."""
+        """Return the parsed /status response, or None if the request fails."""
         answer = self.ask("/status")
         if answer is None or answer[0] != 200:
             return None
@@ -76,13 +78,15 @@ class Node(Server):
         return status if isinstance(status, dict) else None
 
     def client(self, timeout_s: float = 5.0) -> redis.Redis:
-        """A stock client of this node that never retries by itself."""
+        """Return a redis-py client for this node, with retries disabled."""
         return connect(self.endpoint.host, self.endpoint.redis_port, timeout_s, self.login)
 
 
 def connect(host: str, port: int, timeout_s: float, login: Login | None = None) -> redis.Redis:
-    """A stock redis-py client with one connection and no retries: what it reports is what happened. login:
-    that of this process if not given."""
+    """Return a redis-py client with one connection and no retries, so that each call is one attempt.
+
+    `login` defaults to the credentials of this process.
+    """
     return redis.Redis(
         host=host,
         port=port,
@@ -102,7 +106,7 @@ def _members(members: Sequence[Endpoint]) -> str:
 def serve_command(
     endpoint: Endpoint, members: Sequence[Endpoint], data: Path, engine: str, keyspaces: Sequence[str] = ()
 ) -> list[str]:
-    """The command line of one node."""
+    """Return the `comity serve` command line for one node."""
     return [
         *(sys.executable, "-m", ENTRY_POINT, "serve"),
         *("--node", str(endpoint.node)),
@@ -150,7 +154,7 @@ class Cluster(Servers):
         self.login = self._begin_secrets() if secure else Login()
         self.options = list(options)
         if self.network.cuts and not secure:
-            self.options.append("--insecure")  # Its addresses are not this machine's own.
+            self.options.append("--insecure")  # The nodes listen on non-loopback addresses.
         self.nodes: list[Node] = [self._node(endpoint, engine, keyspaces) for endpoint in self.endpoints]
 
     def _begin_secrets(self) -> Login:
@@ -176,22 +180,22 @@ class Cluster(Servers):
         self.close()
 
     def node(self, number: int) -> Node:
-        """Node by number."""
+        """Return the node with this ID. IDs start at 1."""
         return self.nodes[number - 1]
 
     @property
     def members(self) -> str:
-        """As --members has them."""
+        """The value of the --members option."""
         return _members(self._advertised)
 
     def start(self, timeout_s: float = 30.0) -> None:
-        """Start every node and wait until all serve."""
+        """Start every node and wait until all are healthy."""
         for node in self.nodes:
             node.start()
         self.wait_ready(timeout_s)
 
     def wait_ready(self, timeout_s: float = 30.0, nodes: Iterable[Node] | None = None) -> None:
-        """Wait until the nodes (all by default) say that they serve; NotConverged when they do not."""
+        """Wait until the given nodes (default: all) are healthy. Raise `NotConverged` on timeout."""
         waited = list(nodes if nodes is not None else self.nodes)
 
         def ready() -> bool:
@@ -206,7 +210,7 @@ class Cluster(Servers):
             raise NotConverged(f"not ready within {timeout_s:g} s; {'; '.join(said)}") from None
 
     def leader(self, group: str = "default") -> Node | None:
-        """The node that leads in the highest term any node that answers knows of, if it still runs."""
+        """Return the group's leader in the highest term that any running node reports, or None."""
         best: tuple[int, int] | None = None
         for node in self.nodes:
             if not node.running or node.paused:
@@ -218,7 +222,7 @@ class Cluster(Servers):
         return self.node(best[1]) if best and 1 <= best[1] <= len(self.nodes) else None
 
     def wait_leader(self, timeout_s: float = 15.0) -> Node:
-        """The leader, once there is one that runs."""
+        """Wait until there is a leader that is running and not paused, and return it."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             leader = self.leader()
@@ -230,9 +234,9 @@ class Cluster(Servers):
     def digests(
         self, timeout_s: float = 60.0, keyspace: str = "default", nodes: Sequence[Node] = ()
     ) -> dict[int, tuple[int, str]]:
-        """The state digest of every node at one index: node -> (applied index, hex digest).
+        """Wait until all nodes have applied the same index, and return {node ID: (index, hex state digest)}.
 
-        The cluster must be quiet. Raises NotConverged when the indices do not meet in time, naming them.
+        Clients must have stopped writing. Raise `NotConverged` on timeout.
         """
         deadline = time.monotonic() + timeout_s
         found: dict[int, tuple[int, str]] = {}
@@ -259,7 +263,7 @@ class Cluster(Servers):
             return int(index), digest.decode() if isinstance(digest, bytes) else str(digest)
 
     def stop(self) -> list[str]:
-        """Stop every node gracefully; what went wrong, node by node."""
+        """Stop every node gracefully, and return a message for each one that did not exit cleanly."""
         self.restore_paused()
         troubles = []
         for node in self.nodes:
@@ -275,12 +279,12 @@ class Cluster(Servers):
         return troubles
 
     def restore_paused(self) -> None:
-        """SIGCONT whatever is paused."""
+        """Send SIGCONT to every paused node."""
         for node in self.nodes:
             node.resume()
 
     def close(self) -> None:
-        """Kill what still runs, remove the network and, unless kept, the directory."""
+        """Kill all nodes, tear down the network and, unless `keep` is set, remove the directory."""
         for node in self.nodes:
             node.kill()
         self.network.close()

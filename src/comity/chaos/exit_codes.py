@@ -1,7 +1,7 @@
-"""What a command that proves something tells a script: one exit code for each kind of answer.
+"""Exit codes of the verification commands, such as `comity check`, `simulate` and `chaos`.
 
-`comity check`, `simulate` and `chaos` end with these. Only `BROKEN` speaks of a promise: a crash, a wrong
-option and a run that tested nothing are not to be taken for one, nor for a success.
+Only `BROKEN` means that a guarantee was violated. Crashes, usage errors and runs that tested nothing have
+their own codes, so that a script cannot mistake them for a violation or a success.
 """
 
 from __future__ import annotations
@@ -10,23 +10,23 @@ from collections.abc import Iterable
 from typing import Final
 
 HELD: Final = 0
-"""Every promise that was asked about was kept."""
+"""Every checked guarantee held."""
 BROKEN: Final = 1
-"""A promise was broken."""
+"""A guarantee was violated."""
 UNUSABLE: Final = 2
-"""A wrong option, or input that cannot be used."""
+"""An option or the input was invalid."""
 UNDECIDED: Final = 3
-"""A limit was reached before the answer was known."""
+"""A resource limit was reached before the check finished."""
 NOTHING_TESTED: Final = 4
-"""There was nothing to judge: no operation, or none that says anything."""
+"""The run had no operations that could be checked."""
 CRASHED: Final = 70
 """The command itself failed; 70 is EX_SOFTWARE of sysexits.h."""
 INTERRUPTED: Final = 130
-"""Ctrl-C, as shells have it."""
+"""The command was interrupted with Ctrl-C (128 + SIGINT)."""
 
 WORST_FIRST: Final = (CRASHED, UNUSABLE, BROKEN, INTERRUPTED, UNDECIDED, NOTHING_TESTED, HELD)
 
 
 def worst(codes: Iterable[int]) -> int:
-    """One code for several answers: the first of `WORST_FIRST` among them; `NOTHING_TESTED` for none."""
+    """Return the most severe exit code according to `WORST_FIRST`, or `NOTHING_TESTED` if there is none."""
     return min(codes, key=WORST_FIRST.index, default=NOTHING_TESTED)

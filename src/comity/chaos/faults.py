@@ -1,8 +1,8 @@
-"""The nemesis: it does to a running cluster what will happen to one some day, then undoes it.
+"""The nemesis, which injects faults into a running cluster and heals them.
 
-Each fault is injected, held for a while and healed; then the cluster is usually given the time to
-become whole, sometimes not. Kinds are drawn from a seeded stream, so a seed gives the same sequence
-of kinds and victims; their moments depend on the machine.
+Each fault is injected, left in place for a random time, and healed. The nemesis then usually waits for the
+cluster to recover. Choices come from a seeded generator, so a seed determines the sequence of faults and
+victims; their timing depends on the machine.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from comity.ops.processes import ProcessFailed
 READY_TIMEOUT_S = 30.0
 FLAP_PAUSE_S = 0.25
 CALM_S = 3.0
-"""Clients go on this long after the last fault is healed: the cluster must serve again."""
+"""How long clients keep running after the last fault is healed, to show that the cluster recovered."""
 
 
 @dataclass(slots=True)
 class FaultEvent:
-    """One fault: its kind, whom it hit, and when it began and was healed (monotonic ns; 0 while it lasts)."""
+    """One injected fault, with its victims and its monotonic start and heal times (0 until healed)."""
 
     kind: str
     detail: str
@@ -37,15 +37,15 @@ class FaultEvent:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A way to break a cluster."""
+    """A type of fault that the nemesis can inject. `Servers.restore` heals every type."""
 
     kind: str
     inject: Callable[[Servers, random.Random], str]
-    """Breaks it and says whom it hit."""
+    """Injects the fault and returns a description of the affected nodes."""
     hold_s: tuple[float, float]
-    """The shortest and longest time it lasts."""
+    """The minimum and maximum duration, in seconds."""
     weight: int = 2
-    """How often among its family. Everything is undone by `Servers.restore`."""
+    """The relative probability of this fault within its family."""
     flaps: bool = False
 
 
@@ -154,7 +154,7 @@ def _part_pair(cluster: Servers, draw: random.Random) -> str:
 
 
 def _move(cluster: Servers, draw: random.Random) -> str:
-    """Have the keys of `default` go into other shards, while clients use them."""
+    """Reshard the `default` keyspace while clients are using it."""
     assert isinstance(cluster, Cluster)
     shards = draw.randint(1, 4)
     with draw.choice(cluster.nodes).client() as client:
@@ -192,11 +192,11 @@ FAMILIES: Families = {
     ),
     "move": (Fault("move", _move, (0.0, 2.0)),),
 }
-"""What `--faults` chooses from: family -> its faults."""
+"""The fault families that `--faults` can select, by name."""
 
 
 def draw_fault(families: Sequence[str], draw: random.Random, known: Families = FAMILIES) -> Fault:
-    """A family at random, then one of its faults by weight."""
+    """Pick a family uniformly at random, then one of its faults by weight."""
     faults = known[draw.choice(list(families))]
     return draw.choices(faults, [fault.weight for fault in faults])[0]
 
@@ -206,12 +206,11 @@ def _ignore(event: FaultEvent) -> None:
 
 
 class Nemesis(threading.Thread):
-    """Injects and heals one fault (sometimes two) after another until `finish` is called.
+    """A thread that injects and heals faults, one or two at a time, until `finish` is called.
 
-    events: what it did. crashes: nodes that ended although nobody killed them, with their last
-    lines; recoveries_missed: times the cluster was not whole in time after a fault was healed.
-    on_event is called (in this thread) when a fault begins and when it is healed.
-    known: the faults of each family, if they are not comity's.
+    `events` lists the injected faults, `crashes` the nodes that exited unexpectedly, and `recoveries_missed`
+    the recoveries that timed out. `on_event` is called in this thread when a fault starts and when it is
+    healed. `known` replaces the default fault families.
     """
 
     def __init__(
@@ -235,17 +234,17 @@ class Nemesis(threading.Thread):
         self._finish = threading.Event()
 
     def run(self) -> None:
-        """The thread's body: faults until `finish`; every fault is healed when it returns."""
+        """Inject faults until `finish` is called. All faults are healed on return."""
         try:
             while not self._finish.wait(self._draw.uniform(0.5, 3.0)):
                 self._one_round()
-        except Exception as error:  # noqa: BLE001 - handed to the caller, who reports it
+        except Exception as error:  # noqa: BLE001  # the caller re-raises it
             self.error = error
         finally:
             self._cluster.restore()
 
     def finish(self) -> None:
-        """Heal what is broken, then end."""
+        """Heal all faults and wait for the thread to exit."""
         self._finish.set()
         self.join()
 
@@ -279,7 +278,7 @@ class Nemesis(threading.Thread):
         return event
 
     def _held(self, fault: Fault) -> Iterator[None]:
-        """Let the fault last; yields each time a flapping one should flap."""
+        """Wait for the fault's duration. For a flapping fault, yield each time it should flap."""
         deadline = time.monotonic() + self._draw.uniform(*fault.hold_s)
         while (left := deadline - time.monotonic()) > 0:
             if self._finish.wait(min(left, FLAP_PAUSE_S) if fault.flaps else left):

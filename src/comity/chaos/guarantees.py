@@ -1,8 +1,8 @@
-"""What is promised beside linearizability: by the weaker levels, and by a keyspace of every kind.
+"""Workloads that check the weaker consistency levels and every replication mode.
 
-Stock clients read and write; what they saw is a history a level, or a keyspace, and is judged by the models
-of the level. A session is a connection: where it is lost, its client goes on as another process, on another
-node.
+redis-py clients record one history per level or keyspace, which is checked against that level's consistency
+models. A session is one connection: after losing it, the client reconnects to a random node and is recorded
+as a new process.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ Addresses = Sequence[tuple[str, int]]
 
 
 class Worker(threading.Thread):
-    """One session after another, each at any node, until `finish`."""
+    """A client thread that runs consecutive sessions on random nodes until `finish` is called."""
 
     def __init__(self, name: str, addresses: Addresses, seed: int, timeout_s: float, level: str = "") -> None:
         super().__init__(name=name, daemon=True)
@@ -54,10 +54,9 @@ class Worker(threading.Thread):
 
     @abstractmethod
     def ask(self, client: redis.Redis) -> bool:
-        """Carry out one operation; False where the session is over."""
+        """Run one operation. Return False if the session must end."""
 
     def run(self) -> None:
-        """The thread's body."""
         try:
             while not self._finish.is_set():
                 self.sessions += 1
@@ -65,7 +64,7 @@ class Worker(threading.Thread):
                 with connect(host, port, self._timeout_s) as client:
                     self._one_session(client)
                 self._finish.wait(PACE_S)
-        except Exception as error:  # noqa: BLE001 - handed to the caller, who reports it
+        except Exception as error:  # noqa: BLE001  # the caller re-raises it
             self.error = error
 
     def _one_session(self, client: redis.Redis) -> None:
@@ -78,12 +77,12 @@ class Worker(threading.Thread):
             self._finish.wait(self.draw.expovariate(1 / PACE_S))
 
     def finish(self) -> None:
-        """End after the operation under way."""
+        """Ask the thread to stop after its current operation."""
         self._finish.set()
 
 
 class _Register(Worker):
-    """Reads and writes a few keys with a prefix, each written value another."""
+    """A client that reads a few keys and writes unique values to them."""
 
     def __init__(self, prefix: str, number: int, recorder: Recorder, *session: Any) -> None:
         super().__init__(f"{prefix} {number}", *session)
@@ -93,7 +92,6 @@ class _Register(Worker):
         self._written = 0
 
     def ask(self, client: redis.Redis) -> bool:
-        """Read or write."""
         key = f"{self.prefix}{self.draw.randrange(KEYS)}"
         writes = self.draw.random() < 0.4
         if writes:
@@ -114,7 +112,9 @@ class _Register(Worker):
 
 
 class _Counter(Worker):
-    """Counts up a counter of its own in a keyspace that may lose acknowledged writes: how many?"""
+    """A client that increments a private counter, to measure how many acknowledged writes a
+    keyspace loses.
+    """
 
     def __init__(self, keyspace: str, number: int, *session: Any) -> None:
         super().__init__(f"{keyspace} counter {number}", *session)
@@ -124,7 +124,6 @@ class _Counter(Worker):
         self.unknown = 0
 
     def ask(self, client: redis.Redis) -> bool:
-        """Count."""
         try:
             client.incr(self.key)
         except redis.RedisError as error:
@@ -135,7 +134,7 @@ class _Counter(Worker):
 
 
 def create_keyspaces(address: tuple[str, int], commands: Mapping[str, Sequence[str]]) -> None:
-    """Create keyspaces, each by its own command. Raises `NotConverged` where one is not there in time."""
+    """Run each keyspace's creation command, with retries. Raise `NotConverged` on timeout."""
     deadline = time.monotonic() + CREATE_PATIENCE_S
     with connect(*address, 10.0) as client:
         for name, command in commands.items():
@@ -152,19 +151,18 @@ def create_keyspaces(address: tuple[str, int], commands: Mapping[str, Sequence[s
 
 
 class Promises:
-    """The clients of some levels or keyspaces, and a history of each."""
+    """A set of client threads, with one recorded history per consistency level or keyspace."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self.recorders = {name: Recorder() for name in names}
         self.clients: list[Worker] = []
 
     def start(self) -> None:
-        """Let the clients begin."""
         for client in self.clients:
             client.start()
 
     def finish(self) -> None:
-        """Let every client end; raises what a client raised, if any did."""
+        """Stop and join all clients, and re-raise the first client's exception, if any."""
         for client in self.clients:
             client.finish()
         for client in self.clients:
@@ -174,11 +172,11 @@ class Promises:
                 raise client.error
 
     def histories(self) -> dict[str, History]:
-        """What was recorded, by name."""
+        """Return the recorded histories by level or keyspace name."""
         return {name: recorder.history() for name, recorder in self.recorders.items()}
 
     def save(self, history_file: Path) -> dict[str, Path]:
-        """Write each beside the main history, for `comity check`."""
+        """Write each history next to the main history file, and return the paths by name."""
         paths = {}
         for name, history in self.histories().items():
             paths[name] = history_file.with_name(f"{history_file.stem}-{name}.jsonl")
@@ -187,7 +185,7 @@ class Promises:
 
 
 class Levels(Promises):
-    """The weaker levels of the default keyspace."""
+    """A workload that uses the default keyspace at each weaker consistency level."""
 
     def __init__(self, addresses: Addresses, seed: int) -> None:
         super().__init__(list(LEVELS))
@@ -199,7 +197,7 @@ class Levels(Promises):
 
 
 class Keyspaces(Promises):
-    """A keyspace of every kind."""
+    """A workload that uses one keyspace per replication mode."""
 
     def __init__(self, addresses: Addresses, seed: int) -> None:
         super().__init__(list(TRIALS))
@@ -217,11 +215,11 @@ class Keyspaces(Promises):
         ]
 
     def create(self) -> None:
-        """Create every keyspace. Raises `NotConverged` where one is not there in time."""
+        """Create the keyspaces. Raise `NotConverged` on timeout."""
         create_keyspaces(self.address, {name: trial.create(name) for name, trial in TRIALS.items()})
 
     def apart(self, cluster: Cluster) -> list[str]:
-        """Keyspaces whose replicas do not come to hold the same, though nothing is wrong any more."""
+        """Return a message for each keyspace whose replicas do not converge after all faults are healed."""
         problems = []
         deadline = time.monotonic() + CONVERGE_PATIENCE_S
         for name in (name for name, trial in TRIALS.items() if trial.converges):
@@ -234,7 +232,10 @@ class Keyspaces(Promises):
         return problems
 
     def losses(self) -> tuple[list[str], dict[str, str]]:
-        """Of keyspaces that may lose acknowledged writes: (promises broken, what was lost in words)."""
+        """Count lost INCRs in the keyspaces that may lose acknowledged writes.
+
+        Return the guarantee violations and a summary of the losses per keyspace.
+        """
         problems: list[str] = []
         told: dict[str, str] = {}
         for name in dict.fromkeys(counter.keyspace for counter in self.counters):
@@ -257,7 +258,7 @@ class Keyspaces(Promises):
 
 
 def judge_promises(histories: Mapping[str, History]) -> dict[str, Analysis]:
-    """What the history of each level or keyspace turns out to be, asked for what is promised."""
+    """Check each history against the consistency models that its level or keyspace guarantees."""
     limits = Limits(time_ns=CHECK_LIMIT_NS)
     return {
         name: analyse(history, TYPES.get(name, "register"), models=_models(name), limits=limits)
@@ -266,7 +267,7 @@ def judge_promises(histories: Mapping[str, History]) -> dict[str, Analysis]:
 
 
 TYPES = {"transactions": "list-append"}
-"""What histories are about that are no registers."""
+"""The data type of each history that is not a register history."""
 
 
 def _models(name: str) -> Sequence[str]:
@@ -277,7 +278,7 @@ def _models(name: str) -> Sequence[str]:
 
 
 def broken(what: str, analyses: Mapping[str, Analysis]) -> list[str]:
-    """What does not hold, in words. what: "level" or "keyspace"."""
+    """Return a message for each violated model. `what` is the message prefix: "level" or "keyspace"."""
     return [
         f"{what} {name}: not {model}. {analysis.explanation}"
         for name, analysis in analyses.items()
@@ -287,7 +288,7 @@ def broken(what: str, analyses: Mapping[str, Analysis]) -> list[str]:
 
 
 def _digests(cluster: Cluster, keyspace: str) -> dict[int, str]:
-    """By node; of one that does not answer, why."""
+    """Return each node's state digest, or an error message for a node that fails to reply."""
     found = {}
     for node in cluster.nodes:
         try:

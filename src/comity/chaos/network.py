@@ -1,14 +1,14 @@
-"""Where the processes of a trial listen: on loopback, or each in a network namespace whose links can be cut.
+"""Networks for test clusters: loopback, or one network namespace per node so that links can be cut.
 
-With `Namespaces` every node has a network stack of its own, joined to the others by a bridge:
+With `Namespaces`, each node has its own network stack, connected to the others by a bridge:
 
     this host ── bridge ─┬─ veth ── node 1 (10.N.0.11)
                          ├─ veth ── node 2 (10.N.0.12)
                          └─ veth ── node 3 (10.N.0.13)
 
-A link from A to B is cut by dropping, inside B's namespace, whatever arrives from A's address; so
-each direction is cut by itself and nothing is told to either side, as when a cable is pulled.
-Clients reach the nodes from the host over the bridge and are never cut off.
+The link from A to B is cut by dropping packets from A's address inside B's namespace. Each direction is cut
+separately, and neither side is notified. Clients connect from the host over the bridge and are never
+partitioned.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from dataclasses import dataclass
 from typing import Protocol
 
 NAMES = "comity"
-"""Every namespace and interface of a trial carries this prefix, then the process id that made it."""
+"""The name prefix of every namespace and interface. The creator's process ID follows it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where one node listens."""
+    """The host and ports on which one node listens."""
 
     node: int
     host: str
@@ -55,33 +55,33 @@ class Endpoint:
 
 
 class CannotCutLinks(RuntimeError):
-    """Links cannot be cut here or by this user; the text says what is missing."""
+    """Network links cannot be cut on this machine or by this user. The message says what is missing."""
 
 
 class Network(Protocol):
-    """The addresses of the nodes of one trial and the links between them."""
+    """The addresses of a test cluster's nodes, and the links between them."""
 
     cuts: bool
     """Whether links can be cut."""
 
     def endpoint(self, node: int) -> Endpoint:
-        """Where node (1..N) listens and is reached."""
+        """Return the endpoint of a node (1 to N)."""
 
     def command_prefix(self, node: int) -> list[str]:
-        """What goes before the command line of a process of that node."""
+        """Return the arguments to prepend to a command so that it runs in the node's network."""
 
     def cut(self, source: int, target: int) -> None:
-        """Lose whatever source sends to target from now on. Cutting a cut link changes nothing."""
+        """Drop all packets from `source` to `target`. This is idempotent."""
 
     def heal(self) -> None:
         """Restore every link."""
 
     def close(self) -> None:
-        """Remove whatever was made."""
+        """Release the network's resources."""
 
 
 class Loopback:
-    """All nodes on 127.0.0.1, on ports nobody uses. Links cannot be cut."""
+    """A network with all nodes on free ports of 127.0.0.1. Links cannot be cut."""
 
     cuts = False
 
@@ -94,29 +94,26 @@ class Loopback:
         }
 
     def endpoint(self, node: int) -> Endpoint:
-        """127.0.0.1 and three ports."""
         return self._endpoints[node]
 
     def command_prefix(self, node: int) -> list[str]:
-        """Nothing: the process runs as it is."""
         return []
 
     def cut(self, source: int, target: int) -> None:
-        """Refused: there is nothing between two processes on loopback."""
         raise CannotCutLinks("cannot cut links on the loopback interface")
 
     def heal(self) -> None:
-        """Nothing was cut."""
+        """Do nothing, because links are never cut."""
 
     def close(self) -> None:
-        """Nothing was made."""
+        """Do nothing, because there are no resources to release."""
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of 127.0.0.1 nobody listens on, all different; another program may still take one first.
+    """Return distinct ports that are free on 127.0.0.1. Another program may still bind one first.
 
-    They lie below the range from which the system takes ports for outgoing connections: there, a
-    client could take the port of a node while that is down.
+    The ports are below the ephemeral range, where an outgoing connection could take the port of a node that
+    is down.
     """
     with contextlib.ExitStack() as held:
         ports: list[int] = []
@@ -136,7 +133,7 @@ class Namespaces:
     cuts = True
 
     def __init__(self, nodes: Iterable[int]) -> None:
-        """Make everything, or leave nothing behind and raise CannotCutLinks."""
+        """Create the namespaces and the bridge. On failure, clean up and raise `CannotCutLinks`."""
         self._nodes = tuple(nodes)
         _require_tools()
         remove_abandoned()
@@ -173,18 +170,18 @@ class Namespaces:
         _run("ip", "netns", "exec", self._namespace(node), "iptables", "-w", *arguments)
 
     def endpoint(self, node: int) -> Endpoint:
-        """An address of its own on the bridge; the ports are the same for every node."""
+        """Return the node's own address on the bridge. All nodes use the same ports."""
         return Endpoint(node, self._host(node), 7001, 7101, 7201)
 
     def _host(self, node: int) -> str:
         return f"{self._subnet}.{10 + node}"
 
     def command_prefix(self, node: int) -> list[str]:
-        """Runs the rest of the command line in the node's namespace; the process id stays the same."""
+        """Return a prefix that runs a command in the node's namespace, without changing its process ID."""
         return ["ip", "netns", "exec", self._namespace(node)]
 
     def cut(self, source: int, target: int) -> None:
-        """Drop in target's namespace what comes from source's address."""
+        """Add an iptables rule to the target's namespace that drops packets from the source."""
         if (source, target) not in self._dropped:
             self._dropped.add((source, target))
             self._iptables(target, "-I", "INPUT", "-s", self._host(source), "-j", "DROP")
@@ -196,12 +193,12 @@ class Namespaces:
         self._dropped.clear()
 
     def close(self) -> None:
-        """Remove the namespaces (their ends of the cables go with them), cables and bridge; never raises."""
+        """Remove the namespaces, veth pairs and bridge, ignoring errors."""
         _remove(self._label)
 
 
 def remove_abandoned() -> None:
-    """Remove what trials left whose process is gone (killed with -9, so that nothing could clean up)."""
+    """Remove the namespaces and interfaces left by processes that were killed before they could clean up."""
     listed = _listed("ip", "netns", "list")
     labels = set(re.findall(rf"^{NAMES}-([0-9a-f]+)-\d+", listed, re.MULTILINE))
     listed = _listed("ip", "-o", "link")

@@ -1,4 +1,4 @@
-"""What every run of `comity chaos` has, whichever system it breaks, and how its result is shown."""
+"""The base class of a `comity chaos` run against any system, and its result report."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SHOWN_PROBLEMS = 10
 
 @dataclass
 class Run(abc.ABC):
-    """One run of the command."""
+    """The settings and results of one `comity chaos` run."""
 
     cluster: Servers
     families: list[str]
@@ -40,26 +40,26 @@ class Run(abc.ABC):
 
     kept: ClassVar[str] = "all guarantees held"
     broken: ClassVar[str] = ""
-    """What the last line says after `valid`, and after `violation`."""
+    """The text after `violation` in the report's last line. `valid_suffix` is the text after `valid`."""
 
     @abc.abstractmethod
     def go(self, seconds: float) -> Judgement:
-        """Run it all; the verdict."""
+        """Run the workload and the nemesis for `seconds`, and return the verdict."""
 
     def announce(self) -> None:
-        """Say what is going to happen."""
+        """Print the run's configuration."""
         self.console.print(
             f"{len(self.cluster.nodes)} nodes, {self.clients} clients, "
             f"faults: {', '.join(self.families) or 'none'}, seed {self.seed}"
         )
 
     def progress(self) -> Progress:
-        """Bars whose tasks have a `status`."""
+        """Return a progress display whose tasks have a `status` field."""
         columns = (TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn())
         return Progress(*columns, TextColumn("{task.fields[status]}"), console=self.console, transient=True)
 
     def settle(self) -> list[str]:
-        """Wait for the cluster after the last fault; what is wrong."""
+        """Wait for the cluster to recover from the last fault, and return any problems."""
         try:
             self.cluster.wait_ready(60)
         except (NotConverged, ProcessFailed) as late:
@@ -67,7 +67,7 @@ class Run(abc.ABC):
         return []
 
     def to_json(self, judgement: Judgement) -> dict[str, object]:
-        """The result as plain values."""
+        """Return the result as JSON-serializable values."""
         return judgement.to_json() | {
             "seed": self.seed,
             "operations": {outcome.value: self.counts[outcome] for outcome in Outcome},
@@ -78,7 +78,7 @@ class Run(abc.ABC):
         }
 
     def show(self, judgement: Judgement) -> None:
-        """The result for people."""
+        """Print the human-readable report."""
         console = self.console
 
         def say(what: str, found: str) -> None:

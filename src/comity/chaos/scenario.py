@@ -1,14 +1,13 @@
-"""One trial: clients work while faults happen, everything is healed, and every promise is checked.
+"""The main workload of a chaos run: clients that record a history while faults are injected.
 
-The steps are separate calls, so that `comity chaos` can let a nemesis loose between them and
-`comity demo` can follow a script:
+The steps are separate calls, so that `comity chaos` can run a nemesis between them and `comity demo` can
+follow a script:
 
-    with Trial(addresses, ...) as trial:
-        trial.start()           # clients begin
-        ...                     # faults, by whoever likes
-        trial.finish()          # clients end
-        trial.read_everything() # what does a client find now?
-    judge(trial.history(), trial.final, ...)
+    with Workload(addresses, ...) as workload:
+        workload.start()
+        ...                         # inject faults
+        workload.finish()
+        workload.read_everything()  # record the final value of every key
 """
 
 from __future__ import annotations
@@ -33,14 +32,14 @@ from comity.checkers.recorder import Recorder
 READ_AT_ONCE = 500
 READ_PATIENCE_S = 60.0
 TIMEOUTS_S = (2.0, 7.0)
-"""Clients give up after one of these: before, or after, a node gives up on a request by itself."""
+"""Client timeouts: one shorter and one longer than the node's own request deadline."""
 
 
 class Trial:
-    """Clients on any node, their history, and what they find at the end.
+    """A set of clients, their recorded history, and the final value of every key.
 
-    addresses: (host, port) of every node. clients: how many. rate: operations a second of all of them
-    together, at most. history_file: where the history is written while it happens. prefix: of all keys.
+    `addresses` lists every node's (host, port). `rate` limits the total operations per second. The history is
+    streamed to `history_file`. All keys start with `prefix`.
     """
 
     def __init__(
@@ -94,17 +93,17 @@ class Trial:
             self.counts[outcome] += 1
 
     def note(self, fault: str, detail: str) -> None:
-        """Write down among the operations that something was done to the cluster."""
+        """Record a fault event in the history."""
         self._recorder.fault(fault, detail, time_ns=time.monotonic_ns())
 
     def start(self) -> None:
-        """Let the clients begin."""
+        """Start the client threads."""
         self.began_ns = time.monotonic_ns()
         for client in self._clients:
             client.start()
 
     def finish(self) -> None:
-        """Let every client end the operation under way; raises what a client raised, if any did."""
+        """Stop and join all clients, and re-raise the first client's exception, if any."""
         for client in self._clients:
             client.finish()
         for client in self._clients:
@@ -115,24 +114,24 @@ class Trial:
                 raise client.error
 
     def history(self) -> History:
-        """All operations so far, the reads at the end among them once they are made."""
+        """Return all operations recorded so far, including any final reads."""
         return self._recorder.history()
 
     def unexpected(self) -> Counter[str]:
-        """Error replies that no sound server gives to such commands."""
+        """Count the error replies that a correct server never sends for these commands."""
         total: Counter[str] = Counter()
         for client in self._clients:
             total += client.unexpected
         return total
 
     def errors(self) -> Counter[str]:
-        """All error replies."""
+        """Count all error replies by message."""
         return sum((client.errors for client in self._clients), Counter())
 
     def read_everything(self, progress: Callable[[int, int], None] | None = None) -> None:
-        """Read every key once, through one node after the other, and record the reads.
+        """Read and record the final value of every key, in batches spread over the nodes.
 
-        Raises NotConverged when some are not answered for a minute.
+        Raise `NotConverged` if reads still fail after `READ_TIMEOUT_S`.
         """
         keys = list(dict.fromkeys(str(operation.key) for operation in self.history().operations))
         deadline = time.monotonic() + READ_PATIENCE_S
@@ -155,7 +154,7 @@ class Trial:
                 progress(start, len(keys))
 
     def _read(self, host: str, port: int, keys: Sequence[str]) -> None:
-        """One MGET; to the history, a read of each key by a process of its own."""
+        """Send one MGET, and record it as concurrent single-key reads by separate processes."""
         with connect(host, port, 10.0) as client:
             client.ping()
             processes = [self._recorder.process_of(("reader", place)) for place in range(len(keys))]

@@ -1,4 +1,4 @@
-"""What faults need of a cluster, be it comity's or that of another system."""
+"""The cluster interface that the nemesis uses, for comity and for other systems."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from comity.ops.processes import ServerProcess
 
 
 class Server(ServerProcess):
-    """A process with its place in a network. Nodes are numbered from 1."""
+    """A server process with a network endpoint. Node IDs start at 1."""
 
     def __init__(
         self, endpoint: Endpoint, command: Sequence[str], log: Path, directory: Path | None = None
@@ -22,30 +22,32 @@ class Server(ServerProcess):
 
 
 class Servers(abc.ABC):
-    """Processes that serve together."""
+    """A cluster of server processes."""
 
     nodes: Sequence[Server]
     network: Network
     directory: Path
-    """Holds their data and logs."""
+    """The directory that holds the servers' data and logs."""
     keep: bool
-    """Whether the directory stays at the end."""
+    """Whether to keep the directory when the cluster is closed."""
 
     @property
     def quorum(self) -> int:
-        """How many nodes are a majority."""
+        """The number of nodes in a majority."""
         return len(self.nodes) // 2 + 1
 
     @abc.abstractmethod
     def leader(self) -> Server | None:
-        """The node that orders the writes, if one is known."""
+        """Return the leader or primary, or None if it is unknown."""
 
     @abc.abstractmethod
     def wait_ready(self, timeout_s: float) -> None:
-        """Wait until all nodes serve; NotConverged or ProcessFailed when one does not."""
+        """Wait until all nodes are healthy. Raise `NotConverged` on timeout, or `ProcessFailed` if
+        one exits.
+        """
 
     def restore(self) -> None:
-        """Undo every fault: links whole, paused nodes running, dead nodes started."""
+        """Undo all faults: heal the network, resume paused nodes and restart stopped ones."""
         self.network.heal()
         for node in self.nodes:
             node.resume()

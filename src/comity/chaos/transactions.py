@@ -1,4 +1,4 @@
-"""Transactions over keyspaces of several kinds, by stock clients: money that moves, and lists that grow."""
+"""A cross-keyspace transaction workload: bank transfers and list appends through redis-py."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ KINDS = {"bank": ("raft", "SHARDS", "4"), "till": ("chain",), "safe": ("primary-
 ACCOUNTS = tuple(f"{name}:account{number}" for name in KINDS for number in range(4))
 LISTS = tuple(f"{name}:list{number}" for name in KINDS for number in range(3))
 LEFT = '"event": "transaction left undecided"'
-"""A node says so that sees to what another one has begun."""
+"""The log event of a node that resolves a transaction which another node began."""
 
 
 class _Teller(Worker):
-    """Moves money, counts all of it, and appends to lists and reads them."""
+    """A client that transfers money, checks the total balance, and appends to and reads lists."""
 
     def __init__(self, number: int, recorder: Recorder, *session: Any) -> None:
         super().__init__(f"{NAME} {number}", *session)
@@ -34,7 +34,7 @@ class _Teller(Worker):
         self._appended = 0
 
     def ask(self, client: redis.Redis) -> bool:
-        """One transaction; False where the session is over."""
+        """Run one random transaction. Return False if the session must end."""
         what = self.draw.random()
         try:
             if what < 0.4:
@@ -92,7 +92,7 @@ class _Teller(Worker):
 
 
 class Transactions(Promises):
-    """Clients whose transactions have keys in several keyspaces."""
+    """A workload of transactions that span several keyspaces."""
 
     def __init__(self, addresses: Addresses, seed: int) -> None:
         super().__init__([NAME])
@@ -102,17 +102,17 @@ class Transactions(Promises):
         self.clients = [*self.tellers]
 
     def create(self) -> None:
-        """Create the keyspaces. Raises `NotConverged` where one is not there in time."""
+        """Create the keyspaces. Raise `NotConverged` on timeout."""
         create_keyspaces(
             self.address,
             {name: ("KEYSPACE", "CREATE", name, "REPLICATION", *words) for name, words in KINDS.items()},
         )
 
     def wrong(self) -> list[str]:
-        """Money that came or went."""
+        """Return each client's first report of balances that did not sum to zero."""
         return [found for teller in self.tellers for found in teller.wrong[:1]]
 
     def left(self, logs: Path) -> int:
-        """How many transactions were brought to an end by others than the node that had begun them."""
+        """Count the transactions that a node other than their coordinator resolved, using the node logs."""
         names = {line for log in logs.glob("*.log") for line in log.read_text().splitlines() if LEFT in line}
         return len({str(json.loads(line)["transaction"]) for line in names})

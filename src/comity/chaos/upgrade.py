@@ -1,4 +1,4 @@
-"""Chaos between two versions: nodes of an earlier wheel are upgraded, taken back, upgraded and finalized."""
+"""Rolling-upgrade testing: nodes of an earlier release are upgraded, rolled back, upgraded and finalized."""
 
 from __future__ import annotations
 
@@ -20,18 +20,20 @@ from comity.formats.versions import SUPPORTED, WITH_REVISIONS
 BUILD_TIMEOUT_S = 300.0
 FINALIZE_TIMEOUT_S = 10.0
 REST_S = 0.5
-"""Between two nodes, at least: clients find their way to the one that is back."""
+"""The minimum pause between node restarts, so that clients can reconnect to the restarted node."""
 PAUSE_MS = 15_000
 PASSING = "LOADING"
-"""What Redis too says while it starts, and its clients take for a failed connection."""
+"""The error that a starting node returns, as Redis does. Clients treat it as a failed connection."""
 
 
 class NoSuchVersion(ValueError):
-    """What was named as the earlier version cannot be run."""
+    """The requested earlier version cannot be built or run."""
 
 
 def unpacked(source: str, directory: Path) -> Path:
-    """Unpack a wheel, or the one built from a revision of the repository here; where its package is then."""
+    """Unpack a wheel file, or a wheel built from a git revision, and return the directory that holds the
+    package.
+    """
     wheel, target = Path(source), directory / "earlier"
     if wheel.suffix != ".whl":
         archive = directory / "earlier.tar"
@@ -40,7 +42,7 @@ def unpacked(source: str, directory: Path) -> Path:
         wheel = next(directory.glob("*.whl"))
     try:
         with zipfile.ZipFile(wheel) as packed:
-            packed.getinfo("comity/__init__.py")  # Without it, this version would be run in its place.
+            packed.getinfo("comity/__init__.py")  # Otherwise the current version would be imported instead.
             packed.extractall(target)
     except (OSError, KeyError, zipfile.BadZipFile) as error:
         raise NoSuchVersion(f"--earlier {source} is not a comity wheel: {error}") from None
@@ -65,10 +67,11 @@ def _build(source: str, *command: str | Path) -> None:
 
 
 class Upgrade(Nemesis):
-    """Before each fault one node changes its version: all go forth, then all back, and so on. However short
-    the time, all go forth, back and forth again; then the upgrade is finalized.
+    """A nemesis that switches one node's version before each fault, in alternating upgrade and rollback
+    passes.
 
-    The cluster runs the earlier version when this is made, see `Node.package`.
+    Even a short run completes an upgrade, a rollback and a second upgrade, and then finalizes. The cluster
+    must be running the earlier version when this object is created (see `Node.package`).
     """
 
     _cluster: Cluster
@@ -81,7 +84,7 @@ class Upgrade(Nemesis):
         self._format = max(self._formats())
         self._passes = 0
         self._left: list[Node] = []
-        """The nodes that this pass has not come to yet."""
+        """The nodes that the current pass has not switched yet."""
 
     def _one_round(self) -> None:
         self._change_one()
@@ -89,7 +92,7 @@ class Upgrade(Nemesis):
             super()._one_round()
 
     def finish(self) -> None:
-        """End the faults, bring the upgrade to its end, and finalize it."""
+        """Stop injecting faults, complete the remaining passes, and finalize the upgrade."""
         super().finish()
         self._recover(self.events[-1:])
         while not (self.error or self.crashes or self.recoveries_missed):
@@ -107,9 +110,9 @@ class Upgrade(Nemesis):
         self._note_crashes()
         event = self._begin("upgrade" if forth else "roll back", node.name)
         if self._families and self._draw.random() < 0.5:
-            node.kill()  # The other version finds a log to replay.
+            node.kill()  # Make the other version replay a WAL.
         else:
-            # Versions before format 6 refuse commands while they stop.
+            # Before cluster format version 6, nodes reject commands during shutdown, so pause the clients.
             if node.package is not None and self._format < WITH_REVISIONS:
                 with suppress(redis.RedisError), node.client() as client:
                     client.client_pause(PAUSE_MS)
@@ -151,8 +154,10 @@ class Upgrade(Nemesis):
         return {status["format"] for node in self._cluster.nodes if (status := node.status())}
 
     def verdict(self, errors: Counter[str]) -> tuple[str, list[str]]:
-        """(what was seen, what is wrong). errors: the error replies that clients got. Where there were no
-        faults, only a node that starts may have refused anything."""
+        """Return a summary and a list of violations, given the error replies that clients received.
+
+        In a run without faults, the only acceptable error is LOADING from a starting node.
+        """
         seen = "; ".join(f"{count:,} times {error}" for error, count in errors.most_common())
         wrong = [
             f"a client got an error although no fault was injected: {error}"

@@ -1,4 +1,4 @@
-"""The verdict on a trial: linearizable, every write accounted for, replicas equal, no node fell over."""
+"""The verdict of a chaos run: linearizability, lost writes, replica equality and unexpected crashes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ EXITS = {
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """Everything a trial found."""
+    """The results of all checks on one chaos run."""
 
     report: Report
     account: Account
@@ -32,20 +32,21 @@ class Judgement:
     silence_ns: int
     """The longest time without an acknowledged write."""
     recovery_ns: int
-    """The longest from the end of a fault to one."""
+    """The longest time from the end of a fault to the next acknowledged write."""
     problems: tuple[str, ...]
-    """What breaks a promise, most telling first."""
+    """The violations, most informative first."""
     levels: Mapping[str, Analysis] = field(default_factory=dict)
-    """By weaker level, whether its clients were given what it promises."""
+    """The consistency check of each weaker level."""
     keyspaces: Mapping[str, Analysis] = field(default_factory=dict)
-    """The same by keyspace."""
+    """The consistency check of each keyspace."""
     losses: Mapping[str, str] = field(default_factory=dict)
-    """Of keyspaces that may lose acknowledged writes, in words."""
+    """Additional report lines by label, such as the writes lost by a keyspace that permits loss."""
 
     @property
     def status(self) -> Status:
-        """A violation when any promise is broken; unknown when the checker could not finish; untested when no
-        write was acknowledged, for such a cluster has kept nothing; else valid."""
+        """The overall result: violation, unknown (the checker hit a limit), untested (no write was
+        acknowledged) or valid.
+        """
         if self.problems:
             return Status.VIOLATION
         if self.report.status is Status.VALID and not self.account.acknowledged:
@@ -54,11 +55,11 @@ class Judgement:
 
     @property
     def exit_status(self) -> int:
-        """One of `exits`."""
+        """The exit code for this result (see `exit_codes`)."""
         return EXITS[self.status]
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values for `json`."""
+        """Return the result as JSON-serializable values."""
         return {
             "status": self.status.value,
             "problems": list(self.problems),
@@ -86,28 +87,28 @@ class Judgement:
 
 @dataclass(slots=True)
 class Evidence:
-    """What a trial leaves behind for judgement."""
+    """The observations from a chaos run that `check_run` evaluates."""
 
     history: History
     final: Mapping[str, str | None]
     digests: Mapping[int, tuple[int, str]] = field(default_factory=dict)
     unexpected: Counter[str] = field(default_factory=Counter)
-    """Error replies no sound server gives."""
+    """Error replies that a correct server never sends."""
     crashes: Sequence[str] = ()
-    """Nodes that ended by themselves, with their last words."""
+    """Nodes that exited unexpectedly, with the end of their logs."""
     missed: Sequence[str] = ()
-    """Recoveries and agreements that did not come in time."""
+    """Other problems, such as recovery or convergence timeouts."""
     faults: Sequence[tuple[int, int]] = ()
-    """When each began and was healed, monotonic ns."""
+    """The start and heal time of each fault, in monotonic nanoseconds."""
     levels: Mapping[str, History] = field(default_factory=dict)
-    """The histories of clients of weaker levels."""
+    """The history of each weaker consistency level."""
     keyspaces: Mapping[str, History] = field(default_factory=dict)
-    """Of keyspaces of every kind."""
+    """The history of each additional keyspace."""
     losses: Mapping[str, str] = field(default_factory=dict)
 
 
 def judge(evidence: Evidence, limits: Limits | None = None) -> Judgement:
-    """Check everything that was promised."""
+    """Run all checks on the evidence and return the verdict."""
     account = account_for(evidence.history, evidence.final)
     report = check_history(evidence.history, "kv", limits or Limits(time_ns=CHECK_LIMIT_NS))
     problems = list(account.problems)

@@ -1,8 +1,8 @@
-"""Clients that behave as applications do: stock redis-py, one connection each, on any node.
+"""Workload clients that behave like applications: unmodified redis-py, one connection each, to any node.
 
-Every operation is recorded when it is about to leave and when its outcome is known. Nothing is ever
-sent twice. A client whose operation has an unknown outcome goes on as a new process, on a new
-connection: the old operation may still happen.
+Each operation is recorded just before it is sent and again when it completes. Nothing is retried. After an
+unknown outcome, the client continues as a new process on a new connection, because the old operation may
+still take effect.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ NOBODY_ANSWERS_PAUSE_S = 0.05
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One command of a pipeline and how it is recorded."""
+    """A Redis command, with the function, key and value under which the history records it."""
 
     f: str
     key: str
@@ -42,11 +42,11 @@ class Step:
 
 
 class Client(threading.Thread):
-    """One application: draws operations, sends them, records what came back, until `finish`.
+    """A thread that sends random operations and records their outcomes until `finish` is called.
 
-    addresses: (host, port) of every node; it starts with one and moves on when its connection is lost,
-    and now and then for no reason. pace_s: the mean pause between operations. timeout_s: how long it
-    waits for an answer. unexpected: error replies no sound server gives. nodes_used: by address.
+    It picks a new node from `addresses` when its connection fails, and also at random intervals. `pace_s` is
+    the mean pause between operations, and `timeout_s` the reply timeout. `unexpected` counts error replies
+    that a correct server never sends.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class Client(threading.Thread):
         self.number = number
         self.unexpected: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()
-        """All error replies."""
+        """Counts of all error replies, by message."""
         self.error: Exception | None = None
         self._addresses = list(addresses)
         self._place = number % len(self._addresses)
@@ -81,7 +81,6 @@ class Client(threading.Thread):
         self._written = 0
 
     def run(self) -> None:
-        """The thread's body."""
         try:
             while not self._finish.is_set():
                 client = self._connected()
@@ -91,22 +90,24 @@ class Client(threading.Thread):
                 try:
                     self._one(client)
                 except redis.RedisError:
-                    # Raised while redis-py tidied up after an operation that is already recorded.
+                    # redis-py failed during cleanup, after the operation was already recorded.
                     self._drop()
                 self._finish.wait(self._draw.expovariate(1 / self._pace_s))
-        except Exception as error:  # noqa: BLE001 - handed to the caller, who reports it
+        except Exception as error:  # noqa: BLE001  # the caller re-raises it
             self.error = error
         finally:
             self._drop()
 
     def finish(self) -> None:
-        """End after the operation under way; join it to be sure."""
+        """Ask the thread to stop after its current operation. This does not wait."""
         self._finish.set()
 
     # -- connections
 
     def _connected(self) -> redis.Redis | None:
-        """A client whose connection stands, so that a failed connect is no operation; or None."""
+        """Return a connected client, or None. Connecting first keeps connection failures out of the
+        history.
+        """
         if self._client is not None and self._left_on_connection > 0:
             self._left_on_connection -= 1
             return self._client
@@ -162,7 +163,7 @@ class Client(threading.Thread):
         return self._recorder.process_of((self.number, slot))
 
     def _compare_and_set(self, client: redis.Redis, key: str) -> None:
-        """WATCH, GET, MULTI, SET, EXEC. The GET is a read; the rest happens at EXEC or not at all."""
+        """Run WATCH, GET, MULTI, SET and EXEC, recorded as a read followed by a compare-and-set."""
         with client.pipeline(transaction=True) as pipe:
             read = Step("GET", key, None, ())
 
@@ -184,7 +185,7 @@ class Client(threading.Thread):
             self._record(self._process(), Step("cas", key, (old, new), ()), execute)
 
     def _pipeline(self, client: redis.Redis, steps: Sequence[Step]) -> None:
-        """Several commands in one go: to the history they are processes that act at the same time."""
+        """Send a pipeline, and record its commands as concurrent operations of separate processes."""
         processes = [self._process(slot) for slot in range(len(steps))]
         with client.pipeline(transaction=False) as pipe:
             for process, step in zip(processes, steps, strict=True):
@@ -238,7 +239,7 @@ def _send(client: redis.Redis, command: Sequence[str]) -> Any:
 
 
 def plain(answer: Any) -> Any:
-    """A reply as histories keep it: text for bytes, "OK" for what redis-py makes True of."""
+    """Convert a redis-py reply to its form in a history: bytes become text, and True becomes "OK"."""
     if answer is True:
         return "OK"
     return answer.decode() if isinstance(answer, bytes) else answer

@@ -1,9 +1,10 @@
-"""The keys of a workload: few at a time, so that clients meet; many in all, so that each stays checkable.
+"""Key selection for workloads. Few keys are active, to create contention, and they rotate to keep histories
+short.
 
-register:N   SET with unique values, GET, compare-and-set by WATCH, MULTI, EXEC
-counter:N    INCR, GET
-log:N        APPEND of unique words, GET
-ledger:N     written once, never again, and looked for at the end
+    register:N   SET with unique values, GET, compare-and-set by WATCH, MULTI, EXEC
+    counter:N    INCR, GET
+    log:N        APPEND of unique elements, GET
+    ledger:N     written once, and read back at the end
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import threading
 
 
 class Kind(enum.StrEnum):
-    """What is done to a key; the part of its name before the colon."""
+    """The type of a workload key, which determines its operations. It appears in the key name."""
 
     REGISTER = "register"
     COUNTER = "counter"
@@ -24,14 +25,15 @@ class Kind(enum.StrEnum):
 
 
 def kind_of(key: str) -> Kind:
-    """The kind of a key of the workload."""
+    """Return the type of a workload key, parsed from its name."""
     return Kind(key.split(":")[-2])
 
 
 class Keys:
-    """Hands out keys. Any thread may call it.
+    """A thread-safe source of workload keys.
 
-    active: keys of each kind in use at a time. operations_per_key: a key is retired after so many.
+    `active` keys of each type are in use at a time, and each is replaced after `operations_per_key`
+    operations.
     """
 
     def __init__(self, active: int = 4, operations_per_key: int = 100, prefix: str = "") -> None:
@@ -50,7 +52,7 @@ class Keys:
         return key
 
     def pick(self, kind: Kind, draw: random.Random) -> str:
-        """A key of that kind; a ledger key is always a new one."""
+        """Return an active key of the given type. Ledger keys are never reused."""
         with self._lock:
             if kind is Kind.LEDGER:
                 return f"{self._prefix}{kind}:{next(self._numbers)}"

@@ -1,4 +1,4 @@
-"""`comity alerts`: what somebody should see to, and of what nobody is told for a while."""
+"""`comity alerts`: list active alerts, and silence or unsilence them."""
 
 from __future__ import annotations
 
@@ -65,7 +65,8 @@ def alerts(
             rule, _, subject = each["name"].partition(" ")
             subject = shown_subject(subject)
             typer.secho(f"{_time(each['since_ms'] // 1000)}  {rule}, {subject}: {each['text']}", fg="red")
-            if remedy := told["remedies"].get(rule):  # A node of another version may have found it.
+            # The alert may come from a node that runs another version.
+            if remedy := told["remedies"].get(rule):
                 typer.echo(f"    {remedy}")
         if not told["alerts"]:
             typer.echo("no active alerts")
@@ -75,7 +76,7 @@ def alerts(
 
 
 def _change(url: str, silence: str, duration: str, hear: str) -> None:
-    """Begin a silence, or end one."""
+    """Add or remove a silence in the cluster's settings."""
     for rule in filter(None, (silence, hear)):
         if rule not in _rules():
             fail("alerts", f"unknown alert {rule!r}; choose one of {', '.join(_rules())}", 2)

@@ -1,4 +1,4 @@
-"""`comity audit`: read an audit log, and see whether it is as it was written."""
+"""`comity audit`: print audit logs and check them for tampering."""
 
 from __future__ import annotations
 

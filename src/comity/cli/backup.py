@@ -1,5 +1,4 @@
-"""`comity backup`: start and stop a continuous back-up, see how it does, and verify that it can be
-restored."""
+"""`comity backup`: start, stop, inspect and verify a continuous backup."""
 
 from __future__ import annotations
 
@@ -92,7 +91,9 @@ def start(
     ] = None,
     spool_bytes: Annotated[str, typer.Option(help="Maximum size of the spool.")] = "8gb",
 ) -> None:
-    """Both are one: `start` has another process do `run`."""
+    """Implement both subcommands: `run` backs up in this process, and `start` runs `run` in the
+    background.
+    """
     command = f"backup {context.info_name}"
     with told(command):
         verify_s = 0 if verify_every == "never" else _seconds("--verify-every", verify_every)
@@ -111,7 +112,7 @@ def start(
                 if value and name not in ("place", "url")
             }
             words = [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
-            # A password is not for the list of processes.
+            # Pass the URL in the environment, so that its password does not appear in the process list.
             raise typer.Exit(
                 detach(
                     ["backup", "run", archive.url, *words], spool_dir.with_suffix(".log"), {"COMITY_URL": url}

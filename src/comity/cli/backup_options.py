@@ -1,4 +1,4 @@
-"""What `comity backup`, `restore` and `recover` share."""
+"""Options and helpers shared by `comity backup`, `restore` and `recover`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ At = Annotated[
 
 @contextmanager
 def told(command: str) -> Iterator[None]:
-    """Errors end the command with a line: exit code 1 for damage and for what fails, 2 for wrong input."""
+    """Print backup errors and exit: with 1 for corruption or a failed operation, and with 2 for invalid
+    input.
+    """
     try:
         with exit_on_error(command):
             yield
@@ -52,7 +54,7 @@ def told(command: str) -> Iterator[None]:
 
 @contextmanager
 def bar(what: str) -> Iterator[ProgressCallback]:
-    """Shows how far long work is, on a terminal."""
+    """Show a progress bar if standard error is a terminal, and yield the callback that updates it."""
     console = Console(stderr=True)
     with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:
         task = progress.add_task(what, total=None)

@@ -1,4 +1,4 @@
-"""`comity certs`: certificates of nodes and of people, after `comity init`."""
+"""`comity certs`: issue, renew, list and revoke node and user certificates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity chaos`: real processes, real faults, stock clients, and a verdict."""
+"""`comity chaos`: inject faults into real processes and check the clients' histories."""
 
 from __future__ import annotations
 
@@ -190,7 +190,8 @@ def _families(faults: str, cut_links: bool, nodes: int, known: Families) -> list
         raise typer.BadParameter("the fault type 'cut' needs --cut-links")
     if cut_links and nodes < 2:
         raise typer.BadParameter("--cut-links needs at least two nodes")
-    usual = [name for name in known if name != "move"]  # A move is no fault, but what has to bear them.
+    # Resharding is not a fault, so it runs only on request.
+    usual = [name for name in known if name != "move"]
     return wanted or [name for name in usual if cut_links or name != "cut"]
 
 
@@ -205,7 +206,7 @@ def _fail(reason: str, code: int) -> NoReturn:
 
 @dataclass
 class _Run(Run):
-    """One run on a cluster of comity."""
+    """A chaos run against a comity cluster."""
 
     cluster: Cluster
     all_keyspaces: bool = False
@@ -213,7 +214,6 @@ class _Run(Run):
     treason: ByzantineRun | None = None
 
     def go(self, seconds: float) -> Judgement:
-        """Run it all; the verdict."""
         cluster = self.cluster
         cluster.start()
         self.announce()

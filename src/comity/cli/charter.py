@@ -1,4 +1,4 @@
-"""`comity charter`: the operator's word on a Byzantine keyspace."""
+"""`comity charter`: manage the signed replica and client list of a Byzantine keyspace."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity check`: what does a recorded history really guarantee?"""
+"""`comity check`: check a recorded history against consistency models."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from comity.checkers import Analysis, Limits, Reading
 
 SWELLING = 6
-"""About so many times its size a file takes in memory."""
+"""The approximate ratio of a parsed history's memory use to its file size."""
 COMPRESSION = 10
 
 
@@ -114,7 +114,7 @@ def check(
 
 
 class _Asked(NamedTuple):
-    """What is wanted of every file."""
+    """The check options that apply to every input file."""
 
     data_type: str | None
     models: list[str] | None
@@ -250,7 +250,7 @@ def _semantics(reading: Reading, options: dict[str, str | None]) -> Any:
 
 @contextmanager
 def _reading(file: Path, wanted: bool) -> Iterator[Callable[[int], None] | None]:
-    """Progress over the bytes of a file."""
+    """Show a progress bar for reading a file, and yield a callback that takes the number of bytes read."""
     size, done = _size(file) >> 20, 0
     if not wanted or not size:
         yield None

@@ -1,4 +1,4 @@
-"""`comity config`: the settings of a running cluster, who has changed them, and the way back."""
+"""`comity config`: show, change and roll back the runtime settings of a cluster."""
 
 from __future__ import annotations
 
@@ -144,7 +144,9 @@ def undo(
 
 
 def _last(changes: list[dict[str, Any]]) -> int:
-    """The newest change that neither is undone nor undoes one, so that each undo goes further back."""
+    """Return the newest change that is not an undo and has not been undone, so that repeated undos go further
+    back.
+    """
     undone = set()
     for each in reversed(changes):
         if each["number"] not in undone:

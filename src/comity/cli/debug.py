@@ -1,4 +1,4 @@
-"""`comity debug bundle`: everything that a report of a fault needs, in one file."""
+"""`comity debug bundle`: collect diagnostics for a bug report into one archive."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Options by the names they had in earlier versions: they go on working, and no help mentions them.
+"""Support for the old names of commands and options, which still work but are hidden from the help.
 
-The words are rewritten before a command reads them, so that no command knows of its past.
+Arguments are rewritten before parsing, so that commands handle only the current names.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ RENAMED_SUBCOMMANDS: Final[Mapping[str, Mapping[str, str]]] = {
 
 
 def rewritten(command: str, words: Sequence[str]) -> list[str]:
-    """The words after a command's name, with the names that its options have now."""
+    """Return a command's arguments with deprecated option and subcommand names replaced."""
     names = RENAMED.get(command, {})
     options: list[str] = []
     rest = list(words)
@@ -69,5 +69,5 @@ def _server(host: str, port: str) -> list[str]:
 
 
 def _is_file(word: str) -> bool:
-    """`--json FILE` was how `--output FILE` is; a switch may be followed by the name of a keyspace."""
+    """Return whether an argument looks like a path, to tell the old `--json FILE` from `--json KEYSPACE`."""
     return not word.startswith("-") and ("." in word or "/" in word)

@@ -1,4 +1,4 @@
-"""`comity doctor`: which checks there are, and what they look at."""
+"""`comity doctor`: run the machine and cluster diagnostics and print the findings."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ COLOURS = {FINE: "green", WARNING: "yellow", PROBLEM: "red"}
 
 
 class Local(NamedTuple):
-    """A node of this machine."""
+    """A node on this machine."""
 
     place: int
     directory: Path
     addresses: list[str]
-    """On which it listens, as far as that is known."""
+    """The node's listen addresses, if known."""
 
 
 def doctor(
@@ -76,14 +76,18 @@ def doctor(
 
 
 def _served(settings: ServerConfig) -> tuple[list[Local], str]:
-    """The node of these settings, and where its cluster is."""
+    """Return the local node that these settings describe, and the URL of its cluster."""
     addresses = [settings.redis, settings.peer, settings.admin, settings.cluster_address]
     url = ",".join([settings.redis, *(member.redis for member in settings.membership())])
     return [Local(settings.node, Path(settings.data), list(filter(None, addresses)))], url
 
 
 def _found(data: Path, elsewhere: bool) -> tuple[list[Local], str]:
-    """The same of a directory alone. elsewhere: whether a cluster was named, so none is to begin here."""
+    """Return the local nodes in a data directory, and the URL of their cluster.
+
+    For an empty directory, assume the default three nodes, unless `elsewhere` says that --url named a
+    cluster.
+    """
     if identity := identity_of(str(data)):
         successor = read_replacement(data)
         place = successor.place if successor else identity.get("node", 1)

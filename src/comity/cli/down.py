@@ -1,4 +1,4 @@
-"""`comity down`: the end of a `comity up`, from any terminal."""
+"""`comity down`: stop a cluster that `comity up` started."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from comity.ops.local.data_dir import LOCK, node_directories, supervisor_pid
 from comity.server.datadir import lock_holder
 
 TIMEOUT_S = 30.0
-"""`comity up` kills nodes that do not stop well before that."""
+"""How long to wait for shutdown. `comity up` kills unresponsive nodes well before this."""
 
 
 def down(

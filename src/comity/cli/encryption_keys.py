@@ -1,4 +1,4 @@
-"""`comity keys`: the keys with which a node's data are sealed."""
+"""`comity encryption-keys`: rotate the keys that encrypt a node's data at rest."""
 
 from __future__ import annotations
 

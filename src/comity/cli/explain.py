@@ -1,4 +1,4 @@
-"""`comity explain`: what a keyspace promises, of a running cluster or of one that could be."""
+"""`comity explain`: print the guarantees of an existing keyspace or a hypothetical configuration."""
 
 from __future__ import annotations
 

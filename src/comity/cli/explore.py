@@ -1,4 +1,4 @@
-"""`comity explore`: every run of a small world."""
+"""`comity explore`: model-check a protocol on a small configuration."""
 
 from __future__ import annotations
 
@@ -45,21 +45,23 @@ GUARD_SECONDS = 0.25
 
 
 class Overrun(BaseException):
-    """Names the limit that is used up. No `Exception`, which would count as a flaw of the model."""
+    """The search exceeded the named limit. Not an `Exception`, which would be reported as a bug in
+    the model.
+    """
 
 
 class Subject(NamedTuple):
-    """What one search is about."""
+    """The model, with an optional mutant, that one search checks."""
 
     name: str
     model: Model[Any]
     mutant: str = ""
     bug: Mutant | None = None
-    """Of a core; the mutant of a model is a model."""
+    """The mutant to patch into a protocol core. An abstract model's mutants are separate models instead."""
 
 
 class Watcher:
-    """Shows how far a search is, and ends it when time or memory is used up."""
+    """Displays search progress and enforces the time and memory limits."""
 
     def __init__(self, seconds: float, megabytes: int) -> None:
         self.seconds, self.megabytes = seconds, megabytes
@@ -83,7 +85,9 @@ class Watcher:
 
     @contextmanager
     def guarding(self) -> Iterator[None]:
-        """Raise `Overrun` within a step that does not end. The search has one period to stop by itself."""
+        """Raise `LimitExceeded` inside a step that never ends. The search first gets one timer period to stop
+        cleanly.
+        """
         limit = ""
 
         def look(*_: object) -> None:

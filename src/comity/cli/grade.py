@@ -100,7 +100,9 @@ def _read(sheet: str, path: Path) -> bytes:
 
 
 def _result(sheet: str, graded: grading.Grade, out: Path) -> dict[str, Any]:
-    """A task's part of the report. Its picture replaces the last one; a grade does not depend on that."""
+    """Return one task's report entry, and replace its diagram file. A write error does not affect
+    the grade.
+    """
     path, picture = out / f"{sheet}-{graded.task.name}.svg", None
     try:
         path.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""The command: what is copied, what it shows meanwhile, and what it says at the end."""
+"""`comity import`: copy keys from a Redis server or an RDB file, and report the result."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from comity.security.redaction import redact_url
 from comity.store.glob import matcher
 
 SHOWN = 10
-"""So many keys are named of those that are not there."""
+"""The maximum number of rejected keys to print."""
 
 
 def import_(
@@ -114,14 +114,16 @@ def _progress() -> Any:
 
 
 def _whole(file: RdbImport) -> None:
-    """Copy a file."""
+    """Copy an RDB file, with a progress bar."""
     with _progress() as progress:
         task = progress.add_task(file.path.name, total=file.path.stat().st_size)
         file.copy(lambda size: progress.advance(task, size))
 
 
 def _passes(copy: LiveImport, most: int, quiet: bool) -> int:
-    """Copy until nothing is new; how much was, in the last pass."""
+    """Copy in passes until one finds no change or the limit is reached. Return the last pass's
+    change count.
+    """
     changed, matches = 0, matcher(copy.match.encode())
     with _progress() as progress, ChangeTracker(copy.source) as changes:
         for number in range(1, most + 1):

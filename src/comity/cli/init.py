@@ -1,4 +1,4 @@
-"""`comity init`: what a cluster that is open to other machines needs to begin with."""
+"""`comity init`: create the CA, certificates and admin user for a secure cluster."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ next steps:
 
 
 def hosts_of(words: list[str]) -> dict[int, list[str]]:
-    """{node: where it is reached} of `1=HOST,HOST`s. Raises `ValueError`."""
+    """Parse `NODE=HOST,HOST` arguments into hosts by node ID. Raise `ValueError` for invalid input."""
     found: dict[int, list[str]] = {}
     for word in words:
         number, equals, hosts = word.partition("=")

@@ -1,4 +1,4 @@
-"""`comity keyspace`: the KEYSPACE command of a running cluster, with the same words."""
+"""`comity keyspace`: a command-line front end for the KEYSPACE command."""
 
 from __future__ import annotations
 
@@ -172,11 +172,13 @@ def drop(
 
 
 def _ask_what_becomes(name: str, url: str) -> bool:
-    """Whether the keys are to be deleted, or kept."""
+    """Ask whether to delete the keyspace's keys (True) or keep them. Exit with an error if there is no
+    terminal.
+    """
     with exit_on_error("keyspace"):
         known = overview(url, name)[0]
     counts = [shard["keys"] for shard in known.shards]
-    # A node that lags may know of none where there are some.
+    # A lagging node may report zero keys for a shard that has some.
     keys = f"has {sum(counts):,} keys" if counts and all(counts) else "may have keys"
     if not (sys.stdin.isatty() and is_interactive()):
         fail(
@@ -191,7 +193,11 @@ def _ask_what_becomes(name: str, url: str) -> bool:
 
 
 def _is_over(name: str, url: str, wanted: bool | None, *, gone: bool = False) -> bool:
-    """Whether a change is over, waited for where that is wanted; else it is said how to see how far it is."""
+    """Return whether a keyspace change has completed, waiting for it if requested or in an interactive
+    session.
+
+    If it is still running, print how to follow its progress.
+    """
     if is_interactive() if wanted is None else wanted:
         _wait_for(url, name, gone=gone)
         return True
@@ -214,7 +220,7 @@ def _words(
     nodes: str,
     option: list[str] | None,
 ) -> list[str]:
-    """What KEYSPACE CREATE and ALTER take, of what was said."""
+    """Convert command-line options to arguments of KEYSPACE CREATE or ALTER."""
     said = {
         "REPLICATION": replication,
         "CONSISTENCY": consistency,

@@ -1,4 +1,4 @@
-"""`comity kill`: the end of a node without warning, for whoever wants to see what the others do."""
+"""`comity kill`: crash a node of the local cluster to test failover."""
 
 from __future__ import annotations
 

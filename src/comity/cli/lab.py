@@ -1,4 +1,4 @@
-"""`comity lab`: what cannot be done, as experiments."""
+"""`comity lab`: experiments on classic results and impossibilities in distributed systems."""
 
 from __future__ import annotations
 
@@ -265,13 +265,13 @@ def _named(name: str, names: list[str]) -> flp.Experiment:
 
 
 def _load(file: Path) -> flp.Adversary:
-    """The file is run anew for each seed, so that what it remembers is of one run."""
+    """Load an adversary from a Python file. The file is run again for each seed, so no state carries over."""
 
     def guarded(call: Callable[..., Any], argument: object) -> Any:
         try:
             with redirect_stdout(sys.stderr):
                 return call(argument)
-        except Exception as error:  # noqa: BLE001 - it is the file's mistake, not this command's
+        except Exception as error:  # noqa: BLE001  # a bug in the user's file, not in this command
             own = [each for each in traceback.extract_tb(error.__traceback__) if each.filename == str(file)]
             line = f", line {own[-1].lineno}" if own else ""
             fail("lab", f"{file}{line}: {type(error).__name__}: {error}", exit_codes.UNUSABLE)

@@ -1,4 +1,4 @@
-"""`comity logs`: what has happened at all nodes, as one story."""
+"""`comity logs`: merge the log events of all nodes into one ordered list."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from comity.ops.redis_connection import connect
 
 POLL_S = 0.5
 HELD_BACK_S = 1.0
-"""What is as young as that may still have a cause that another node has not told."""
+"""How long --follow delays an event, because an earlier event from another node may still arrive."""
 _COLOURS = {"warning": typer.colors.YELLOW, "error": typer.colors.RED}
 
 
@@ -55,7 +55,7 @@ def logs(
     if keyspace and keyspace not in _known(url):
         fail("logs", f"keyspace {keyspace!r} does not exist; see `comity keyspace list`", 2)
     known: dict[int, int] = {}
-    """By node, the time of the last event that it has told."""
+    """The timestamp of the last event fetched from each node."""
     held: list[dict[str, Any]] = []
     while True:
         try:
@@ -79,7 +79,7 @@ def logs(
 
 
 def _known(url: str) -> set[str]:
-    """The names of all keyspaces and shards."""
+    """Return the names of all keyspaces and shards."""
     try:
         found = {name for each in query_members(url) for name in each.keyspaces}
     except ValueError as error:
@@ -90,7 +90,7 @@ def _known(url: str) -> set[str]:
 
 
 def _ask(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:
-    """What each node that answers has to tell since it was last asked."""
+    """Fetch the new events of every reachable node, and advance its cursor in `known`."""
     import redis
 
     found: list[dict[str, Any]] = []
@@ -110,13 +110,13 @@ def _ask(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:
 
 
 def _keyspaces(fields: dict[str, Any]) -> set[str]:
-    """That an event is about; a shard of one has its name and a number."""
+    """Return the shards and keyspaces that an event refers to. A shard is named KEYSPACE:NUMBER."""
     names = {str(fields[name]) for name in ("keyspace", "group") if name in fields}
     return names | {name.rpartition(":")[0] for name in names}
 
 
 def _plain(text: str) -> str:
-    """Nothing that a terminal would take for an order, or for the end of the line."""
+    """Escape control characters, so that the text cannot inject terminal sequences or line breaks."""
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 

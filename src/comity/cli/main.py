@@ -1,4 +1,4 @@
-"""The `comity` command: of its subcommands only the one that is asked for is imported."""
+"""The `comity` command. It imports only the subcommand that is invoked."""
 
 from __future__ import annotations
 
@@ -96,14 +96,14 @@ GROUPS = (
     "config",
     "upgrade",
 )
-"""Commands of commands: alone they show their help, as `comity` does."""
+"""Commands that have subcommands. Without arguments they print their help."""
 
 UsageError: Final = cast("type[Exception]", typer.BadParameter.__base__)
-"""What typer raises for words that it cannot read; it has no public name for it."""
+"""The exception that Typer raises for invalid arguments. Typer has no public name for it."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """The entry point. What the exit codes mean: `comity.chaos.exit_codes`."""
+    """Run the command line. `comity.chaos.exit_codes` describes the exit codes."""
     words = list(sys.argv[1:] if arguments is None else arguments)
     if words[:1] in (["help"], ["version"]):
         words = [*words[1:], f"--{words[0]}"]
@@ -114,7 +114,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if words[0] in COMMANDS:
         words[1:] = rewritten(words[0], words[1:])
     try:
-        # A shell that wants a completion has the words in the environment.
+        # During shell completion, the arguments are passed in the environment.
         typed = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS") or ""
         code = application({*words, *typed.split()})(words, prog_name="comity", standalone_mode=False)
     except UsageError as error:
@@ -122,7 +122,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         raise SystemExit(UNUSABLE) from None
     except (typer.Abort, KeyboardInterrupt):
         raise SystemExit(INTERRUPTED) from None
-    except Exception:  # noqa: BLE001 - Python would end with 1, which says that a promise was broken
+    except Exception:  # noqa: BLE001  # Python would exit with 1, which means a violated guarantee
         traceback.print_exc()
         print(  # noqa: T201
             f"comity {words[0]} crashed. This is a bug; please report it with the traceback above.",
@@ -156,7 +156,9 @@ class _CommandGroup(TyperGroup):
 
 
 def application(wanted: Collection[str]) -> typer.Typer:
-    """All commands, of which those that are not wanted have a name and a line of help only."""
+    """Build the Typer application. Commands not in `wanted` are placeholders, so their modules are not
+    imported.
+    """
     root = typer.Typer(
         cls=_SectionedGroup,
         rich_markup_mode=None,
@@ -199,11 +201,11 @@ def _root(
 
 
 def _not_imported() -> None:
-    """Stands for a command in a list of commands."""
+    """Do nothing. This is the placeholder for a command that only appears in the help."""
 
 
 def _say_usage(name: str, error: Any) -> None:
-    """One line: what was wrong with the words for this command, and where to look."""
+    """Print a usage error on one line, with a pointer to the command's help."""
     command = error.ctx.command_path if error.ctx else f"comity {name}"
     text = " ".join(error.format_message().split())
     stop = "" if text.endswith((".", "?")) else "."

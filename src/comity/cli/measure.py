@@ -1,4 +1,4 @@
-"""`comity measure`: what `comity explain` claims, tested in simulation over a topology."""
+"""`comity measure`: test the claims of `comity explain` in a simulated network topology."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def measure(
 
 
 class _Command:
-    """One call of `comity measure`. Every method that ends it raises `typer.Exit`."""
+    """One invocation of `comity measure`. Methods that finish the command raise `typer.Exit`."""
 
     def __init__(
         self, jobs: int, backend: str, address: str, as_json: bool, output: Path | None, svg: Path | None
@@ -160,7 +160,7 @@ class _Command:
         typer.echo(f"comity measure: {reason}", err=True)
         raise typer.Exit(exit_codes.UNUSABLE)
 
-    # -- what and where
+    # -- replication modes and topologies
 
     def topology(self, name: str, replicas: int) -> Topology:
         from comity.simulator.runtime.topologies import TopologyError
@@ -267,7 +267,7 @@ class _Command:
         raise typer.Exit(code)
 
     def warn(self, sentence: str) -> None:
-        """Say what goes wrong while it runs."""
+        """Print a warning to standard error."""
         self.progress_console.print(sentence, markup=False)
 
     def head(self, plan: Plan, seeds: Sequence[int]) -> str:
@@ -326,7 +326,7 @@ class _Command:
         self.write(failover(gaps, deadline_ms=deadline_ms, topology=topology.name), gaps, [])
         raise typer.Exit(0)
 
-    # -- places
+    # -- placement and load balancing
 
     def locality(self, kind: KeyspaceMode, topology: Topology, seeds: Sequence[int]) -> NoReturn:
         from comity.cli.measure_placement import locality_table
@@ -371,7 +371,7 @@ class _Command:
         raise typer.Exit(0)
 
     def broken(self, found: Exception) -> NoReturn:
-        """An invariant broke, or the simulation never began."""
+        """Report an invariant violation or a simulation that failed to start, and exit."""
         typer.echo(f"comity measure: {found}", err=True)
         raise typer.Exit(exit_codes.BROKEN)
 
@@ -394,7 +394,7 @@ class _Command:
 
     @contextmanager
     def running_all(self, total: int) -> Iterator[Callable[[], None]]:
-        """Gives what is called after each of so many simulations."""
+        """Show a progress bar for `total` simulations, and yield a function to call after each one."""
         from comity.workers import BackendMissing
 
         try:
@@ -407,7 +407,10 @@ class _Command:
 def compared(
     measured: Sequence[str], promised: Collection[str], disagreements: Sequence[str]
 ) -> tuple[int, list[str]]:
-    """(exit status, sentences). measured: kinds that were; promised: those that promise anything."""
+    """Return the exit code and summary lines for the comparison of measurements with guarantees.
+
+    `measured` names the measured modes, and `promised` the modes that declare guarantees.
+    """
     sentences = [
         f"{kind} declares no guarantees, so there was nothing to compare"
         for kind in measured

@@ -1,4 +1,4 @@
-"""The tables of `comity measure`: what was measured of keyspaces, beside what they promise."""
+"""The tables of `comity measure` that show measurements next to the declared guarantees."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def kind_table(each: Measurement, promise: Guarantees | None) -> Table:
-    """What was measured in every place, and what is promised for it."""
+    """Return a table of one replication mode's measurements by region and phase, with its guarantees."""
     from comity.measure.results import MAJORITY, MINORITY
 
     title = f"{each.kind}: {each.replication}, {each.level}, {each.replicas} replicas"
@@ -89,7 +89,7 @@ def _latency(figures: RequestStats) -> str:
 
 
 def _spelled(each: Measurement, service: Any) -> str:
-    """Round trips, promised and counted."""
+    """Format the declared and the measured number of round trips."""
     counted = [
         f"{min(figures):g} to {max(figures):g}" if min(figures) != max(figures) else f"{min(figures):g}"
         for figures in (each.ruler.reads, each.ruler.writes)

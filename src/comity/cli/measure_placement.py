@@ -1,4 +1,4 @@
-"""`comity measure --locality`, `--balance` and `--balancing`: where keys are read, and who does the work."""
+"""The tables of `comity measure --locality`, `--balance` and `--balancing`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def locality_table(kind: str, places: Sequence[NodeLatency]) -> Table:
-    """What clients of every node see."""
+    """Return a table of the read and write latency that clients see at each node."""
     table = Table(title=f"{kind}: one replica in each zone", title_justify="left", title_style="bold")
     levels = places[0].reads
     for heading in ("node", "zone", "replica", *(f"{level} read" for level in levels), "write"):
@@ -31,7 +31,7 @@ def _milliseconds(value: float) -> str:
 
 
 def balance_table(kind: str, found: BalanceResult) -> Table:
-    """What every node does, before and after."""
+    """Return a table of each node's load before and after rebalancing."""
     table = Table(title=f"{kind}: load per node", title_justify="left", title_style="bold")
     for heading in ("node", "speed", "fair share", "load before", "load after", "CPU before", "CPU after"):
         table.add_column(heading, justify="right")
@@ -43,7 +43,7 @@ def balance_table(kind: str, found: BalanceResult) -> Table:
 
 
 def balancing_table(found: Sequence[BalancerResult], moved: dict[str, float]) -> Table:
-    """What clients see with each balancer."""
+    """Return a table that compares load balancers by latency and by remapped keys."""
     scenes = list(dict.fromkeys(each.scene for each in found))
     title = "p99 latency, and the slow node's share of requests"
     table = Table(title=title, title_justify="left", title_style="bold")

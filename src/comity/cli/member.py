@@ -1,4 +1,4 @@
-"""`comity member`: membership changes and leader transfer, at the admin port of the node that leads."""
+"""`comity member`: change the membership and transfer leadership, through the leader's admin port."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
 
 
 def _members(seen: list[NodeStatus]) -> list[dict[str, Any]]:
-    """The membership according to the most up-to-date node that responded."""
+    """Return the membership according to the most up-to-date node that responded."""
 
     def freshness(each: NodeStatus) -> tuple[int, bool, int]:
         group = each.keyspaces.get("default", {})
@@ -204,7 +204,7 @@ def _order(leader: NodeStatus, body: dict[str, Any], success: str) -> None:
             f"the leader, node {leader.node}, has no admin port; restart it with --admin HOST:PORT",
             1,
         )
-    # A port that listens on 127.0.0.1 is another node's on another machine.
+    # Check the node ID: if the leader is remote, its loopback address reaches a different node here.
     found = ask(leader.admin, "/status")
     if found is None or found["node"] != leader.node:
         fail(
@@ -220,7 +220,9 @@ def _order(leader: NodeStatus, body: dict[str, Any], success: str) -> None:
 
 
 def _leader(url: str, keyspace: str) -> NodeStatus:
-    """The node that says it leads; where nobody does, an election may be under way."""
+    """Return the status of the keyspace's leader, retrying for `ELECTION_S` in case an election is
+    running.
+    """
     deadline = time.monotonic() + ELECTION_S
     while True:
         try:

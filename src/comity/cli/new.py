@@ -1,4 +1,4 @@
-"""`comity new`: something that runs, to begin with."""
+"""`comity new`: create starter code for a protocol or a course exercise."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""The options that several commands share, each declared once: one word for one thing.
+"""Options shared by several commands, declared once so that they have the same name everywhere.
 
-They are the words of the server's own commands: REPLICATION, CONSISTENCY, REPLICAS and OPTION of KEYSPACE
-CREATE. How they were called before is in `earlier_names`.
+The names match the arguments of KEYSPACE CREATE. `deprecated_options` handles older names.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import typer
 
 
 def among(*words: str) -> Callable[[], list[str]]:
-    """For a shell that completes the value of an option: these words."""
+    """Return a shell-completion callback that offers these values."""
     return lambda: list(words)
 
 
@@ -31,7 +30,7 @@ def ending_in(*suffixes: str) -> Callable[[Path | None], Path | None]:
 
 
 def seconds_of(text: str) -> int | None:
-    """Of a duration such as 30s, 15m, 1h or 7d; None where it is none."""
+    """Parse a duration such as 30s, 15m, 1h or 7d into seconds. Return None if it is invalid."""
     found = re.fullmatch(r"(\d{1,9})([smhd])", text)
     return None if found is None else int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]]
 
@@ -49,7 +48,9 @@ def _levels() -> list[str]:
 
 
 def _keyspaces(ctx: typer.Context) -> list[str]:
-    """Those of the cluster that the words typed so far name; none where it does not answer."""
+    """Return the keyspace names of the cluster at --url for shell completion, or none if it is
+    unreachable.
+    """
     from comity.ops.redis_connection import keyspace_names
 
     return keyspace_names(ctx.params.get("url") or "")

@@ -1,4 +1,4 @@
-"""How far long work has got, and when it will end: a bar on a terminal, a line now and then in a log."""
+"""Progress reporting with an ETA: a bar on a terminal, and periodic lines otherwise."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
 LINE_EVERY_S = 30.0
 PACE_OF_S = 900.0
-"""The end is told by the pace of this long, which has many batches in it."""
+"""The window over which the rate for the ETA is measured. It spans many batches."""
 
 
 @contextmanager
 def progress_of(total: int, console: Console) -> Iterator[Callable[[int, str], None]]:
-    """Gives a function that is told how much more is done, and the words that follow the count."""
+    """Yield a function that advances the progress by a count and sets the text shown after the total."""
     from rich.progress import BarColumn, Progress, TextColumn
 
     said_s = began_s = time.monotonic()
@@ -52,7 +52,7 @@ def progress_of(total: int, console: Console) -> Iterator[Callable[[int, str], N
 
 
 def account_of(summaries: Iterable[Summary]) -> str:
-    """What became of the seeds that were asked for."""
+    """Return a line that counts the requested seeds by outcome."""
     counts: Counter[str] = Counter()
     for summary in summaries:
         for fate, ranges in summary.account.items():
@@ -62,5 +62,5 @@ def account_of(summaries: Iterable[Summary]) -> str:
 
 
 def many(count: int, word: str) -> str:
-    """1 seed, 2,000 seeds."""
+    """Format a count with a singular or plural noun: "1 seed", "2,000 seeds"."""
     return f"{count:,} {word}{'s' * (count != 1)}"

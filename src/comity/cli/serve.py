@@ -1,4 +1,4 @@
-"""`comity serve`: one node from flags, environment and a TOML file."""
+"""`comity serve`: run one node, configured by flags, environment variables and a TOML file."""
 
 from __future__ import annotations
 

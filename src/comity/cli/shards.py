@@ -1,4 +1,4 @@
-"""`comity shards`: which shards there are, who has them, what moves, and what has been moved and why."""
+"""`comity shards`: list shards, their replicas, running migrations and recent automatic actions."""
 
 from __future__ import annotations
 
@@ -71,14 +71,14 @@ def _rows(known: KeyspaceStatus) -> list[tuple[object, ...]]:
 
 
 def begins_at(partition: str, start: object) -> str:
-    """The first slot or the first key of a shard; a dash where there is nothing before it."""
+    """Format a shard's first slot or first key. The first shard of a key range shows a dash."""
     if partition == "hash":
         return f"slot {start}"
     return str(start) or "-"
 
 
 def _notes(known: Sequence[KeyspaceStatus]) -> list[str]:
-    """What is under way, and what cannot be."""
+    """Return lines about running migrations, queued migrations and errors."""
     notes = []
     for each in known:
         if each.migration:
@@ -96,7 +96,7 @@ def _notes(known: Sequence[KeyspaceStatus]) -> list[str]:
 
 
 def _decisions(known: Sequence[KeyspaceStatus]) -> list[str]:
-    """What was done that nobody had asked for, the oldest first."""
+    """Return lines about the controller's automatic actions, oldest first."""
     made = sorted((each["at_ms"], each["reason"]) for one in known for each in one.info.get("decisions", ()))
     return [
         f"{time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(at_ms / 1000))}  {reason}" for at_ms, reason in made

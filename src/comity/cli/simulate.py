@@ -1,4 +1,4 @@
-"""`comity simulate`: clusters in virtual time, under every fault there is, judged."""
+"""`comity simulate`: run clusters in virtual time with injected faults, and check their guarantees."""
 
 from __future__ import annotations
 

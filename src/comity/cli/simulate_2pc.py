@@ -16,7 +16,7 @@ KINDS = ("two-phase-classic", "two-phase")
 
 
 def play_commitment(simulations: Simulations, seeds: int, seed: int | None, diagram: Path | None) -> NoReturn:
-    """Have the coordinator crash at many moments, or at one, and tell how long others waited for the keys."""
+    """Crash the coordinator once per seed, report how long keys stayed locked, and exit."""
     from comity.simulator import two_phase
 
     protocol, first = simulations.protocol, simulations.start_seed

@@ -1,4 +1,4 @@
-"""`comity simulate --all`: the same seeds for every kind of keyspace."""
+"""`comity simulate --all`: run the same seeds for every replication mode."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from comity.cli.simulate_report import SHRUNK_FAILURES, Simulations, exit_of
 def simulate_every_kind(
     simulations: Simulations, nodes: int, duration_ms: int, rate: int, seeds: int
 ) -> NoReturn:
-    """Every kind of keyspace, side by side; then one table of what they came to."""
+    """Simulate every replication mode, print one summary table, and exit."""
     from comity.simulator.sim_profiles import TRIALS
 
     table = Table()

@@ -1,4 +1,4 @@
-"""The files of one simulation: its case, its diagram, its page, and what its clients saw."""
+"""Writes the output files of one simulation: reproducer, diagrams and client histories."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def write_case(case: Case, folder: Path) -> dict[str, str]:
-    """Write them all: what it is -> where, and "replay" -> the command."""
+    """Write all files for a case. Return their paths by label, and the replay command under "replay"."""
     from comity.simulator.diagrams.recording import record
     from comity.simulator.settings import encode_case
 
@@ -32,7 +32,7 @@ def write_case(case: Case, folder: Path) -> dict[str, str]:
 
 
 def write_diagram(recording: Recording, path: Path, window: Window | None = None, title: str = "") -> Path:
-    """A page where the name ends like one, else a picture."""
+    """Write an HTML page if the path ends in .html or .htm, and an SVG diagram otherwise."""
     from comity.simulator.diagrams.page import page
     from comity.simulator.diagrams.space_time import draw
 
@@ -43,7 +43,7 @@ def write_diagram(recording: Recording, path: Path, window: Window | None = None
 
 
 def write_histories(recording: Recording, path: Path) -> dict[str, Path]:
-    """Write what the clients saw, a file a level: level -> file."""
+    """Write one client history per consistency level, and return the paths by label."""
     from comity.checkers import write_history
 
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""`comity simulate --mutants`: is every deliberate bug caught?"""
+"""`comity simulate --mutants`: check that the simulator catches every deliberately injected bug."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ if TYPE_CHECKING:
 
 SEEDS = 300
 TABLE_WIDTH = 220
-"""Of a table in a file or a pipe, where there is room for one line a row."""
+"""The table width when output is not a terminal, wide enough to avoid wrapping rows."""
 
 
 def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
-    """Run every mutant (of one protocol, or "" for all) until it is caught, and its world without it."""
+    """Run each mutant of a protocol ("" for all) until it is caught, and the same scenario without
+    the bug.
+    """
     import msgspec
 
     from comity.simulator.campaign import Plan, hunts

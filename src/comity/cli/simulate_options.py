@@ -1,4 +1,4 @@
-"""The options of `comity simulate` that choose a world, and the words for how sure a campaign makes one."""
+"""The scenario options of `comity simulate`, and the confidence section of its report."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ STORY_LETTERS = 200_000
 
 
 def topology_of(name: str) -> Topology:
-    """A built-in one, or that of a file. Raises `TopologyError` and `OSError`."""
+    """Return a built-in topology, or load one from a TOML or JSON file. Raise `TopologyError` or
+    `OSError`.
+    """
     from comity.simulator.runtime.topologies import named, parse
 
     suffix = Path(name).suffix.lower()
@@ -35,7 +37,7 @@ def _story_in(path: Path) -> str:
 
 @dataclass(frozen=True)
 class ScenarioOptions:
-    """As they were typed."""
+    """The unparsed values of --faults, --without, --topology and --schedule."""
 
     faults: str = ""
     without: str = ""
@@ -44,11 +46,14 @@ class ScenarioOptions:
 
     @property
     def words(self) -> tuple[str, ...]:
-        """Those that were given."""
+        """The options that were set, as command-line arguments."""
         return tuple(word for name, value in asdict(self).items() if value for word in (f"--{name}", value))
 
     def applied(self, plan: Plan) -> Plan:
-        """The plan in this world; its nodes are 0 where nobody said. Raises `ValueError` and `OSError`."""
+        """Return the plan with these options applied. Raise `ValueError` or `OSError` if they are invalid.
+
+        `plan.nodes` is 0 if the user did not pass --nodes.
+        """
         from msgspec.structs import replace
 
         from comity.simulator import schedule_text
@@ -92,7 +97,7 @@ class ScenarioOptions:
 
 
 def how_sure(confidence: Confidence) -> list[tuple[str, str]]:
-    """Rows for the report of a campaign."""
+    """Return the report rows on state coverage and statistical confidence."""
     known, share = confidence.yardstick, confidence.failing_share_below
     rows = [
         ("states covered", _novelty(confidence.states)),

@@ -1,7 +1,4 @@
-"""Run simulations for people: with a bar while they run, and in the end what they came to.
-
-`comity simulate` decides what is run; `Simulations` runs, shrinks, saves and tells.
-"""
+"""Runs the simulations that `comity simulate` selects, shrinks and saves failures, and prints the report."""
 
 from __future__ import annotations
 
@@ -41,11 +38,11 @@ MEANING = {
     exit_codes.CRASHED: "some seeds have no result",
     exit_codes.INTERRUPTED: "interrupted; no violation so far",
 }
-"""What a campaign's exit status says."""
+"""The report's last line for each exit code."""
 
 
 def exit_of(summary: Summary) -> int:
-    """What many simulations say together."""
+    """Return the exit code for a summary of simulations."""
     codes = [exit_codes.HELD if summary.operations.get("ok") else exit_codes.NOTHING_TESTED]
     if summary.failures:
         codes.append(exit_codes.BROKEN)
@@ -57,7 +54,9 @@ def exit_of(summary: Summary) -> int:
 
 
 class Simulations:
-    """Those of one call of `comity simulate`. Every method that ends the call raises `typer.Exit`."""
+    """The simulations of one `comity simulate` invocation. Methods that finish the command raise
+    `typer.Exit`.
+    """
 
     def __init__(
         self, protocol: str, start_seed: int, jobs: int, backend: str, out: Path, shrinks: bool, as_json: bool
@@ -66,7 +65,7 @@ class Simulations:
 
         self.protocol = protocol
         self.source = ""
-        """See `Case.source`."""
+        """The source of a custom protocol, from --protocol (see `Case.source`)."""
         self.start_seed = start_seed
         self.jobs = jobs or campaign.cores()
         self.backend = backend
@@ -74,12 +73,12 @@ class Simulations:
         self.shrinks = shrinks
         self.as_json = as_json
         self.mixed = False
-        """See `Plan.mixed`."""
+        """Whether --mixed was passed (see `Plan.mixed`)."""
         self.world = ScenarioOptions()
         self.interrupted = False
         self.story_missed = False
         self.shrunk_to: dict[int, Violation] = {}
-        """By seed, how the case fails that it was last shrunk to."""
+        """The violation of the shrunk case, by seed."""
         self.console = Console(highlight=False, markup=False, soft_wrap=True)
         self.progress_console = Console(stderr=True, highlight=False)
 
@@ -99,7 +98,7 @@ class Simulations:
             self.refuse(str(error))
 
     def included(self, advice: str = "") -> Included:
-        """What the source brings."""
+        """Load the custom protocol, and return the profiles and mutants that it defines."""
         from comity.protocols.plugins import UnusableProtocol
         from comity.simulator.plugins import include
 
@@ -154,7 +153,7 @@ class Simulations:
             self.refuse(str(error))
 
     def with_liars(self, plan: Plan, liars: int, lies: tuple[str, ...]) -> Plan:
-        """The plan in which so many nodes lie; it is said where that is more than the protocol bears."""
+        """Return the plan with `liars` Byzantine nodes. Warn if that is more than the protocol tolerates."""
         import msgspec
 
         from comity.protocols.byzantine.charter import max_faulty_of
@@ -209,7 +208,7 @@ class Simulations:
         history: Path | None = None,
         replayed: Path | None = None,
     ) -> NoReturn:
-        """Run a case, tell everything, draw it where asked."""
+        """Run one case, print the full report, write the requested files, and exit."""
         from comity.simulator.campaign import Summary
         from comity.simulator.diagrams.recording import record
 
@@ -245,7 +244,7 @@ class Simulations:
         raise typer.Exit(code)
 
     def mind_story(self, protocol: str, summary: Summary) -> None:
-        """A story whose delay or loss has met nothing was not played, so it does not pass."""
+        """Mark the run as untested if a scheduled delay or loss matched no message."""
         missed = [name for name, count in summary.faults.items() if not count]
         if self.world.schedule and missed and not summary.failures:
             self.story_missed = True
@@ -305,7 +304,9 @@ class Simulations:
             self.console.print(violation.detail)
 
     def tell_violation(self, seed: int, violation: Violation, before: str = "") -> None:
-        """Where it was shrunk, that of the story which was told and the files which were saved."""
+        """Print a violation. If the case was shrunk, print the shrunk case's, which matches the
+        saved files.
+        """
         when = "in the shrunk case" if seed in self.shrunk_to else f"after {violation.time_ms} ms"
         self.console.print(f"{before}VIOLATION of {violation.kind} {when} of seed {seed}")
         self.console.print(self.shrunk_to.get(seed, violation).detail)
@@ -319,7 +320,7 @@ class Simulations:
     # -- failures
 
     def save(self, case: Case) -> dict[str, str]:
-        """Shrink, save and draw a failing case: {"case": file, "diagram": file, "replay": command}."""
+        """Shrink a failing case if enabled, write its files, and return their paths (see `write_case`)."""
         return write_case(self.shrunk(case) if self.shrinks else case, self.out)
 
     def shrunk(self, case: Case) -> Case:
@@ -360,7 +361,7 @@ class Simulations:
     # -- many simulations
 
     def campaign(self, plan: Plan, seeds: int) -> NoReturn:
-        """Every seed, then what they came to."""
+        """Run all seeds of a plan, print the summary, and exit."""
         self.require_startup(plan.case(self.start_seed))
         [summary] = self.run([plan], seeds)
         saved = {number: self.save(plan.case(number)) for number in list(summary.failures)[:SHRUNK_FAILURES]}
@@ -374,7 +375,9 @@ class Simulations:
         raise typer.Exit(self.worst([exit_of(summary)]))
 
     def run(self, plans: list[Plan], seeds: int) -> list[Summary]:
-        """The same seeds of each plan; what is known of them also where some have no result."""
+        """Run the same seeds for each plan. Return one summary per plan, even if some seeds have no
+        result.
+        """
         from comity.simulator.campaign import Summary, campaigns
 
         summaries = [Summary(protocol=plan.trial.replication) for plan in plans]
@@ -396,7 +399,7 @@ class Simulations:
             summaries[place].lost[seed] = why
         wall_ns, cpu_ns = time.perf_counter_ns() - before, sum(each.cpu_ns for each in summaries) or 1
         for plan, summary, seen in zip(plans, summaries, done, strict=True):
-            # The workers of a cluster come and go: so many were busy on average.
+            # A remote backend's worker count varies, so use the average number of busy workers.
             summary.cores = -(-cpu_ns // wall_ns) if "@" in self.backend else cores
             summary.wall_ns = wall_ns * summary.cpu_ns // cpu_ns
             summary.settle(numbers, seen)
@@ -404,7 +407,9 @@ class Simulations:
         return summaries
 
     def gather(self, running: Iterator[Found], total: int, take: Callable[[Found], str]) -> dict[Any, str]:
-        """Hand every result to `take`, whose answer stands beside the bar. Why the others are not there."""
+        """Pass each result to `take`, which returns the progress text. Return the reason for each missing
+        result.
+        """
         from comity.workers import BackendMissing, Unfinished
 
         try:
@@ -421,12 +426,12 @@ class Simulations:
         return {}
 
     def worst(self, codes: Iterable[int]) -> int:
-        """The exit status of what these say, some of it cut short perhaps."""
+        """Return the most severe exit code, taking an interrupt or an unmatched schedule into account."""
         codes = [*codes, exit_codes.NOTHING_TESTED] if self.story_missed else codes
         return exit_codes.worst([*codes, exit_codes.INTERRUPTED] if self.interrupted else codes)
 
     def warn(self, sentence: str) -> None:
-        """Say what goes wrong while it runs, where no program reads it."""
+        """Print a warning to standard error."""
         self.progress_console.print(sentence, markup=False, soft_wrap=True)
 
     def report(self, plan: Plan, summary: Summary, saved: dict[int, dict[str, str]]) -> None:
@@ -465,7 +470,7 @@ class Simulations:
             self.console.print(self.meaning(self.worst([exit_of(summary)])))
 
     def tell_lost(self, summary: Summary, kind: str = "") -> None:
-        """Which seeds have no result, by reason."""
+        """Print the seeds that have no result, grouped by reason."""
         for reason in dict.fromkeys(summary.lost.values()):
             seeds = [str(seed) for seed, why in summary.lost.items() if why == reason]
             more = f" and {len(seeds) - SHOWN_SEEDS:,} more" if len(seeds) > SHOWN_SEEDS else ""
@@ -477,7 +482,7 @@ def _counts(counts: dict[str, int]) -> str:
 
 
 def _faults(case: Case) -> str:
-    """Each delay or loss that is written in a case counts as one."""
+    """Format a case's fault count, including its scheduled message delays and losses."""
     of_them = f" ({len(case.delays)} of them delays or losses)" if case.delays else ""
     return f"{many(len(case.faults) + len(case.delays), 'fault')}{of_them}"
 

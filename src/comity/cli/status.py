@@ -1,4 +1,4 @@
-"""`comity status`: what the nodes of a cluster say of themselves."""
+"""`comity status`: show each node's health, role and replication lag."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def status(
 
 
 def _show(seen: Sequence[NodeStatus], keyspace: str) -> None:
-    """A line for every node, then what keeps it from serving."""
+    """Print one row per node, followed by any health problems."""
     known = {name: group for each in seen for name, group in each.keyspaces.items()}
     if keyspace not in known:
         fail("status", f"unknown keyspace {keyspace!r}; available keyspaces: {', '.join(sorted(known))}", 2)

@@ -1,4 +1,4 @@
-"""`comity token`: passwords that end by themselves."""
+"""`comity token`: issue and revoke expiring access tokens."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity top`: what every node and keyspace has to do, live."""
+"""`comity top`: show the live load of every node and keyspace."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ HEADINGS = {
     "held": "verified for",
 }
 VALUES = {"serves": "healthy", "no answer": "unreachable", "not watched": "not probed"}
-"""What the table shows for the keys and values of `--json`, which are a released interface."""
+"""Display text for values in the `--json` output, which is a released interface and cannot change."""
 FIRST_S = 0.8
-"""Until a node has heard from the others."""
+"""The delay after the first query, while the node collects the status of its peers."""
 
 
 def top(
@@ -81,7 +81,7 @@ def _look(url: str) -> Cluster:
 
 
 def _page(*tables: Sequence[Row]) -> Any:
-    """Each under the other; what is wrong stands out."""
+    """Render the tables one below the other, with unhealthy rows in red."""
     from rich.console import Group
     from rich.markup import escape
     from rich.table import Table
@@ -102,7 +102,7 @@ def _shown(column: str, value: object) -> str:
 
 
 def _nodes(before: Cluster, now: Cluster) -> list[Row]:
-    """What each has to do."""
+    """Return one row of load figures per node, computed from two samples."""
     earlier = {each["node"]: each for each in before["nodes"]}
     rows = []
     for each in now["nodes"]:
@@ -119,7 +119,7 @@ def _nodes(before: Cluster, now: Cluster) -> list[Row]:
 
 
 def _keyspaces(before: Cluster, now: Cluster) -> list[Row]:
-    """What each has to do, and whether it keeps its promise."""
+    """Return one row per keyspace, with its command rate and the consistency probe's verdict."""
     earlier = {each["node"]: each for each in before["nodes"]}
     rates: Counter[int] = Counter()
     verdicts: dict[str, dict[str, Any]] = {}
@@ -145,7 +145,7 @@ def _keyspaces(before: Cluster, now: Cluster) -> list[Row]:
 
 
 def _passed_s(before: Cluster, earlier: Row, now: Cluster, each: Row) -> float:
-    """Between two answers of a node."""
+    """Return the seconds between two samples of a node, or 0 if either is missing."""
     if "age_ms" not in earlier or "age_ms" not in each:
         return 0.0
     ended_ms, began_ms = now["at_ms"] - each["age_ms"], before["at_ms"] - earlier["age_ms"]
@@ -153,7 +153,7 @@ def _passed_s(before: Cluster, earlier: Row, now: Cluster, each: Row) -> float:
 
 
 def _figures(last: Row, sight: Row, edges_ns: Sequence[int], passed_s: float) -> dict[str, str]:
-    """Commands a second, their latency, that of the log, and how busy the node was."""
+    """Return a node's command rate, latency percentiles, WAL fsync latency and CPU utilization."""
     changes = [_change(last["latency"].get(name, ()), counts) for name, counts in sight["latency"].items()]
     buckets = [sum(column) for column in zip(*changes, strict=True)]
     sync = _change(last["sync"], sight["sync"])
@@ -168,12 +168,12 @@ def _figures(last: Row, sight: Row, edges_ns: Sequence[int], passed_s: float) ->
 
 
 def _change(before: Sequence[int], now: Sequence[int]) -> list[int]:
-    """By bucket: the first is the sum of all times."""
+    """Return a histogram's increase per bucket, without the first element, which is the sum of all times."""
     return [count - last for count, last in zip(now, before or [0] * len(now), strict=True)][1:]
 
 
 def _percentile(buckets: Sequence[int], edges_ns: Sequence[int], share: float) -> str:
-    """About how many milliseconds so large a part took no longer than."""
+    """Format the upper bound of the histogram bucket that contains the quantile `share`."""
     left = share * sum(buckets)
     if not left:
         return "-"
@@ -185,7 +185,7 @@ def _percentile(buckets: Sequence[int], edges_ns: Sequence[int], share: float) -
 
 
 def _held(verdict: dict[str, Any] | None, now_s: float) -> str:
-    """What `comity watch` has found."""
+    """Format the consistency probe's verdict on a keyspace."""
     if verdict is None:
         return "not watched"
     if not verdict["holds"]:

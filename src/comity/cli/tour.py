@@ -1,4 +1,4 @@
-"""`comity tour`: says what comes, waits for Enter, runs it, and checks the answer."""
+"""`comity tour`: explain each step, wait for Enter, run the command and check its reply."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def tour(
         typer.echo(json.dumps(rows, indent=2) if as_json else lines)
         return
     for variable in [name for name in os.environ if name.startswith("COMITY_")]:
-        del os.environ[variable]  # They are meant for another cluster.
+        del os.environ[variable]  # These settings are for another cluster.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler if number == signal.SIGINT else _end)
     console = Console(stderr=as_json, highlight=False, markup=False, emoji=False)
@@ -100,31 +100,33 @@ def _end(number: int, frame: object) -> None:
 
 
 class Guide:
-    """One visit."""
+    """One interactive session of the tour."""
 
     def __init__(self, playground: Playground, console: Console, *, attended: bool) -> None:
         self.playground, self.console, self.attended = playground, console, attended
         self.steps: list[dict[str, Any]] = []
-        """What was run for the visitor, and what came of it."""
+        """The scripted commands that were run, with their replies."""
         self.meddled = False
-        """Whether the visitor has typed a command, after which any answer may rightly differ."""
+        """Whether the user has typed a command, after which replies may legitimately differ from
+        the script.
+        """
         self.failed = False
         self.left: list[str] = []
-        """The stops that are not over."""
+        """The names of the lessons that are not finished."""
         self.at_terminal = attended and console.is_terminal and sys.stdin.isatty()
 
     @property
     def exit_status(self) -> int:
-        """See `comity.chaos.exit_codes`."""
+        """The exit code of the tour (see `comity.chaos.exit_codes`)."""
         return (
             exit_codes.BROKEN if self.failed else exit_codes.HELD if self.steps else exit_codes.NOTHING_TESTED
         )
 
     def lead(self, names: list[str]) -> None:
-        """Visit the stops, until the visitor has had enough."""
+        """Run the named lessons in order, until they are done or the user quits."""
         if self.at_terminal:
             with suppress(ImportError):
-                importlib.import_module("readline")  # With it `input` has arrow keys and a history.
+                importlib.import_module("readline")  # Gives `input` line editing and history.
         self._say("Welcome. The tour is starting a temporary three-node cluster on this machine.", "bold")
         self.playground.mend()
         first = self.playground.endpoints[1]
@@ -140,7 +142,7 @@ class Guide:
                     self._offer("end the tour and remove the cluster")
 
     def take_leave(self) -> None:
-        """Say how it went, and what to do next."""
+        """Print the summary and suggest what to do next."""
         agreed = sum(step["as_told"] for step in self.steps)
         self._say(f"{agreed} of {len(self.steps)} replies were as expected. The cluster was removed.", "bold")
         if self.left:
@@ -167,13 +169,15 @@ class Guide:
             self._offer("continue to the next step")
 
     def _offer(self, coming: str) -> bool:
-        """Carry out what the visitor types, until Enter; False for skip. Raises `EOFError` for quit."""
+        """Run the user's commands until an empty line. Return False for "skip", and raise `EOFError` for
+        "quit".
+        """
         while self.attended:
             offer = f"Enter: {coming}"
             self.console.print(f"\n{offer}", style="cyan", soft_wrap=True)
             match input("> ").strip():
                 case "":
-                    if self.at_terminal:  # The command takes the place of its offer.
+                    if self.at_terminal:  # Erase the prompt, so that the command replaces it.
                         erase = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
                         self.console.control(*[erase] * (3 + (len(offer) - 1) // self.console.width))
                     break
@@ -185,7 +189,8 @@ class Guide:
                     self._say(HELP)
                 case line:
                     self.meddled = True
-                    with suppress(KeyboardInterrupt):  # It ends `comity top` or BLPOP, not the tour.
+                    # Ctrl-C interrupts `comity top` or BLPOP, not the tour.
+                    with suppress(KeyboardInterrupt):
                         self._show(self.playground.run(line, captured=False))
         return True
 

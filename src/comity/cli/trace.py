@@ -1,4 +1,4 @@
-"""`comity trace`: one command, followed through all nodes."""
+"""`comity trace`: run one Redis command and show its spans from all nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from comity.ops.node_status import NoNodeReachableError
 from comity.ops.redis_connection import connect
 
 LOOKS, LOOK_S = 4, 0.25
-"""A node has the steps of its peers only after it was asked, and the slowest ends after the reply."""
+"""Spans are polled repeatedly: a node fetches its peers' spans on demand, and some end after the reply."""
 BAR = 36
 
 Span = dict[str, Any]
@@ -66,7 +66,7 @@ def trace(
 
 
 def waterfall(spans: Sequence[Span]) -> Iterator[str]:
-    """A line for each step, below the step that caused it."""
+    """Yield one line per span, indented below its parent."""
     if not spans:
         yield "no spans were recorded"
         return

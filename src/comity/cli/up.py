@@ -114,20 +114,20 @@ def up(
     if any(data.glob("charters/*.charter")):
         shared += ["--charters", str(data / "charters")]
     secrets = _secrets(data, numbers, host) if secure else None
-    if (data / DISK_KEY).exists():  # With or without --secure: what was sealed stays sealed.
+    if (data / DISK_KEY).exists():  # Encrypted data needs its key even without --secure.
         shared += ["--encryption-key", f"file:{data / DISK_KEY}"]
-    # A node of the memory engine has forgotten whom it voted for, and must not come back as if it had not.
+    # Never restart a memory-engine node: it has lost its votes, and could vote twice in a term.
     again = restart and engine != "memory"
     local = LocalCluster(
         host, base_port, data, shared, again, stop_with_parent, secrets, cluster_ports, watch=watch
     )
     code = local.run(numbers)
-    # After a Ctrl-C `make` would call it an error that a node had died before.
+    # After Ctrl-C, do not make `make` report an error because a node died earlier.
     raise typer.Exit(0 if stop_with_parent and local.signalled else code)
 
 
 def _detach(context: typer.Context, data: Path) -> int:
-    """The same command with the same options, in the background."""
+    """Rerun this command in the background with the same options, and return the exit code."""
     if context.params["stop_with_parent"]:
         say("--detach and --stop-with-parent cannot be combined; pass only one")
         return USAGE
@@ -150,7 +150,9 @@ def _detach(context: typer.Context, data: Path) -> int:
 
 
 def _charter(directory: Path, name: str, numbers: list[int], host: str, base_port: int) -> None:
-    """All keys are in one place here, which is for trying it."""
+    """Create the charter of a Byzantine keyspace. All keys share one directory, so this is only for
+    experiments.
+    """
     from comity.ops.charter import create_charter
 
     ports = {node: base_port + node - 1 for node in numbers}
@@ -164,7 +166,7 @@ def _charter(directory: Path, name: str, numbers: list[int], host: str, base_por
 
 
 def _secrets(data: Path, numbers: list[int], host: str) -> Path:
-    """What nodes that speak TLS start with, made where it is not there; this process then logs in, too."""
+    """Create or renew the cluster's TLS secrets, log this process in as admin, and return their directory."""
     from comity.server import pki_dir, tls
     from comity.server.errors import SettingsError
 
@@ -200,7 +202,7 @@ def _secrets(data: Path, numbers: list[int], host: str) -> Path:
 def _check(
     config: str | None, keyspaces: str | None, keyspace: list[str] | None, protocol: list[str] | None
 ) -> None:
-    """Say what is wrong once, rather than in the log of every node."""
+    """Validate the settings before starting, so that an error is reported once rather than by every node."""
     if not (
         config or keyspaces or keyspace or protocol or any(name.startswith("COMITY_") for name in os.environ)
     ):
@@ -224,8 +226,11 @@ def _check(
 
 
 def _numbers(data: Path, engine: str, wanted: int | None) -> list[int]:
-    """The nodes to run. A cluster that has begun decides itself who belongs to it: all nodes that have data
-    are started, and those that were removed are found out."""
+    """Return the numbers of the nodes to start.
+
+    For an existing cluster, --nodes is ignored and every node with a data directory starts. Removed members
+    are detected later.
+    """
     found = node_directories(data)
     begun = any((data / f"node-{node}" / "identity.json").exists() for node in found)
     if engine == "memory" or not begun:

@@ -1,4 +1,4 @@
-"""`comity upgrade`: how far an upgrade is, and its end."""
+"""`comity upgrade`: show the state of a rolling upgrade, and finalize it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ADVICE = {
     "final": "the cluster uses cluster format version {format}, the newest that its nodes support; "
     "nothing to finalize",
 }
-"""By the state of an upgrade."""
+"""The advice to print for each upgrade state."""
 
 
 @app.command()
@@ -91,7 +91,7 @@ def _node(seen: NodeStatus) -> dict[str, Any]:
         "redis": seen.redis,
         "version": said.get("version"),
         "writes": said.get("format"),
-        # Versions before format 6 do not tell: they go on to their newest by themselves.
+        # Before format version 6, nodes do not report `newest_format`; they finalize automatically.
         "reads": said.get("newest_format", said.get("format")),
     }
 

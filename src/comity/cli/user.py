@@ -1,4 +1,4 @@
-"""`comity user`: users for people, whose passwords are kept as Argon2."""
+"""`comity user`: manage ACL users whose passwords are stored as Argon2 hashes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def add(
     try:
         apply_rules(User(), [rule.encode() for rule in wanted])
     except RuleError as error:
-        fail("user", str(error), 2)  # Before anybody is asked for a password.
+        fail("user", str(error), 2)  # Fail before prompting for a password.
     _set_password(name, url, ["reset", "on", *wanted])
     typer.echo(f"created: {name}")
 

@@ -1,4 +1,4 @@
-"""`comity serve --gateway --charter`: a gateway that trusts no single node, nor the control group."""
+"""`comity serve --gateway --charter`: a gateway that trusts no single node and not the metadata group."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Real clusters of other systems, from the programs installed on this machine: `comity chaos --target`.
+"""Clusters of other systems for `comity chaos --target`, run from locally installed programs.
 
-A target is one file here with a subclass of `target.Target`, and is called as the file is. It imports its
-driver only where it uses it. `trial` has the clients of all targets, and `anomalies` counts what they saw.
+Each target is a module with a subclass of `target.Target`, and takes the module's name. It imports its driver
+lazily. `scenario` has the clients shared by all targets, and `anomalies` classifies what they observed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from comity.chaos.targets.target import Target, Unusable
 
 
 def target_called(name: str) -> type[Target]:
-    """The class of a target; Unusable when there is none."""
+    """Return the target class with this name, or raise `Unusable`."""
     for module in pkgutil.iter_modules(__path__):
         importlib.import_module(f"{__name__}.{module.name}")
     known = {kind.__module__.rpartition(".")[2]: kind for kind in Target.__subclasses__()}

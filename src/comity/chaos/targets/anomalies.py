@@ -1,7 +1,7 @@
-"""In which way a history is not linearizable, and how often.
+"""Classifies and counts the linearizability anomalies in a history.
 
-The checker says whether it is. Keys of the ledger are written once, so for them it needs no search to tell
-a lost write from a late replica. Registers are not counted: every figure is a lower bound.
+Ledger keys are written only once, so a lost write can be told from a stale read without a search. Register
+keys are ignored, so every count is a lower bound.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ANOMALIES = {
 
 
 def anomalies(history: History, final: Mapping[str, str | None]) -> dict[str, int]:
-    """How many there are of each of `ANOMALIES`. final: what was found at the end."""
+    """Count each type in `ANOMALIES`. `final` holds the final value of every key."""
     acknowledged: dict[str, int] = {}
     seen: dict[str, int] = {}
     missed = []

@@ -1,4 +1,4 @@
-"""etcd as it comes: fsync on, its own timeouts. It elects its leader by itself."""
+"""The etcd target, with default settings: fsync enabled and standard timeouts."""
 
 from __future__ import annotations
 
@@ -21,28 +21,25 @@ _ONE_LOOP = threading.Lock()
 
 
 class Etcd(Target):
-    """`Etcd(3)`: a cluster of three members."""
+    """A local etcd cluster. `Etcd(3)` has three members."""
 
     choices: ClassVar = {"reads": ("linearizable", "serializable")}
 
     @classmethod
     def missing(cls) -> str:
-        """The program has to be in PATH, and its driver installed."""
         if shutil.which("etcd") is None:
             return "etcd is not installed; on Debian: apt-get install etcd-server"
         return "" if importlib.util.find_spec("aetcd") else "aetcd is not installed: pip install aetcd"
 
     @property
     def url(self) -> str:
-        """Names every member."""
         return "etcd://" + ",".join(f"{node.host}:{node.port}" for node in self.nodes)
 
     def version(self) -> str:
-        """What the program says."""
         return f"etcd {subprocess.check_output(['etcd', '--version'], text=True).split()[2]}"
 
     def start(self) -> None:
-        """All members know each other from the start."""
+        """Start all members with a static initial cluster."""
         members = ",".join(f"{node.data.name}=http://{node.endpoint.peer_address}" for node in self.nodes)
         for node in self.nodes:
             clients, peers = f"http://{node.host}:{node.port}", f"http://{node.endpoint.peer_address}"
@@ -56,11 +53,11 @@ class Etcd(Target):
             node.start()
 
     def serves(self, node: Member) -> bool:
-        """Whether it answers a linearizable read."""
+        """Return whether the member serves a linearizable read."""
         return "header" in _ask(node, "kv/range", key="AA==")
 
     def leader(self) -> Member | None:
-        """Of the members that say they lead, the one in the highest term."""
+        """Return the member that claims leadership in the highest term, if any."""
         terms = {}
         for node in self.nodes:
             status = {} if node.paused else _ask(node, "maintenance/status")
@@ -69,42 +66,38 @@ class Etcd(Target):
         return terms[max(terms)] if terms else None
 
     def connect(self, draw: random.Random, reader: bool) -> Connection:
-        """Any member will do."""
+        """Connect to a random member."""
         return Client(draw.choice(self.nodes), reader and self.settings["reads"] == "serializable")
 
 
 class Client:
-    """aetcd, for a thread that waits."""
+    """A blocking wrapper around the aetcd client."""
 
     def __init__(self, node: Member, serializable: bool) -> None:
         import aetcd
 
-        # A connection of its own: one that is shared would make new clients wait out its back-off.
+        # Use a private connection. A shared one would make new clients wait for its reconnect backoff.
         options = {"grpc.use_local_subchannel_pool": 1, "grpc.enable_retries": 0, "grpc.enable_http_proxy": 0}
         self._client: Any = aetcd.Client(node.host, node.port, timeout=ANSWER_TIMEOUT_S, options=options)
         self._serializable = serializable
 
     def get(self, key: str) -> str | None:
-        """A range of one key."""
         found = _awaited(self._client.get(key.encode(), serializable=self._serializable))
         return None if found is None else str(found.value.decode())
 
     def set(self, key: str, value: str) -> None:
-        """A put."""
         _awaited(self._client.put(key.encode(), value.encode()))
 
     def swap(self, key: str, old: str, new: str) -> bool:
-        """A transaction that compares the value."""
         return bool(_awaited(self._client.replace(key.encode(), old.encode(), new.encode())))
 
     def close(self) -> None:
-        """Close the channel."""
         _awaited(self._client.close())
 
 
 @functools.cache
 def _loop() -> asyncio.AbstractEventLoop:
-    """One for all clients: gRPC does not bear several loops in a process."""
+    """Return the event loop shared by all clients. gRPC does not support several loops in one process."""
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="aetcd", daemon=True).start()
     return loop
@@ -122,7 +115,7 @@ def _awaited(call: Coroutine[Any, Any, Any]) -> Any:
 
 
 def _ask(node: Member, path: str, **request: str) -> dict[str, Any]:
-    """The answer of etcd's JSON gateway; empty when there is none."""
+    """Send a request to etcd's JSON gateway. Return the response, or an empty dict on failure."""
     try:
         with closing(http.client.HTTPConnection(node.host, node.port, timeout=2)) as connection:
             connection.request("POST", f"/v3/{path}", json.dumps(request))

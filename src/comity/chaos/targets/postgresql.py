@@ -1,10 +1,11 @@
-"""PostgreSQL with streaming replication: one primary, and the other nodes as its hot standbys.
+"""The PostgreSQL target: one primary and hot standbys, with streaming replication.
 
-PostgreSQL does not fail over by itself. `fail_over` is the best that a manager can do, so that what is
-found is not a manager's fault: it kills the primary first, and hears every standby before it chooses.
+PostgreSQL has no automatic failover. `fail_over` acts as an ideal failover manager, so that anomalies cannot
+be blamed on the manager: it kills the primary first, and queries every standby before it promotes one.
 
-The user `comity` needs no password. It owns the database and may watch the server, but is no superuser,
-who could run programs: that one is reached only through a socket in the cluster's private folder (`sql`).
+The `comity` user needs no password. It owns the database and can monitor the server, but is not a superuser,
+because a superuser can run programs. The superuser can connect only through a socket in the cluster's private
+directory (see `sql`).
 """
 
 from __future__ import annotations
@@ -46,13 +47,13 @@ CONFIGURATION = {
 }
 REPLAYED = """SELECT pg_last_wal_replay_lsn() - '0/0' FROM pg_stat_activity
     WHERE wait_event = 'RecoveryRetrieveRetryInterval' AND NOT EXISTS (SELECT FROM pg_stat_wal_receiver)"""
-"""How far a standby has come; no row while it receives or replays."""
+"""A query for a standby's replay position. It returns no row while WAL is being received or replayed."""
 ALONE_S = ANSWER_TIMEOUT_S + 0.5
-"""How long a primary serves without its standbys before it dies: until clients have given up."""
+"""How long a primary runs without its standbys before it is killed: long enough for clients to time out."""
 
 
 def programs() -> Path | None:
-    """The folder of PostgreSQL's programs: the one in PATH, or else the newest of Debian's."""
+    """Return PostgreSQL's bin directory: the one in PATH, or else Debian's newest."""
     if found := shutil.which("initdb"):
         return Path(found).resolve().parent
     folders = [path.parent for path in Path("/usr/lib/postgresql").glob("[0-9]*/bin/initdb")]
@@ -60,7 +61,7 @@ def programs() -> Path | None:
 
 
 def _parent(process: int) -> int | None:
-    """The parent of a process; None when the process has ended."""
+    """Return the parent's process ID, or None if the process has exited."""
     try:
         state, parent = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[:2]
     except (OSError, ValueError):
@@ -69,13 +70,13 @@ def _parent(process: int) -> int | None:
 
 
 class Postmaster(Member):
-    """A server is many processes, each in a session of its own. A fault hits all, as on a machine."""
+    """A PostgreSQL server. Its processes run in separate sessions, so each one is signalled individually."""
 
     def _signal(self, number: signal.Signals) -> bool:
-        if number is signal.SIGTERM:  # It would wait for its clients to leave.
+        if number is signal.SIGTERM:  # SIGTERM would wait for clients to disconnect.
             return super()._signal(signal.SIGQUIT)
         pid = self.pid
-        if not super()._signal(signal.SIGSTOP):  # No child is born while they are listed.
+        if not super()._signal(signal.SIGSTOP):  # Prevent forks while the children are listed.
             return False
         assert pid is not None
         with suppress(ChildProcessError):
@@ -84,13 +85,13 @@ class Postmaster(Member):
         for child in children:
             with suppress(ProcessLookupError):
                 os.kill(child, number)
-        if number is signal.SIGKILL:  # It does not start again while one of them holds its memory.
+        if number is signal.SIGKILL:  # The server cannot restart while a child holds its shared memory.
             wait_until(lambda: not any(map(_parent, children)), STOP_TIMEOUT_S, f"the end of {self.name}")
         return super()._signal(number)
 
 
 class PostgreSQL(Target):
-    """`PostgreSQL(1)`: one server. `PostgreSQL(3, replication="synchronous")`: with two standbys."""
+    """A local PostgreSQL cluster. `PostgreSQL(3, replication="synchronous")` has two standbys."""
 
     choices: ClassVar = {
         "replication": ("asynchronous", "synchronous", "remote_apply"),
@@ -101,12 +102,11 @@ class PostgreSQL(Target):
     member = Postmaster
     primary: Member
     _deposed: Member | None = None
-    """The former primary, until it is a standby."""
+    """The former primary, until it has been rebuilt as a standby."""
     _cut_off: frozenset[Member] = frozenset()
 
     @classmethod
     def missing(cls) -> str:
-        """The servers are set up through the driver, so that is needed too."""
         if programs() is None:
             return "PostgreSQL is not installed; on Debian: apt-get install postgresql"
         found = importlib.util.find_spec("psycopg")
@@ -114,7 +114,7 @@ class PostgreSQL(Target):
 
     @property
     def url(self) -> str:
-        """Names the primary."""
+        """The connection URL of the primary."""
         return _url(self.primary)
 
     @property
@@ -123,11 +123,10 @@ class PostgreSQL(Target):
         return [node for node in self.nodes if node is not self.primary]
 
     def version(self) -> str:
-        """What the program says."""
         return f"PostgreSQL {self._run('postgres', '--version').split()[2]}"
 
     def start(self) -> None:
-        """The first node is the primary, and the others begin as copies of it."""
+        """Initialize the first node as the primary, and clone the others from it."""
         self.primary = self.nodes[0]
         for name in ("replication", "reads"):
             if not self.standbys and self.settings[name] != self.choices[name][0]:
@@ -169,7 +168,7 @@ class PostgreSQL(Target):
         }
 
     def _copy(self, node: Member) -> None:
-        """Start a node whose folder is empty as a standby."""
+        """Clone the primary into a node's empty data directory, and start the node as a standby."""
         self._run("pg_basebackup", "-D", node.data, "-d", self.url, "-R", "--checkpoint=fast", "--no-sync")
         node.start()
 
@@ -186,7 +185,9 @@ class PostgreSQL(Target):
             raise ProcessFailed(f"{program} failed: {getattr(error, 'stderr', '') or error}") from None
 
     def sql(self, statement: str, node: Member | None = None) -> list[tuple[Any, ...]]:
-        """Run it as the superuser, at the primary by default; its rows. It waits for no standby."""
+        """Run SQL as the superuser (on the primary by default) and return the rows. The commit waits for no
+        standby.
+        """
         import psycopg
 
         node = node or self.primary
@@ -203,7 +204,7 @@ class PostgreSQL(Target):
             raise ProcessFailed(f"{node.name} is unreachable: {error}\n{node.tail()}") from None
 
     def serves(self, node: Member) -> bool:
-        """Whether it answers and, if it is a standby, has caught up with the primary."""
+        """Return whether the node accepts queries and, if it is a standby, is streaming from the primary."""
         streaming = "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'"
         try:
             self.sql("SELECT", node)
@@ -212,17 +213,17 @@ class PostgreSQL(Target):
             return False
 
     def leader(self) -> Member:
-        """The primary, whether it runs or not."""
+        """Return the primary, even if it is down."""
         return self.primary
 
     def connect(self, draw: random.Random, reader: bool) -> Connection:
-        """Clients know which node is the primary."""
+        """Connect to the primary, or to a random standby for a reader if the settings say so."""
         node = draw.choice(self.standbys) if reader and self.settings["reads"] == "standby" else self.primary
         return Client(node, cancels=self.settings["timeout"] == "cancel")
 
     @classmethod
     def faults(cls) -> Families:
-        """Beside the usual ones, those of replication."""
+        """Return the standard fault families, plus replication and failover faults."""
         return {
             **super().faults(),
             "replication": (_fault("cut one standby off", cut=1), _fault("cut replication", cut=None)),
@@ -235,7 +236,9 @@ class PostgreSQL(Target):
         }
 
     def cut_off(self, standbys: Sequence[Member]) -> None:
-        """They receive nothing more, and go on answering reads. It needs no root: they are told to."""
+        """Stop replication to these standbys, which keep serving reads. This changes a setting, so it needs
+        no root.
+        """
         self._replace_deposed()
         self._cut_off |= set(standbys)
         for node in standbys:
@@ -244,12 +247,12 @@ class PostgreSQL(Target):
             self._wait_for(REPLAYED, node)
 
     def restart(self) -> None:
-        """Kill the primary with -9, and wait until it has recovered."""
+        """Kill the primary with SIGKILL, restart it, and wait until it has recovered."""
         self.primary.kill()
         self._wait_for("SELECT 1", self.primary)
 
     def fail_over(self) -> None:
-        """Kill the primary with -9, promote the standby that has most, and have the others follow it."""
+        """Kill the primary, promote the most up-to-date standby, and point the other standbys at it."""
         self._replace_deposed()
         self.primary.kill()
         self.cut_off(self.standbys)
@@ -259,13 +262,13 @@ class PostgreSQL(Target):
         self._reconnect()
 
     def restore(self) -> None:
-        """Also let every standby follow the primary again."""
+        """Undo all faults, and reconnect every standby to the primary."""
         self._reconnect()
         self._replace_deposed()
         super().restore()
 
     def _replace_deposed(self) -> None:
-        """Make the former primary a copy of the present one. What it alone had is gone then."""
+        """Rebuild the former primary as a standby of the current one, discarding its unreplicated writes."""
         node, self._deposed = self._deposed, None
         if node is None:
             return
@@ -273,8 +276,10 @@ class PostgreSQL(Target):
         others = [other for other in self.nodes if other is not node]
         for other in others:
             self._wait_for("SELECT 1", other)
-        self.wait_ready(nodes=others)  # The copy may be the next primary, and has no earlier log for them.
-        for path in node.data.iterdir():  # By the folder, a server finds the shared memory that it left.
+        # Let the others catch up first: the clone may be the next primary, and lacks the older WAL.
+        self.wait_ready(nodes=others)
+        # Keep the directory itself: the server uses it to find its leftover shared memory.
+        for path in node.data.iterdir():
             if path.is_dir():
                 shutil.rmtree(path)
             else:
@@ -292,7 +297,9 @@ class PostgreSQL(Target):
         self.sql("SELECT pg_reload_conf()", node)
 
     def _wait_for(self, query: str, node: Member) -> int:
-        """Have the node run, and ask it until there is a row; the number in that."""
+        """Ensure that the node is running, poll the query until it returns a row, and return the first
+        column.
+        """
         node.resume()
         node.start()
         deadline = time.monotonic() + START_TIMEOUT_S
@@ -304,7 +311,7 @@ class PostgreSQL(Target):
         raise NotConverged(f"{node.name} returned no result for {query}\n{node.tail()}")
 
     def close(self) -> None:
-        """A server that is asked to end gives its shared memory back."""
+        """Stop the servers gracefully first, so that they release their shared memory."""
         for node in self.nodes:
             node.retire()
             with suppress(ProcessFailed):
@@ -313,7 +320,11 @@ class PostgreSQL(Target):
 
 
 def _fault(kind: str, cut: int | None, deaths: int = 0) -> Fault:
-    """So many standbys are cut off (None: all); then the primary dies so often, the last time for good."""
+    """Return a fault that stops replication to `cut` standbys (None: all) and kills the primary `deaths`
+    times.
+
+    The last kill is followed by a failover, and earlier ones by a restart.
+    """
 
     def inject(cluster: Servers, draw: random.Random) -> str:
         assert isinstance(cluster, PostgreSQL)
@@ -336,8 +347,10 @@ def _fault(kind: str, cut: int | None, deaths: int = 0) -> Fault:
 
 
 class Client:
-    """psycopg, each statement a transaction. When an answer is late it hangs up; one that `cancels` first
-    asks the server to cancel the statement, and believes what the server then says."""
+    """A psycopg client in autocommit mode that disconnects when a statement times out.
+
+    With `cancels`, it first asks the server to cancel the statement, and trusts the server's reply.
+    """
 
     def __init__(self, node: Member, cancels: bool) -> None:
         import psycopg
@@ -351,21 +364,17 @@ class Client:
         self._error = psycopg.OperationalError
 
     def get(self, key: str) -> str | None:
-        """A SELECT."""
         return self._ask("SELECT value FROM chaos.items WHERE key = %s", key)
 
     def set(self, key: str, value: str) -> None:
-        """An INSERT, or an UPDATE where the row exists."""
         upsert = "INSERT INTO chaos.items VALUES (%s, %s) ON CONFLICT (key) DO UPDATE SET value = %s"
         self._ask(upsert, key, value, value)
 
     def swap(self, key: str, old: str, new: str) -> bool:
-        """An UPDATE that names the old value."""
         update = "UPDATE chaos.items SET value = %s WHERE key = %s AND value = %s RETURNING key"
         return self._ask(update, new, key, old) is not None
 
     def close(self) -> None:
-        """Hang up."""
         self._connection.close()
         self._socket.close()
 
@@ -384,7 +393,9 @@ class Client:
         return str(row[0]) if row else None
 
     def _give_up(self, answered: threading.Event) -> None:
-        """The driver has no timeout, and a paused server keeps none."""
+        """Cancel or disconnect if no reply arrives in time. psycopg has no timeout, and a paused server
+        enforces none.
+        """
         if self._cancels and not answered.wait(ANSWER_TIMEOUT_S):
             with suppress(self._error):
                 self._connection.cancel_safe(timeout=ANSWER_TIMEOUT_S)
@@ -394,7 +405,9 @@ class Client:
 
 
 def _socket(node: Member) -> Path:
-    """The folder of its socket. Among its data, the socket's lock would be copied to standbys."""
+    """Return the node's socket directory. It is outside the data directory so that its lock file is not
+    cloned.
+    """
     return node.data.with_suffix(".socket")
 
 
@@ -403,7 +416,9 @@ def _url(node: Member) -> str:
 
 
 def _command(program: str, *arguments: object) -> list[str]:
-    """PostgreSQL refuses to run as root, who therefore runs it as `nobody`."""
+    """Return the command line for a PostgreSQL program. Under root, which PostgreSQL rejects, it runs as
+    `nobody`.
+    """
     command = [f"{programs()}/{program}", *map(str, arguments)]
     if os.geteuid() != 0:
         return command

@@ -1,7 +1,7 @@
-"""Clients that speak to a target through its own driver while the nemesis works, and the verdict.
+"""The chaos run for other systems, whose clients use each system's own driver.
 
-Every second client only reads: writers hang while a system waits for its replicas, and what it shows
-meanwhile is the most telling. Nothing is sent twice, and every error leaves the outcome unknown.
+Every second client only reads, because writers block while a system waits for its replicas, and reads during
+that time are the most revealing. Nothing is retried, and every error is recorded as an unknown outcome.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ RECONNECT_PAUSE_S = 0.2
 
 
 class Clients:
-    """So many clients, which together make `rate` operations a second at most."""
+    """A pool of `count` clients that together send at most `rate` operations per second."""
 
     def __init__(self, target: Target, recorder: Recorder, count: int, rate: float, seed: int) -> None:
         self._target = target
@@ -42,12 +42,12 @@ class Clients:
         self._keys = Keys()
         self._values = itertools.count(1)
         self._latest: deque[str] = deque(maxlen=count)
-        """The keys of the ledger that were sent last, answered or not."""
+        """The most recently written ledger keys, whether or not the writes were acknowledged."""
         self._finish = threading.Event()
 
     @contextmanager
     def working(self) -> Iterator[None]:
-        """They work while the block lasts; raises what one of them raised."""
+        """Run the clients for the duration of the `with` block, and re-raise any client's exception."""
         with ThreadPoolExecutor(len(self._draws), "client") as pool:
             try:
                 ends = pool.map(self._work, self._draws, itertools.cycle((False, True)))
@@ -60,7 +60,8 @@ class Clients:
         step = self._read if reader else self._write
         while not self._finish.wait(RECONNECT_PAUSE_S):
             with suppress(ConnectionError), closing(self._target.connect(draw, reader)) as connection:
-                connection.get("probe")  # A node that cannot be reached is no operation.
+                # Check the connection first, so that a failure to connect is not recorded.
+                connection.get("probe")
                 for _ in range(draw.randrange(1, OPERATIONS_PER_CONNECTION)):
                     if self._finish.wait(draw.expovariate(self._rate)):
                         return
@@ -103,7 +104,7 @@ class Clients:
         return answer
 
     def read_everything(self) -> dict[str, str | None]:
-        """Read every key as a writer would; NotConverged when none is answered for a minute."""
+        """Read every key over a writer's connection. Raise `NotConverged` after a minute without a reply."""
         left = list(dict.fromkeys(operation.key for operation in self._recorder.history().operations))
         final, answered = {}, time.monotonic()
         while left:
@@ -120,14 +121,13 @@ class Clients:
 
 
 class TargetRun(Run):
-    """One run on a target that serves."""
+    """A chaos run against a running cluster of another system."""
 
     cluster: Target
     kept = "linearizable, and no acknowledged write was lost"
     broken = " of linearizability, which these settings may not guarantee"
 
     def go(self, seconds: float) -> Judgement:
-        """Run it all; the verdict."""
         target = self.cluster
         settings = " ".join(f"{name}={value}" for name, value in target.settings.items())
         self.console.print(f"{target.version()} with {settings}")
@@ -169,6 +169,6 @@ class TargetRun(Run):
             )
 
     def to_json(self, judgement: Judgement) -> dict[str, object]:
-        """With what was tried."""
+        """Return the result, with the target's version, settings and anomaly counts."""
         target = {"version": self.cluster.version(), "settings": self.cluster.settings}
         return super().to_json(judgement) | {"target": target, "anomalies": self.anomalies}

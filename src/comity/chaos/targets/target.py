@@ -1,4 +1,4 @@
-"""What a cluster of another system offers, so that it can be started, broken and judged."""
+"""The interface for starting another system's cluster, injecting faults and connecting clients."""
 
 from __future__ import annotations
 
@@ -22,24 +22,25 @@ ANSWER_TIMEOUT_S = 2
 
 
 class Unusable(ValueError):
-    """A target cannot be run here, or not with these settings; the text says what to do."""
+    """The target cannot run on this machine or with these settings. The message gives the fix."""
 
 
 class Connection(Protocol):
-    """One client's way to one node. It never sends anything twice, gives up after `ANSWER_TIMEOUT_S`, and
-    raises ConnectionError when it has no answer."""
+    """A client connection to one node. It never retries, and raises `ConnectionError` after
+    `ANSWER_TIMEOUT_S`.
+    """
 
     def get(self, key: str) -> str | None:
-        """The value, if the key has one."""
+        """Return the key's value, or None if the key is absent."""
 
     def set(self, key: str, value: str) -> None:
-        """Returns when the write is acknowledged."""
+        """Write a value and wait for the acknowledgement."""
 
     def swap(self, key: str, old: str, new: str) -> bool:
-        """Write new if the value is old, in one step; whether it was."""
+        """Atomically replace `old` with `new`, and return whether the comparison succeeded."""
 
     def close(self) -> None:
-        """Also after an error."""
+        """Close the connection. This must also work after an error."""
 
 
 class Member(Server):
@@ -53,26 +54,28 @@ class Member(Server):
         self._retired = False
 
     def start(self) -> None:
-        """Start it unless it runs or is retired."""
+        """Start the server, unless it is running or retired."""
         with self._starting:
             if not self._retired:
                 super().start()
 
     def retire(self) -> None:
-        """Never start again: after a second Ctrl-C the nemesis is still at work while the cluster closes."""
+        """Prevent restarts. After a second Ctrl-C, the nemesis may still be running while the
+        cluster closes.
+        """
         with self._starting:
             self._retired = True
 
 
 class Target(Servers):
-    """So many servers on free ports, with their data and logs in a temporary folder.
+    """A cluster of another system on free ports, with its data and logs in a temporary directory.
 
-    Inside `with Etcd(3) as etcd:` they serve. Afterwards nothing runs on, and the folder is gone unless
-    `keep` was set.
+    `with Etcd(3) as etcd:` starts the servers and waits until they are healthy. Leaving the block stops them,
+    and removes the directory unless `keep` is set.
     """
 
     choices: ClassVar[Mapping[str, Sequence[str]]] = {}
-    """Each setting and its values, the default first."""
+    """The allowed values of each setting. The first is the default."""
     member: ClassVar[type[Member]] = Member
     nodes: list[Member]
 
@@ -93,16 +96,16 @@ class Target(Servers):
     @classmethod
     @abc.abstractmethod
     def missing(cls) -> str:
-        """What is not installed and how to get it; empty when the servers can be started."""
+        """Return installation advice for a missing dependency, or an empty string if none is missing."""
 
     @property
     @abc.abstractmethod
     def url(self) -> str:
-        """How an application names the cluster."""
+        """The URL with which an application connects to the cluster."""
 
     @abc.abstractmethod
     def version(self) -> str:
-        """The name and version of the installed program."""
+        """Return the name and version of the installed server."""
 
     @abc.abstractmethod
     def start(self) -> None:
@@ -110,20 +113,24 @@ class Target(Servers):
 
     @abc.abstractmethod
     def serves(self, node: Member) -> bool:
-        """Whether the node takes its part in the cluster."""
+        """Return whether the node is a healthy member of the cluster."""
 
     @abc.abstractmethod
     def connect(self, draw: random.Random, reader: bool) -> Connection:
-        """Connect to a fitting node, or raise ConnectionError. A reader reads where and how the settings say;
-        any other client writes, and reads in the strongest way there is."""
+        """Connect to a suitable node, or raise `ConnectionError`.
+
+        A reader uses the configured read mode. Other clients can write, and use the strongest read mode.
+        """
 
     @classmethod
     def faults(cls) -> Families:
-        """What `--faults` chooses from. `restore` undoes them."""
+        """Return the fault families that `--faults` can select. `restore` undoes them."""
         return {name: FAMILIES[name] for name in ("kill", "pause", "cut")}
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S, nodes: Sequence[Member] = ()) -> None:
-        """Wait until the nodes (all by default) serve; NotConverged or ProcessFailed when one does not."""
+        """Wait until the given nodes (default: all) are healthy. Raise `NotConverged` or `ProcessFailed`
+        otherwise.
+        """
         late = list(nodes or self.nodes)
 
         def ready() -> bool:
@@ -140,7 +147,7 @@ class Target(Servers):
             ) from None
 
     def close(self) -> None:
-        """End every server and, unless it is kept, remove the folder."""
+        """Kill all servers and, unless `keep` is set, remove the directory."""
         for node in self.nodes:
             node.retire()
             node.kill()

@@ -1,5 +1,5 @@
-"""`comity tour`: twelve ideas, each tried on a live cluster.
+"""`comity tour`: twelve distributed-systems concepts, each demonstrated on a live cluster.
 
-`stops` has what is said, typed and expected. `playground` is the cluster and carries out a typed line;
-`cables` lies between its nodes, so that they can be parted without root. `command` talks to the visitor.
+`steps` holds the text, commands and expected replies. `playground` runs the cluster and executes typed
+commands, and `tcp_proxy` partitions it without root. The user interface is `comity.cli.tour`.
 """

@@ -1,4 +1,4 @@
-"""Three real nodes, and the lines that can be typed at them."""
+"""The tour's three-node cluster, and the interpreter for the commands that the user types."""
 
 from __future__ import annotations
 
@@ -24,13 +24,15 @@ READY_TIMEOUT_S = 60.0
 ANSWER_TIMEOUT_S = 30.0
 COMMAND_TIMEOUT_S = 180.0
 STREAMS = ("monitor", "subscribe", "psubscribe", "ssubscribe")
-"""Redis commands that are answered more than once."""
+"""Redis commands that stream more than one reply."""
 OUTLIVING = (["up"], ["backup", "start"])
-"""Commands of comity that could leave a process behind."""
+"""comity commands that could leave a process running after the tour."""
 
 
 class Playground:
-    """The nodes keep their data in the directory, and end with this process however that ends."""
+    """A local cluster that stores its data in `directory`. Its nodes exit with this process, even if it is
+    killed.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -47,16 +49,18 @@ class Playground:
         for process in self.cluster.nodes:
             process.stop_with_parent = True
         self.connections: dict[int, socket.socket] = {}
-        """They stay open from line to line, as MULTI and AUTH need it."""
+        """One connection per node, kept open between commands because MULTI and AUTH need it."""
 
     @property
     def running(self) -> list[int]:
-        """The nodes that have a process."""
+        """The IDs of the running nodes."""
         return [node for node in NODES if self.cluster.node(node).running]
 
     def mend(self) -> None:
-        """Have all nodes serve, and forget logins and open transactions. Raises `ProcessFailed` and
-        `TimeoutError`."""
+        """Heal partitions, restart nodes, close connections and wait for a leader.
+
+        Raise `ProcessFailed` or `TimeoutError` if the cluster does not recover.
+        """
         for node in NODES:
             self._hang_up(node)
         self.cables.cut.clear()
@@ -64,13 +68,15 @@ class Playground:
         wait_until(self._leader, READY_TIMEOUT_S, "a leader", 0.1)
 
     def close(self) -> None:
-        """Leave nothing running."""
+        """Kill the nodes and close the proxy."""
         for node in self.running:
             self._kill(node)
         self.cables.close()
 
     def run(self, line: str, *, captured: bool = True) -> str:
-        """What a line answers. A command of comity that is not captured has the terminal to itself."""
+        """Execute one typed line and return its output. Unless `captured`, comity commands write to the
+        terminal.
+        """
         try:
             match shlex.split(line):
                 case ["comity", *words]:
@@ -104,7 +110,7 @@ class Playground:
         raise ValueError("there is no leader at the moment; see comity status")
 
     def _leader(self) -> int:
-        """The running node that a majority follows, or 0."""
+        """Return the running node that a majority reports as leader, or 0."""
         told = [ask(self.endpoints[node].admin_address, "/status") for node in self.running]
         leaders = [status["groups"]["default"]["leader"] for status in told if status]
         return next((node for node in self.running if 2 * leaders.count(node) > len(NODES)), 0)
@@ -142,7 +148,9 @@ class Playground:
         return (done.stdout or "").strip("\n")
 
     def _redis(self, node: int, words: Sequence[str]) -> str:
-        """Without redis-py, which rewords errors and hides lost connections."""
+        """Send a command and format the reply. This avoids redis-py, which rewords errors and hides lost
+        connections.
+        """
         host, port = self.endpoints[node].host, self.endpoints[node].redis_port
         if not words:
             raise ValueError(f"expected a command, as in @{node} PING")
@@ -162,7 +170,7 @@ class Playground:
         except OSError as error:
             raise ValueError(f"node {node} did not reply: {error}") from None
         finally:
-            if reply is False:  # A late reply would be taken for that of the next command.
+            if reply is False:  # A late reply would be mistaken for the next command's.
                 self._hang_up(node)
         return _written(reply)
 

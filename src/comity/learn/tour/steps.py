@@ -1,4 +1,4 @@
-"""The stops. Each begins on a whole cluster and has keys of its own, so that it can be visited alone."""
+"""The tour's lessons. Each starts from a healthy cluster and uses its own keys, so it can run alone."""
 
 from __future__ import annotations
 
@@ -8,21 +8,23 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A line that is typed for the visitor."""
+    """A scripted command and its expected reply."""
 
     line: str
     shows: str = "OK"
-    """A regular expression for the whole answer."""
+    """A regular expression that must match the whole reply."""
     soon: bool = False
-    """The answer is promised eventually, so the line is repeated until it comes."""
+    """Whether the reply is only eventually expected, so that the command is retried until it matches."""
 
     def agrees(self, answer: str) -> bool:
-        """Whether the answer shows what the tour says."""
+        """Return whether a reply is the expected one."""
         return re.fullmatch(self.shows, answer, re.DOTALL) is not None
 
 
 class Stop:
-    """page: where in docs/ there is more. parts: paragraphs and steps, in their order."""
+    """One lesson: its title, a page in docs/ for further reading, and a sequence of paragraphs and
+    commands.
+    """
 
     def __init__(self, title: str, page: str, *parts: str | Step) -> None:
         self.title, self.page, self.parts = title, page, parts

@@ -1,4 +1,4 @@
-"""Relays in front of the nodes' peer ports: a network that any user can part."""
+"""TCP proxies for the nodes' peer ports, which simulate network partitions without root."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ LOOK_S = 0.1
 
 
 class PartitionProxy:
-    """Passes on what nodes send each other. ports: where each node listens for its peers."""
+    """Forwards traffic between nodes. `ports` maps each node ID to its real peer port."""
 
     def __init__(self, ports: Mapping[int, int]) -> None:
         self.cut: set[int] = set()
-        """What these nodes send, or are sent, is lost, and neither end is told."""
+        """The partitioned nodes. Traffic to or from them is silently dropped."""
         self._listeners = {node: socket.create_server((HOST, 0)) for node in ports}
         for node, port in ports.items():
             threading.Thread(target=self._accept, args=(node, port), daemon=True).start()
 
     def port(self, node: int) -> int:
-        """Where the others have to dial this node."""
+        """Return the proxy port through which peers connect to this node."""
         return int(self._listeners[node].getsockname()[1])
 
     def close(self) -> None:
-        """Take no more connections. Those that are open end with their nodes."""
+        """Stop accepting connections. Open connections close when their nodes exit."""
         for listener in self._listeners.values():
             listener.shutdown(socket.SHUT_RDWR)
             listener.close()
@@ -50,12 +50,12 @@ class PartitionProxy:
             for end in other:
                 end.settimeout(TIMEOUT_S)
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            # A hello is written in one piece; should it come in two, the node dials again.
+            # The handshake is sent in one write. If it arrives split, close, and the node reconnects.
             frames = FrameParser(HANDSHAKE_BYTES).feed(dialler.recv(HANDSHAKE_BYTES, socket.MSG_PEEK))
             if not frames:
                 return
             nodes, torn = {node, decode_hello(frames[0]).node}, False
-            # A stream that has lost bytes is of no use, so it is closed once the cable is back.
+            # A stream that has dropped bytes is corrupt, so close it once the partition heals.
             while not torn or nodes & self.cut:
                 for end in select.select(list(other), [], [], LOOK_S)[0]:
                     if not (data := end.recv(CHUNK_BYTES)):

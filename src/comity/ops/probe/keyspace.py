@@ -215,11 +215,11 @@ class KeyspaceProbe:
         found = {}
         for session in self._sessions:
             try:
-                told = session.execute("INFO", "everything")
+                info = session.execute("INFO", "everything")
             except (DefiniteFailureError, IndeterminateError):
                 continue
-            flushes = sum(int(told.get(f"cmdstat_{name}", {}).get("calls", 0)) for name in FLUSHES)
-            found[session.node] = flushes + int(told.get("evicted_keys", 0))
+            flushes = sum(int(info.get(f"cmdstat_{name}", {}).get("calls", 0)) for name in FLUSHES)
+            found[session.node] = flushes + int(info.get("evicted_keys", 0))
         return found
 
     # -- checking
