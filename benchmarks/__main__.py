@@ -23,17 +23,17 @@ from benchmarks import (
     clients,
     contention,
     dashboard,
-    dial,
     engines,
     failover,
-    growth,
     idle,
     joining,
     large,
     machine,
-    moves,
-    secured,
-    seeing,
+    migrations,
+    observability,
+    replication_modes,
+    scalability,
+    security,
     startup,
     targets,
     transactions,
@@ -42,7 +42,7 @@ from benchmarks.load import KEYS, VALUE_BYTES
 from benchmarks.systems import Before
 from benchmarks.throughput import ROWS, SYSTEMS, Throughput
 
-TITLES = {row.name: row.title for row in ROWS} | dial.TITLES | secured.TITLES
+TITLES = {row.name: row.title for row in ROWS} | replication_modes.TITLES | security.TITLES
 PARTS = (
     "dial",
     "secured",
@@ -76,13 +76,11 @@ def options() -> argparse.Namespace:
     )
     parser.add_argument("--only", nargs="+", metavar="PART", choices=[*names, *PARTS], help="run only these")
     parser.add_argument("--systems", nargs="+", choices=list(SYSTEMS), default=list(SYSTEMS))
-    parser.add_argument(
-        "--before", metavar="COMMIT", help="measure another commit of this repository beside this one"
-    )
+    parser.add_argument("--before", metavar="COMMIT", help="also measure another commit of this repository")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=3.0, help="how long a row lasts in each round")
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each workload per round")
     parser.add_argument("--failovers", type=int, default=20)
-    parser.add_argument("--keys", type=int, default=1_000_000, help="keys of the start-up part")
+    parser.add_argument("--keys", type=int, default=1_000_000, help="keys for the startup benchmark")
     parser.add_argument("--quick", action="store_true", help="2 rounds of 1 s, 5 failovers, 100,000 keys")
     parser.add_argument("--output", type=Path, default=Path("results"))
     chosen = parser.parse_args()
@@ -97,7 +95,7 @@ def options() -> argparse.Namespace:
 def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
     """Run the selected benchmarks and return their results as one JSON document."""
 
-    def say(text: str) -> None:
+    def log(text: str) -> None:
         console.print(text, highlight=False, markup=False)
 
     wanted = set(chosen.only or [*(row.name for row in ROWS), *PARTS])
@@ -114,76 +112,78 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
     if chosen.before:
         rows = [replace(row, systems=(*row.systems, "before")) for row in rows]
     if rows:
-        throughput = Throughput(chosen.rounds, chosen.seconds, say)
+        throughput = Throughput(chosen.rounds, chosen.seconds, log)
         throughput.run(rows, chosen.systems)
         document["versions"] = throughput.versions
         document["skipped"] = throughput.skipped
         document["throughput"] = throughput.summaries(rows)
     if "dial" in wanted:
-        say("throughput by replication mode")
+        log("throughput by replication mode")
         document.setdefault("versions", {})
-        document.setdefault("throughput", {}).update(dial.run(chosen.rounds, chosen.seconds, say))
+        document.setdefault("throughput", {}).update(
+            replication_modes.run(chosen.rounds, chosen.seconds, log)
+        )
     if "secured" in wanted:
-        say("security overhead")
+        log("security overhead")
         beside = {"before": SYSTEMS["before"]} if chosen.before else {}
-        versions, cells = secured.run(chosen.rounds, chosen.seconds, say, beside)
+        versions, cells = security.run(chosen.rounds, chosen.seconds, log, beside)
         document["versions"] = versions | document.get("versions", {})
         document.setdefault("throughput", {}).update(cells)
     if "byzantine" in wanted:
-        say("Byzantine fault tolerance on four replicas")
-        document["byzantine"] = byzantine.run(chosen.rounds, chosen.seconds, say)
+        log("Byzantine fault tolerance on four replicas")
+        document["byzantine"] = byzantine.run(chosen.rounds, chosen.seconds, log)
     if "large" in wanted:
-        say("values with a million elements")
-        document["large"] = large.run(chosen.rounds, chosen.seconds, say)
+        log("values with a million elements")
+        document["large"] = large.run(chosen.rounds, chosen.seconds, log)
     if "import" in wanted:
         document["import"] = startup.imports()
     if "startup" in wanted:
-        say("start-up")
-        document["startup"] = startup.run(chosen.keys, say)
+        log("start-up")
+        document["startup"] = startup.run(chosen.keys, log)
     if "idle" in wanted:
-        say("1,000 idle connections on each node, 1,000 idle keyspaces")
-        document["idle"] = idle.run(1000, 1000, 10.0, say)
+        log("1,000 idle connections on each node, 1,000 idle keyspaces")
+        document["idle"] = idle.run(1000, 1000, 10.0, log)
     if "failover" in wanted:
-        say(f"kill -9 of the leader, {chosen.failovers} times")
-        document["failover"] = failover.run(chosen.failovers, say)
+        log(f"kill -9 of the leader, {chosen.failovers} times")
+        document["failover"] = failover.run(chosen.failovers, log)
     if "clients" in wanted:
-        say("leader failover with 64 writers per client library")
-        document["clients"] = clients.run(max(1, chosen.failovers // 7), say)
+        log("leader failover with 64 writers per client library")
+        document["clients"] = clients.run(max(1, chosen.failovers // 7), log)
     if "client-costs" in wanted:
-        say("overhead of comity.Client and of a gateway")
-        document["client-costs"] = client_costs.run(2 * chosen.seconds, say)
+        log("overhead of comity.Client and of a gateway")
+        document["client-costs"] = client_costs.run(2 * chosen.seconds, log)
     if "moves" in wanted:
         keys = 200_000 if chosen.keys >= 200_000 else 20_000
-        say(f"a keyspace with {keys:,} keys is split, migrated and altered while 64 clients use it")
-        document["moves"] = {"calm": moves.run(keys, kills=False, say=say)}
-        say("the same, with a node killed in each step")
-        document["moves"]["killed"] = moves.run(keys, kills=True, say=say)
+        log(f"a keyspace with {keys:,} keys is split, migrated and altered while 64 clients use it")
+        document["moves"] = {"calm": migrations.run(keys, kills=False, log=log)}
+        log("the same, with a node killed in each step")
+        document["moves"]["killed"] = migrations.run(keys, kills=True, log=log)
     if "growth" in wanted:
-        say("64 clients write to each shard, one shard per node")
-        document["growth"] = growth.run(chosen.rounds, 10_000 if chosen.quick else 20_000, say)
+        log("64 clients write to each shard, one shard per node")
+        document["growth"] = scalability.run(chosen.rounds, 10_000 if chosen.quick else 20_000, log)
     if "joining" in wanted:
-        say("a node is added while clients use half of the CPU")
-        document["joining"] = joining.run(2 * chosen.keys, say)
+        log("a node is added while clients use half of the CPU")
+        document["joining"] = joining.run(2 * chosen.keys, log)
     if "transactions" in wanted:
-        say("transactions over two groups, against two PostgreSQL servers")
-        document["transactions"] = transactions.run(chosen.rounds, 5_000 if chosen.quick else 20_000, say)
+        log("transactions over two groups, against two PostgreSQL servers")
+        document["transactions"] = transactions.run(chosen.rounds, 5_000 if chosen.quick else 20_000, log)
     if "contention" in wanted:
-        say(f"transactions over the same keys, and coordinators killed {chosen.failovers} times")
-        document["contention"] = contention.run(chosen.failovers, say)
+        log(f"transactions over the same keys, and coordinators killed {chosen.failovers} times")
+        document["contention"] = contention.run(chosen.failovers, log)
     if "engines" in wanted:
-        say("an etcd-backed keyspace, against etcd itself")
-        document["engines"] = engines.run(chosen.rounds, chosen.seconds, say)
+        log("an etcd-backed keyspace, against etcd itself")
+        document["engines"] = engines.run(chosen.rounds, chosen.seconds, log)
     if "backup" in wanted:
-        say("throughput cost of a backup")
-        document["backup"] = backup.run(max(1, round(chosen.rounds * chosen.seconds)), say)
+        log("throughput cost of a backup")
+        document["backup"] = backup.run(max(1, round(chosen.rounds * chosen.seconds)), log)
     if "seeing" in wanted:
-        say("throughput cost of observability")
-        document["seeing"] = seeing.run(max(2, round(10 * chosen.rounds * chosen.seconds)), say)
+        log("throughput cost of observability")
+        document["seeing"] = observability.run(max(2, round(10 * chosen.rounds * chosen.seconds)), log)
     if "dashboard" in wanted and not shutil.which("chromedriver"):
         document.setdefault("skipped", {})["dashboard"] = "a browser (Debian: chromium-driver)"
     elif "dashboard" in wanted:
-        say("the dashboard of a cluster under load")
-        document["dashboard"] = dashboard.run(chosen.rounds, say)
+        log("the dashboard of a cluster under load")
+        document["dashboard"] = dashboard.run(chosen.rounds, log)
     document["took_s"] = round(time.time() - began, 1)
     return document
 
@@ -232,7 +232,7 @@ def main() -> int:
             "text": judged.sentence(),
             "verdict": words[judged.reached],
         }
-        for judged in targets.judge(document)
+        for judged in targets.evaluate(document)
         if judged.measured is not None or not chosen.only
     ]
     print_results(document, console)

@@ -17,7 +17,7 @@ from contextlib import ExitStack
 from statistics import mean, stdev
 from typing import Any
 
-from benchmarks.seeing import load_on
+from benchmarks.observability import load_on
 from benchmarks.systems import Comity
 
 
@@ -55,7 +55,7 @@ class Loaded:
         return done / (time.perf_counter() - began)
 
 
-def run(pairs: int, say: Callable[[str], None]) -> dict[str, float]:
+def run(pairs: int, log: Callable[[str], None]) -> dict[str, float]:
     """Return the fraction of SET throughput lost, its standard error, and the maximum recovery point age."""
     rates, ages = [], []
     with ExitStack() as stack:
@@ -74,7 +74,7 @@ def run(pairs: int, say: Callable[[str], None]) -> dict[str, float]:
     usual = mean(without for without, _ in rates)
     lost = [(without - within) / usual for without, within in rates]
     part, error = mean(lost), stdev(lost) / len(lost) ** 0.5
-    say(
+    log(
         f"  {100 * part:.1f} ± {100 * error:.1f} % of {usual:,.0f} SET/s; the latest recovery point was "
         f"{max(ages):.1f} s old at most"
     )

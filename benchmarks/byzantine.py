@@ -25,7 +25,7 @@ Each replica signs two votes and verifies four. The request is signed once and v
 """
 
 
-def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
+def run(rounds: int, seconds: float, log: Callable[[str], None]) -> dict[str, Any]:
     """Return each mode's SET throughput with 64 clients, its ratio to Raft's, and the CPU spent on
     signatures.
     """
@@ -56,15 +56,15 @@ def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, An
     for way, all_rates in rates.items():
         ratio = median(ours / raft for ours, raft in zip(all_rates[2:], rates["raft"][2:], strict=True))
         found[way] = {"per_second": median(all_rates[2:]), "ratio": ratio}
-        say(f"  {way}: {found[way]['per_second']:,.0f} SET/s, {ratio:.2f} of raft's")
+        log(f"  {way}: {found[way]['per_second']:,.0f} SET/s, {ratio:.2f} of raft's")
     sign_s, check_s = _signatures()
     block_s = SIGNED * sign_s + CHECKED * check_s
     found["signing_cores"] = block_s * found["byzantine"]["per_second"] / median(per_block)
-    say(
+    log(
         f"  signing takes {1e6 * sign_s:.0f} µs, verifying {1e6 * check_s:.0f} µs: "
         f"{1e3 * block_s:.1f} ms for a block"
     )
-    say(
+    log(
         f"  of {median(per_block):.0f} commands on all replicas together, "
         f"{found['signing_cores']:.2f} of a core"
     )

@@ -18,14 +18,14 @@ from comity.chaos.network import Endpoint
 from comity.client import Client
 
 CONNECTIONS = 15_000
-AT_ONCE = 500
+MAX_IN_FLIGHT = 500
 """The number of connections that have a command in flight at once."""
-IN_A_ROW = 50
+CALLS_PER_TURN = 50
 """Consecutive calls per client before switching to the next, so that all clients see the same noise."""
 HOT_KEYS = 100
 
 
-def run(seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
+def run(seconds: float, log: Callable[[str], None]) -> dict[str, Any]:
     """Measure each figure for `seconds`, and return the results."""
     found: dict[str, Any] = {}
     with cluster_with_gateway() as cluster:
@@ -39,7 +39,7 @@ def run(seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
                 calls = [partial(getattr(client, name.lower()), *args) for client in (stock, own, relayed)]
                 stock_ms, own_ms, relayed_ms = _medians_ms(calls, seconds)
                 found[name] = {"client_times": own_ms / stock_ms, "gateway_ms": relayed_ms - stock_ms}
-                say(
+                log(
                     f"  {name}: redis.Redis at the leader {stock_ms:.3f} ms, comity.Client {own_ms:.3f} ms, "
                     f"through the gateway {relayed_ms:.3f} ms"
                 )
@@ -53,7 +53,7 @@ def _medians_ms(calls: list[partial[Any]], seconds: float) -> list[float]:
     ends_s = time.perf_counter() + seconds
     while time.perf_counter() < ends_s:
         for call, times in zip(calls, taken, strict=True):
-            for _ in range(IN_A_ROW):
+            for _ in range(CALLS_PER_TURN):
                 began_s = time.perf_counter()
                 call()
                 times.append(time.perf_counter() - began_s)
@@ -81,10 +81,10 @@ def _connections_served(gateway: Endpoint) -> int:
     with ExitStack() as stack:
         connections = [
             stack.enter_context(socket.create_connection((gateway.host, gateway.redis_port), 30))
-            for _ in range(min(CONNECTIONS, most - AT_ONCE))
+            for _ in range(min(CONNECTIONS, most - MAX_IN_FLIGHT))
         ]
-        for first in range(0, len(connections), AT_ONCE):
-            some = connections[first : first + AT_ONCE]
+        for first in range(0, len(connections), MAX_IN_FLIGHT):
+            some = connections[first : first + MAX_IN_FLIGHT]
             for connection in some:
                 connection.sendall(b"INCR served\r\n")
             served += sum(connection.recv(100).startswith(b":") for connection in some)

@@ -30,10 +30,10 @@ from comity.chaos.network import Endpoint, Loopback
 from comity.client import Client
 
 CLIENTS = 64
-NEVER = Retry(NoBackoff(), 0)
+NO_RETRY = Retry(NoBackoff(), 0)
 """Disables redis-py's retries, which do not rediscover the master; only a new command does."""
 BEFORE_S, AFTER_S = 1.0, 3.0
-GIVE_UP_S = 30.0
+RETRY_TIMEOUT_S = 30.0
 GATEWAY = 4
 IOREDIS = """
 import { Redis } from "ioredis";
@@ -63,7 +63,7 @@ console.log(JSON.stringify(found));
 """
 
 
-class Counted(NamedTuple):
+class ClientResult(NamedTuple):
     """The results of one client."""
 
     longest_s: float
@@ -72,15 +72,15 @@ class Counted(NamedTuple):
     """The number of acknowledged increments, which both counters should equal."""
 
 
-Way = Callable[[Cluster, str, threading.Event], list[Counted]]
+ClientRunner = Callable[[Cluster, str, threading.Event], list[ClientResult]]
 """Runs clients that increment keys with the given prefix until the event is set."""
 
 
-def run(times: int, say: Callable[[str], None]) -> dict[str, Any]:
+def run(times: int, log: Callable[[str], None]) -> dict[str, Any]:
     """Kill the leader `times` times per client library, and return the longest outage and the miscounts."""
     found: dict[str, Any] = {}
     with cluster_with_gateway() as cluster:
-        for name, way in WAYS.items():
+        for name, way in CLIENT_RUNNERS.items():
             if way is _ioredis and shutil.which("npm") is None:
                 continue
             seconds, *counts = zip(*(_kill(cluster, way) for _ in range(times)), strict=True)
@@ -91,9 +91,9 @@ def run(times: int, say: Callable[[str], None]) -> dict[str, Any]:
                 "wrong": wrong,
                 "plain_doubled": doubled,
             }
-            say(
+            log(
                 f"  {name}: {', '.join(f'{1000 * each:.0f}' for each in seconds)} ms of outage; "
-                f"{wrong} writes lost or duplicated with the recommended method, {doubled} plain INCRs duplicated"
+                f"{wrong} writes lost or duplicated (recommended method), {doubled} plain INCRs duplicated"
             )
     return found
 
@@ -126,7 +126,7 @@ def _cluster_port(endpoint: Endpoint) -> int:
     return endpoint.admin_port + 100
 
 
-def _kill(cluster: Cluster, way: Way) -> tuple[float, int, int]:
+def _kill(cluster: Cluster, way: ClientRunner) -> tuple[float, int, int]:
     """Kill the leader once. Return the longest outage, the lost or duplicated writes, and the duplicated
     plain INCRs.
     """
@@ -160,7 +160,7 @@ def _kill(cluster: Cluster, way: Way) -> tuple[float, int, int]:
 
 def _threads(
     client: Any, advised: Callable[[str, int], object], prefix: str, ended: threading.Event
-) -> list[Counted]:
+) -> list[ClientResult]:
     """Run `CLIENTS` threads that share one client. `advised` performs a write, given a key and a sequence
     number.
     """
@@ -168,7 +168,7 @@ def _threads(
     def plain(key: str, _: int) -> None:
         client.incr(f"{key}-plain")
 
-    def work(number: int) -> Counted:
+    def work(number: int) -> ClientResult:
         count, longest_s, last_s = 0, 0.0, time.monotonic()
         while not ended.is_set():
             count += 1
@@ -178,26 +178,26 @@ def _threads(
                         write(f"{prefix}-{number}", count)
                         break
                     except redis.RedisError:  # The request was in flight at the killed node.
-                        if time.monotonic() > last_s + GIVE_UP_S:
+                        if time.monotonic() > last_s + RETRY_TIMEOUT_S:
                             raise
                         time.sleep(0.01)
                 now_s = time.monotonic()
                 longest_s, last_s = max(longest_s, now_s - last_s) if count > 1 else 0.0, now_s
-        return Counted(longest_s, count)
+        return ClientResult(longest_s, count)
 
     with client, ThreadPoolExecutor(CLIENTS) as threads:
         return list(threads.map(work, range(CLIENTS)))
 
 
-def _own(cluster: Cluster, prefix: str, ended: threading.Event) -> list[Counted]:
+def _comity_client(cluster: Cluster, prefix: str, ended: threading.Event) -> list[ClientResult]:
     client = Client(nodes=[endpoint.redis_address for endpoint in cluster.endpoints])
     return _threads(client, lambda key, _: client.incr(key), prefix, ended)
 
 
-def _sentinel(cluster: Cluster, prefix: str, ended: threading.Event) -> list[Counted]:
+def _sentinel(cluster: Cluster, prefix: str, ended: threading.Event) -> list[ClientResult]:
     places = [(endpoint.host, endpoint.redis_port) for endpoint in cluster.endpoints]
-    sentinel: Any = Sentinel(places, sentinel_kwargs={"socket_timeout": 1.0, "retry": NEVER})  # type: ignore[no-untyped-call]
-    client = sentinel.master_for("default", socket_timeout=2.0, retry=NEVER)
+    sentinel: Any = Sentinel(places, sentinel_kwargs={"socket_timeout": 1.0, "retry": NO_RETRY})  # type: ignore[no-untyped-call]
+    client = sentinel.master_for("default", socket_timeout=2.0, retry=NO_RETRY)
 
     def once(key: str, number: int) -> None:
         client.execute_command("CLIENT", "ONCE", key, number, "INCR", key)
@@ -205,7 +205,7 @@ def _sentinel(cluster: Cluster, prefix: str, ended: threading.Event) -> list[Cou
     return _threads(client, once, prefix, ended)
 
 
-def _ring(cluster: Cluster, prefix: str, ended: threading.Event) -> list[Counted]:
+def _redis_cluster(cluster: Cluster, prefix: str, ended: threading.Event) -> list[ClientResult]:
     port, again = _cluster_port(cluster.endpoints[1]), Retry(ConstantBackoff(0.02), 200)
     client: Any = RedisCluster(host="127.0.0.1", port=port, retry=again, max_connections=2 * CLIENTS)
 
@@ -217,13 +217,13 @@ def _ring(cluster: Cluster, prefix: str, ended: threading.Event) -> list[Counted
     return _threads(client, once, prefix, ended)
 
 
-def _gateway(cluster: Cluster, prefix: str, ended: threading.Event) -> list[Counted]:
+def _gateway(cluster: Cluster, prefix: str, ended: threading.Event) -> list[ClientResult]:
     endpoint = cluster.network.endpoint(GATEWAY)
     client = redis.Redis(endpoint.host, endpoint.redis_port)
     return _threads(client, lambda key, _: client.incr(key), prefix, ended)
 
 
-def _ioredis(cluster: Cluster, prefix: str, ended: threading.Event) -> list[Counted]:
+def _ioredis(cluster: Cluster, prefix: str, ended: threading.Event) -> list[ClientResult]:
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "clients.mjs").write_text(IOREDIS)
         subprocess.run(["npm", "install", "--silent", "ioredis"], cwd=folder, check=True, timeout=120)
@@ -235,13 +235,13 @@ def _ioredis(cluster: Cluster, prefix: str, ended: threading.Event) -> list[Coun
             while not ended.wait(0.1) and clients.poll() is None:
                 pass
             out, _ = clients.communicate(timeout=60)
-    return [Counted(*each) for each in json.loads(out)]
+    return [ClientResult(*each) for each in json.loads(out)]
 
 
-WAYS: dict[str, Way] = {
-    "comity.Client": _own,
+CLIENT_RUNNERS: dict[str, ClientRunner] = {
+    "comity.Client": _comity_client,
     "redis-py with Sentinel": _sentinel,
-    "RedisCluster": _ring,
+    "RedisCluster": _redis_cluster,
     "ioredis with Sentinel": _ioredis,
     "gateway and redis-py": _gateway,
 }

@@ -25,7 +25,7 @@ ACCOUNTS = 8
 KINDS = ("raft", "chain")
 
 
-class Payer(threading.Thread):
+class TransferClient(threading.Thread):
     """A client thread that repeatedly transfers money between two keyspaces."""
 
     def __init__(self, node: Node, keys: int, seed: int) -> None:
@@ -35,13 +35,13 @@ class Payer(threading.Thread):
         """The completion time and latency of each committed transaction, in seconds."""
         self.refused = 0
         self._keys = keys
-        self._draw = random.Random(seed)
+        self._rng = random.Random(seed)
         self._client = connect(node.endpoint.host, node.endpoint.redis_port, TIMEOUT_S)
 
     def run(self) -> None:
         """Run transactions until `ended` is set or the connection fails."""
         while not self.ended.is_set():
-            one, other = (f"{name}:{self._draw.randrange(self._keys)}" for name in NAMES)
+            one, other = (f"{name}:{self._rng.randrange(self._keys)}" for name in NAMES)
             began = time.perf_counter()
             try:
                 with self._client.pipeline() as pipe:
@@ -57,22 +57,22 @@ class Payer(threading.Thread):
             self.done.append((now, now - began))
 
 
-def run(times: int, say: Callable[[str], None]) -> dict[str, Any]:
+def run(times: int, log: Callable[[str], None]) -> dict[str, Any]:
     """Run both benchmarks. `times` is the number of coordinator kills per replication mode."""
-    return {"crowd": _crowd(say), "orphans": {kind: _orphans(kind, times, say) for kind in KINDS}}
+    return {"crowd": _contended(log), "orphans": {kind: _orphans(kind, times, log) for kind in KINDS}}
 
 
-def _crowd(say: Callable[[str], None]) -> dict[str, float]:
+def _contended(log: Callable[[str], None]) -> dict[str, float]:
     """Compare the throughput of 64 clients on four keys with that of a single client."""
     with Cluster(3) as cluster:
         cluster.start()
         _create(cluster, "raft")
-        alone = _paid(cluster, 1, 1)
-        many = _paid(cluster, CLIENTS, WINDOWS)
+        alone = _run_transfers(cluster, 1, 1)
+        many = _run_transfers(cluster, CLIENTS, WINDOWS)
     least = min(many["windows"])
-    say(f"  four keys, {WINDOW_S:.0f} s: one client alone {alone['windows'][0]:,.0f} transactions")
+    log(f"  four keys, {WINDOW_S:.0f} s: one client alone {alone['windows'][0]:,.0f} transactions")
     longest, refused = many["longest_ms"], many["refused"]
-    say(f"  {CLIENTS} clients {least:,.0f} at least, longest wait {longest:,.0f} ms, {refused:.0f} failed")
+    log(f"  {CLIENTS} clients {least:,.0f} at least, longest wait {longest:,.0f} ms, {refused:.0f} failed")
     return {
         "alone": alone["windows"][0],
         "least": least,
@@ -82,8 +82,8 @@ def _crowd(say: Callable[[str], None]) -> dict[str, float]:
     }
 
 
-def _paid(cluster: Cluster, clients: int, windows: int) -> dict[str, Any]:
-    payers = [Payer(cluster.node(1 + number % 3), 2, number) for number in range(clients)]
+def _run_transfers(cluster: Cluster, clients: int, windows: int) -> dict[str, Any]:
+    payers = [TransferClient(cluster.node(1 + number % 3), 2, number) for number in range(clients)]
     began = time.perf_counter()
     for payer in payers:
         payer.start()
@@ -104,7 +104,7 @@ def _paid(cluster: Cluster, clients: int, windows: int) -> dict[str, Any]:
     }
 
 
-def _orphans(kind: str, times: int, say: Callable[[str], None]) -> dict[str, Any]:
+def _orphans(kind: str, times: int, log: Callable[[str], None]) -> dict[str, Any]:
     """Measure how long other clients wait for keys locked by transactions whose coordinator was killed."""
     waits: list[float] = []
     with Cluster(3) as cluster:
@@ -112,7 +112,10 @@ def _orphans(kind: str, times: int, say: Callable[[str], None]) -> dict[str, Any
         _create(cluster, kind)
         victim = cluster.node(3)  # This node leads no group, so the wait does not include an election.
         for turn in range(times):
-            payers = [Payer(victim, ACCOUNTS, turn * COORDINATORS + number) for number in range(COORDINATORS)]
+            payers = [
+                TransferClient(victim, ACCOUNTS, turn * COORDINATORS + number)
+                for number in range(COORDINATORS)
+            ]
             for payer in payers:
                 payer.start()
             time.sleep(0.5 + random.Random(turn).random() / 10)
@@ -125,7 +128,7 @@ def _orphans(kind: str, times: int, say: Callable[[str], None]) -> dict[str, Any
             victim.start()
             cluster.wait_ready()
     median, longest = statistics.median(waits), max(waits)
-    say(f"  {kind}: locks released after {median:.2f} s (median of {times}), {longest:.2f} s at most")
+    log(f"  {kind}: locks released after {median:.2f} s (median of {times}), {longest:.2f} s at most")
     return {"median_s": median, "longest_s": longest, "waits_s": waits}
 
 

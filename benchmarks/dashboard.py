@@ -26,7 +26,7 @@ look();
 """
 
 
-def run(rounds: int, say: Callable[[str], None]) -> dict[str, Any]:
+def run(rounds: int, log: Callable[[str], None]) -> dict[str, Any]:
     """Return the slowest page load, the time to show a killed leader, and the number of browser errors."""
     with Cluster(3) as cluster, running(cluster.directory / "profile") as browser:
         cluster.start()
@@ -49,6 +49,6 @@ def run(rounds: int, say: Callable[[str], None]) -> dict[str, Any]:
                 clients.kill()
         errors = browser.get_log("browser")  # type: ignore[no-untyped-call]
     for view, took in loads.items():
-        say(f"  {view}: {', '.join(f'{each:.2f}' for each in took)} s")
-    say(f"  killed leader shown after {missed_s:.2f} s, state {state!r}; errors: {errors}")
+        log(f"  {view}: {', '.join(f'{each:.2f}' for each in took)} s")
+    log(f"  killed leader shown after {missed_s:.2f} s, state {state!r}; errors: {errors}")
     return {"load_s": max(map(max, loads.values())), "missed_s": missed_s, "errors": len(errors)}

@@ -20,17 +20,17 @@ from comity.chaos.targets.etcd import Etcd
 ROWS = {"put": ["SET", "far:__rand_int__", "x" * VALUE_BYTES], "get": ["GET", "far:__rand_int__"]}
 
 
-def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
+def run(rounds: int, seconds: float, log: Callable[[str], None]) -> dict[str, Any]:
     """Return the throughput of 64 clients through comity and directly, measured alternately.
 
     The direct figure is the better of two setups: connecting to all etcd members, or only to the leader.
     """
     try:
         etcdload_program()
-        if Etcd.missing():
-            raise NotInstalled(Etcd.missing())
+        if Etcd.missing_dependency():
+            raise NotInstalled(Etcd.missing_dependency())
     except NotInstalled as error:
-        say(f"  not measured: {error}")
+        log(f"  not measured: {error}")
         return {}
     found: dict[str, Any] = {}
     with Etcd(3) as etcd, Cluster(3) as cluster:
@@ -53,5 +53,5 @@ def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, An
             through, direct = (median(rates) for rates in zip(*pairs, strict=True))
             ratio = median(ours / theirs for ours, theirs in pairs)
             found[mode] = {"through": through, "direct": direct, "ratio": ratio}
-            say(f"  {words[0]}: {through:,.0f}/s through comity, {direct:,.0f} directly: {ratio:.2f}")
+            log(f"  {words[0]}: {through:,.0f}/s through comity, {direct:,.0f} directly: {ratio:.2f}")
     return found

@@ -12,12 +12,12 @@ import redis
 from benchmarks.systems import Comity
 from comity.chaos.cluster import Node, connect
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 CLIENT_TIMEOUT_S = 10.0
 REFUSED_PAUSE_S = 0.005
 
 
-def run(times: int, say: Callable[[str], None]) -> dict[str, Any]:
+def run(times: int, log: Callable[[str], None]) -> dict[str, Any]:
     """Fail the leader repeatedly, and return the seconds until a surviving node acknowledges a write.
 
     After SIGKILL, the kernel closes the leader's connections, so its peers notice at once. After SIGSTOP
@@ -30,13 +30,13 @@ def run(times: int, say: Callable[[str], None]) -> dict[str, Any]:
         for number in range(times):
             leader, survivor = _pair(comity)
             killed.append(_one(leader.kill, survivor, f"killed {number}"))
-            say(f"  kill -9 {number + 1:2}: {killed[-1]:.3f} s")
+            log(f"  kill -9 {number + 1:2}: {killed[-1]:.3f} s")
             leader.start()
             comity.cluster.wait_ready()
         for number in range(max(1, times // 2)):
             leader, survivor = _pair(comity)
             silent.append(_one(leader.pause, survivor, f"silent {number}"))
-            say(f"  SIGSTOP {number + 1:2}: {silent[-1]:.3f} s")
+            log(f"  SIGSTOP {number + 1:2}: {silent[-1]:.3f} s")
             leader.resume()
             comity.cluster.wait_ready()
     return _summary(killed) | {"silent": _summary(silent)}
@@ -68,7 +68,7 @@ def _one(strike: Callable[[], None], survivor: Node, name: str) -> float:
             try:
                 client.set("failover", f"after {name}")
             except redis.RedisError:
-                if time.perf_counter() - struck > PATIENCE_S:
+                if time.perf_counter() - struck > TIMEOUT_S:
                     raise
                 time.sleep(REFUSED_PAUSE_S)
             else:

@@ -18,7 +18,7 @@ LAST = 10
 """The creation time reported is the median over this many final keyspaces."""
 
 
-def run(connections: int, groups: int, seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
+def run(connections: int, groups: int, seconds: float, log: Callable[[str], None]) -> dict[str, Any]:
     """Return the CPU (percent of one core) and memory use of three nodes, each with `connections`
     connections.
     """
@@ -32,7 +32,7 @@ def run(connections: int, groups: int, seconds: float, say: Callable[[str], None
                 client.execute_command("KEYSPACE", "CREATE", f"idle{number}", "REPLICATION", "raft")
                 created_ms.append(1000 * (time.perf_counter() - began))
         creation_ms = statistics.median(created_ms[-LAST:])
-        say(f"  keyspace {groups:,} is created in {creation_ms:.0f} ms, the first in {created_ms[0]:.0f} ms")
+        log(f"  keyspace {groups:,} is created in {creation_ms:.0f} ms, the first in {created_ms[0]:.0f} ms")
         for node in comity.cluster.nodes:
             for _ in range(connections):
                 address = (node.endpoint.host, node.endpoint.redis_port)
@@ -48,7 +48,7 @@ def run(connections: int, groups: int, seconds: float, say: Callable[[str], None
             percent = 100 * (cpu_seconds([node.pid]) - before[node.number]) / seconds
             mebibytes = resident_bytes(node.pid) / 2**20
             nodes[node.name] = {"cpu_percent": percent, "rss_mib": mebibytes}
-            say(f"  {node.name}: {percent:.1f} % of a core, {mebibytes:.0f} MiB")
+            log(f"  {node.name}: {percent:.1f} % of a core, {mebibytes:.0f} MiB")
     return {
         "connections_per_node": connections,
         "groups": groups,

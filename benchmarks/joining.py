@@ -22,17 +22,17 @@ from comity.placement.slots import slot_of
 NAME = "orders"
 NODES = 5
 SHARDS = 16
-AT_ONCE = 20_000
+FILL_BATCH = 20_000
 CLIENTS = 64
 VALUE = b"x" * 64
 CAPACITY_S = 5.0
-HALF = 0.5
+TARGET_UTILIZATION = 0.5
 """The target CPU utilization from client load. The rest is available for rebalancing."""
-USUAL_S = 30.0
+BASELINE_S = 30.0
 WORK_S = 10.0
 QUIET_S = 30.0
 """The cluster counts as balanced once no shard has moved for this long."""
-PATIENCE_S = 600.0
+TIMEOUT_S = 600.0
 
 Waits = list[tuple[float, float]]
 """The scheduled start time and the latency of each request, in seconds."""
@@ -55,15 +55,15 @@ class Load:
     async def _client(self, number: int, rate: float) -> None:
         endpoint = self.nodes[number % len(self.nodes)].endpoint
         reader, writer = await asyncio.open_connection(endpoint.host, endpoint.redis_port)
-        draw, parser = random.Random(number), hiredis.Reader()
+        rng, parser = random.Random(number), hiredis.Reader()
         due = time.perf_counter()
         while not self.over:
             now = time.perf_counter()
-            due = due + draw.expovariate(rate) if rate else now
+            due = due + rng.expovariate(rate) if rate else now
             if due > now:
                 await asyncio.sleep(due - now)
-            key = f"{NAME}:{draw.randrange(self.keys)}"
-            command = ("SET", key, VALUE) if draw.random() < 0.5 else ("GET", key)
+            key = f"{NAME}:{rng.randrange(self.keys)}"
+            command = ("SET", key, VALUE) if rng.random() < 0.5 else ("GET", key)
             writer.write(hiredis.pack_command(command))  # type: ignore[arg-type]
             while (answer := parser.gets()) is False:
                 parser.feed(await reader.read(65536))
@@ -73,7 +73,7 @@ class Load:
         writer.close()
 
 
-def run(keys: int, say: Callable[[str], None]) -> dict[str, Any]:
+def run(keys: int, log: Callable[[str], None]) -> dict[str, Any]:
     """Return the rebalancing time, the new node's share of the load, and p99 latency before and during the
     join.
     """
@@ -84,7 +84,7 @@ def run(keys: int, say: Callable[[str], None]) -> dict[str, Any]:
             words = ("KEYSPACE", "CREATE", NAME, "REPLICAS", "3", "SHARDS", str(SHARDS))
             client.execute_command(*words)
             _fill(client, keys)
-            say(f"  {keys:,} keys in {SHARDS} shards on {NODES} nodes")
+            log(f"  {keys:,} keys in {SHARDS} shards on {NODES} nodes")
             endpoint = network.endpoint(NODES + 1)
             data = cluster.directory / f"node-{endpoint.node}"
             command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--joining"]
@@ -92,13 +92,13 @@ def run(keys: int, say: Callable[[str], None]) -> dict[str, Any]:
             try:
                 added.start()  # Start it early: on a separate machine, its startup would not slow the others.
                 _settle(client)
-                return asyncio.run(_join(cluster, added, client, keys, say))
+                return asyncio.run(_join(cluster, added, client, keys, log))
             finally:
                 added.kill()
 
 
 async def _join(
-    cluster: Cluster, added: Node, client: redis.Redis, keys: int, say: Callable[[str], None]
+    cluster: Cluster, added: Node, client: redis.Redis, keys: int, log: Callable[[str], None]
 ) -> dict[str, Any]:
     load = Load(cluster.nodes, keys)
     running = asyncio.create_task(load.run(0))
@@ -106,31 +106,31 @@ async def _join(
     load.over = True
     await running
     most = len(load.waits) / CAPACITY_S
-    rate = await _half(cluster, keys, most / 2)
+    rate = await _calibrate_rate(cluster, keys, most / 2)
     load = Load(cluster.nodes, keys)
     running = asyncio.create_task(load.run(rate))
     await asyncio.sleep(2.0)
     _, since = busy()
-    await asyncio.sleep(USUAL_S)
-    usual = _p99_ms(load.waits, time.perf_counter() - USUAL_S)
+    await asyncio.sleep(BASELINE_S)
+    usual = _p99_ms(load.waits, time.perf_counter() - BASELINE_S)
     share, _ = busy(since)
-    say(f"  peak throughput: {most:,.0f} operations/s")
-    say(f"  at {rate:,.0f} operations/s, CPU utilization is {share:.0%}: p99 {usual:.1f} ms")
+    log(f"  peak throughput: {most:,.0f} operations/s")
+    log(f"  at {rate:,.0f} operations/s, CPU utilization is {share:.0%}: p99 {usual:.1f} ms")
     began = time.perf_counter()
     await asyncio.to_thread(_add, cluster, added)
-    share = await _balanced(added, client, began, say)
+    share = await _balanced(added, client, began, log)
     ended = time.perf_counter() - QUIET_S
     meanwhile = _p99_ms([each for each in load.waits if each[0] < ended], began)
     work = await asyncio.to_thread(_work, client, added.number)
     load.over = True
     await running
     fair = f"{1 / (NODES + 1):.0%} would be fair"
-    say(f"  after {ended - began:.0f} s node {added.number} does {work:.0%} of all work ({fair})")
-    say(f"  it has {share:.0%} of all replicas")
+    log(f"  after {ended - began:.0f} s node {added.number} does {work:.0%} of all work ({fair})")
+    log(f"  it has {share:.0%} of all replicas")
     times = f"{meanwhile / usual:.1f} times the baseline"
-    say(f"  p99 during the join {meanwhile:.1f} ms, {times}; {len(load.errors)} errors")
+    log(f"  p99 during the join {meanwhile:.1f} ms, {times}; {len(load.errors)} errors")
     for error in load.errors[:5]:
-        say(f"    {error}")
+        log(f"    {error}")
     return {
         "keys": keys,
         "rate": rate,
@@ -144,7 +144,7 @@ async def _join(
     }
 
 
-async def _half(cluster: Cluster, keys: int, rate: float) -> float:
+async def _calibrate_rate(cluster: Cluster, keys: int, rate: float) -> float:
     """Lower `rate` iteratively until the load uses half of the CPU, and return it.
 
     Half of the peak throughput would use nearly all of the CPU, because batching makes operations cheaper at
@@ -159,7 +159,7 @@ async def _half(cluster: Cluster, keys: int, rate: float) -> float:
         share, _ = busy(since)
         load.over = True
         await running
-        rate *= min(1.0, HALF / share)
+        rate *= min(1.0, TARGET_UTILIZATION / share)
     return rate
 
 
@@ -172,18 +172,18 @@ def _add(cluster: Cluster, added: Node) -> None:
             time.sleep(0.2)  # The learner has not caught up yet.
 
 
-async def _balanced(added: Node, client: redis.Redis, began: float, say: Callable[[str], None]) -> float:
+async def _balanced(added: Node, client: redis.Redis, began: float, log: Callable[[str], None]) -> float:
     """Wait until shards stop moving, and return the fraction of all replicas that the new node holds."""
     last, changed = -1, began
     address = client.connection_pool.connection_kwargs
     while time.perf_counter() - changed < QUIET_S or not last:
-        if time.perf_counter() - began > PATIENCE_S:
-            raise TimeoutError(f"not balanced after {PATIENCE_S:.0f} s")
+        if time.perf_counter() - began > TIMEOUT_S:
+            raise TimeoutError(f"not balanced after {TIMEOUT_S:.0f} s")
         (known,) = await asyncio.to_thread(query_keyspaces, f"{address['host']}:{address['port']}", NAME)
         has = sum(added.number in shard["nodes"] for shard in known.shards)
         if has != last:
             last, changed = has, time.perf_counter()
-            say(f"  {changed - began:5.1f} s: node {added.number} has {has} of {len(known.shards)} shards")
+            log(f"  {changed - began:5.1f} s: node {added.number} has {has} of {len(known.shards)} shards")
         await asyncio.sleep(0.5)
     return last / sum(len(shard["nodes"]) for shard in known.shards)
 
@@ -215,8 +215,10 @@ def _settle(client: redis.Redis) -> None:
 
 
 def _fill(client: redis.Redis, keys: int) -> None:
-    for start in range(0, keys, AT_ONCE):
-        chosen = [b"%b:%d" % (NAME.encode(), number) for number in range(start, min(start + AT_ONCE, keys))]
+    for start in range(0, keys, FILL_BATCH):
+        chosen = [
+            b"%b:%d" % (NAME.encode(), number) for number in range(start, min(start + FILL_BATCH, keys))
+        ]
         with client.pipeline(transaction=False) as pipe:
             for key in sorted(chosen, key=slot_of):  # Group the keys by shard, so that they are batched.
                 pipe.set(key, VALUE)

@@ -14,10 +14,10 @@ from comity.chaos.cluster import connect
 from comity.chaos.network import Endpoint
 
 FEW, MANY = 100, 1_000_000
-AT_ONCE = 1000
+FILL_BATCH = 1000
 """The number of elements added per command while filling."""
 
-LOOK = 100
+RANGE_LENGTH = 100
 """The number of elements that LRANGE reads."""
 
 COMMANDS: dict[str, tuple[Callable[[str, int], list[str]], Callable[[str, int], list[str]]]] = {
@@ -27,7 +27,12 @@ COMMANDS: dict[str, tuple[Callable[[str, int], list[str]], Callable[[str, int], 
     ),
     "lrange": (
         lambda key, start: ["RPUSH", key, *(f"e:{number:012}" for number in _range(start))],
-        lambda key, size: ["LRANGE", key, str((size - LOOK) // 2), str((size + LOOK) // 2 - 1)],
+        lambda key, size: [
+            "LRANGE",
+            key,
+            str((size - RANGE_LENGTH) // 2),
+            str((size + RANGE_LENGTH) // 2 - 1),
+        ],
     ),
     "hget": (
         lambda key, start: ["HSET", key, *_pairs(start, lambda number: f"value {number}")],
@@ -38,7 +43,7 @@ COMMANDS: dict[str, tuple[Callable[[str, int], list[str]], Callable[[str, int], 
 
 
 def _range(start: int) -> range:
-    return range(start, start + AT_ONCE)
+    return range(start, start + FILL_BATCH)
 
 
 def _pairs(start: int, value: Callable[[int], str], swapped: bool = False) -> list[str]:
@@ -47,7 +52,7 @@ def _pairs(start: int, value: Callable[[int], str], swapped: bool = False) -> li
     return [each for pair in pairs for each in (pair[::-1] if swapped else pair)]
 
 
-def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
+def run(rounds: int, seconds: float, log: Callable[[str], None]) -> dict[str, Any]:
     """Return the throughput at both sizes, and another client's worst latency while a large value
     is deleted.
     """
@@ -55,13 +60,13 @@ def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, An
         comity.start()
         leader = comity.cluster.wait_leader().endpoint
         with connect(leader.host, leader.redis_port, 60.0) as client:
-            found = {name: _one(leader, client, name, rounds, seconds, say) for name in COMMANDS}
+            found = {name: _one(leader, client, name, rounds, seconds, log) for name in COMMANDS}
     worst = {figure: max(each[figure] for each in found.values()) for figure in ("slower", "wait_ms")}
     return {**found, **worst}
 
 
 def _one(
-    leader: Endpoint, client: Any, name: str, rounds: int, seconds: float, say: Callable[[str], None]
+    leader: Endpoint, client: Any, name: str, rounds: int, seconds: float, log: Callable[[str], None]
 ) -> dict[str, float]:
     filling, measured = COMMANDS[name]
     _fill(client, name, filling)
@@ -75,8 +80,8 @@ def _one(
     time.sleep(2.0)  # Wait for the writes to be flushed.
     before = _longest_wait_ms(leader, lambda: None)
     during = _longest_wait_ms(leader, lambda: client.delete(f"{name}:{MANY}"))
-    say(f"  {name:8} {few:>9,.0f}/s with {FEW} elements, {many:>9,.0f}/s with {MANY:,}")
-    say(f"  worst latency of another client: {during:.1f} ms during deletion, {before:.1f} ms before")
+    log(f"  {name:8} {few:>9,.0f}/s with {FEW} elements, {many:>9,.0f}/s with {MANY:,}")
+    log(f"  worst latency of another client: {during:.1f} ms during deletion, {before:.1f} ms before")
     return {
         "few_per_second": few,
         "many_per_second": many,
@@ -88,10 +93,10 @@ def _one(
 
 def _fill(client: Any, name: str, filling: Callable[[str, int], list[str]]) -> None:
     few = filling(f"{name}:{FEW}", 0)
-    client.execute_command(*few[: 2 + (len(few) - 2) * FEW // AT_ONCE])
-    for start in range(0, MANY, 10 * AT_ONCE):
+    client.execute_command(*few[: 2 + (len(few) - 2) * FEW // FILL_BATCH])
+    for start in range(0, MANY, 10 * FILL_BATCH):
         pipeline = client.pipeline(transaction=False)
-        for part in range(start, start + 10 * AT_ONCE, AT_ONCE):
+        for part in range(start, start + 10 * FILL_BATCH, FILL_BATCH):
             pipeline.execute_command(*filling(f"{name}:{MANY}", part))
         pipeline.execute()
 

@@ -33,26 +33,26 @@ def imports(times: int = 9) -> dict[str, Any]:
     return {"median_s": statistics.median(seconds), "times": seconds}
 
 
-def run(keys: int, say: Callable[[str], None]) -> dict[str, Any]:
+def run(keys: int, log: Callable[[str], None]) -> dict[str, Any]:
     """Return the seconds from starting a single-node cluster to its first acknowledged write."""
     empties = [_empty() for _ in range(EMPTY_STARTS)]
-    say(f"  empty directory: ready in {statistics.median(empties):.2f} s (median of {EMPTY_STARTS})")
+    log(f"  empty directory: ready in {statistics.median(empties):.2f} s (median of {EMPTY_STARTS})")
     with Comity(nodes=1) as comity:
         node = comity.cluster.nodes[0]
         _start(node)
         began = time.perf_counter()
         fill(node, keys)
-        say(f"  {keys:,} keys of {VALUE_BYTES} bytes written in {time.perf_counter() - began:.1f} s")
+        log(f"  {keys:,} keys of {VALUE_BYTES} bytes written in {time.perf_counter() - began:.1f} s")
         node.stop()
         stopped = [_start(node)]
         for _ in range(FULL_STARTS - 1):
             node.stop()
             stopped.append(_start(node))
-        say(f"  {keys:,} keys, stopped gracefully: ready in {statistics.median(stopped):.2f} s")
+        log(f"  {keys:,} keys, stopped gracefully: ready in {statistics.median(stopped):.2f} s")
         fill(node, keys // 20)
         node.kill()
         killed = _start(node)
-        say(f"  {keys:,} keys, killed with -9 after {keys // 20:,} more writes: ready in {killed:.2f} s")
+        log(f"  {keys:,} keys, killed with -9 after {keys // 20:,} more writes: ready in {killed:.2f} s")
         with node.client() as client:
             found = int(client.dbsize())
         assert found == keys, f"{found} keys found instead of {keys}"

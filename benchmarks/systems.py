@@ -274,7 +274,7 @@ class Etcd(System):
 
     def start(self) -> None:
         """Start three members and wait until they have elected a leader."""
-        if missing := etcd.Etcd.missing():
+        if missing := etcd.Etcd.missing_dependency():
             raise NotInstalled(missing)
         etcdload_program()
         self.cluster = etcd.Etcd(NODES)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from benchmarks.clients import WAYS
+from benchmarks.clients import CLIENT_RUNNERS
 
 Figures = Mapping[str, Any]
 """The JSON document of a run: "throughput" row -> system -> summary, "failover", "idle", "startup", ..."""
@@ -28,7 +28,7 @@ class Target:
 
 
 @dataclass(frozen=True, slots=True)
-class Judged:
+class TargetResult:
     """A target with its measured value."""
 
     what: str
@@ -314,7 +314,7 @@ TARGETS = (
             partial(operator.gt, 0.5),
             " s",
         )
-        for name in WAYS
+        for name in CLIENT_RUNNERS
     ),
     *(
         Target(
@@ -323,7 +323,7 @@ TARGETS = (
             figure("clients", name, "wrong"),
             operator.not_,
         )
-        for name in WAYS
+        for name in CLIENT_RUNNERS
     ),
     *(
         Target(
@@ -372,11 +372,11 @@ TARGETS = (
 )
 
 
-def judge(figures: Figures) -> list[Judged]:
+def evaluate(figures: Figures) -> list[TargetResult]:
     """Evaluate every target against the results."""
     judged = []
     for target in TARGETS:
         measured = target.value(figures)
         reached = None if measured is None else target.good(measured)
-        judged.append(Judged(target.what, target.wanted, measured, target.unit, reached))
+        judged.append(TargetResult(target.what, target.wanted, measured, target.unit, reached))
     return judged

@@ -54,7 +54,7 @@ SYSTEMS: dict[str, Callable[[], System]] = {
 }
 
 GUESSED_PER_SECOND = {"etcd": 1000, "redis": 10_000, "pysyncobj": 100}
-USUAL_GUESS = 2000
+DEFAULT_RATE_GUESS = 2000
 """The assumed rate that sizes a row's one-second warm-up run. Later runs use the previous run's rate."""
 
 
@@ -80,13 +80,13 @@ class Cell:
 
 
 class Throughput:
-    """Runs the workloads. `say` prints progress, and `skipped` maps each missing system to the reason."""
+    """Runs the workloads. `log` prints progress, and `skipped` maps each missing system to the reason."""
 
     def __init__(
         self,
         rounds: int,
         seconds: float,
-        say: Callable[[str], None],
+        log: Callable[[str], None],
         systems: Mapping[str, Callable[[], System]] = SYSTEMS,
     ) -> None:
         self.cells: dict[tuple[str, str], Cell] = defaultdict(Cell)
@@ -94,7 +94,7 @@ class Throughput:
         self.versions: dict[str, str] = {}
         self._rounds = rounds
         self._seconds = seconds
-        self._say = say
+        self._log = log
         self._systems = systems
         self._rates: dict[tuple[str, str], float] = {}
 
@@ -104,9 +104,9 @@ class Throughput:
             systems = self._start(running, [n for n in names if any(n in row.systems for row in rows)])
             for number in range(self._rounds + 1):
                 if number:
-                    self._say(f"round {number} of {self._rounds}")
+                    self._log(f"round {number} of {self._rounds}")
                 else:
-                    self._say("warming up and calibrating the number of operations")
+                    self._log("warming up and calibrating the number of operations")
                 for row in rows:
                     turn = number % max(len(systems), 1)
                     for system in [*systems[turn:], *systems[:turn]]:
@@ -132,7 +132,7 @@ class Throughput:
                 system.start()
             except NotInstalled as missing:
                 self.skipped[name] = str(missing)
-                self._say(f"skipped: {name}: not installed: {missing}")
+                self._log(f"skipped: {name}: not installed: {missing}")
                 continue
             self.versions[name] = system.version()
             system.run("set64", 3 * KEYS if name != "pysyncobj" else 100)
@@ -141,7 +141,7 @@ class Throughput:
 
     def _one(self, system: System, row: Row, measured: bool) -> None:
         place = (row.name, system.name)
-        rate = self._rates.get(place, GUESSED_PER_SECOND.get(system.name, USUAL_GUESS))
+        rate = self._rates.get(place, GUESSED_PER_SECOND.get(system.name, DEFAULT_RATE_GUESS))
         operations = max(64, int(rate * (self._seconds if measured else 1.0)))
         # Flush the previous system's dirty pages, so that they do not slow down this one's fsyncs.
         os.sync()
@@ -150,12 +150,12 @@ class Throughput:
         try:
             load = system.run(row.name, operations)
         except LoadFailed as failure:
-            self._say(f"{row.name} {system.name}: {failure}")
+            self._log(f"{row.name} {system.name}: {failure}")
             raise
         if load is None:
             return
         self._rates[place] = load.per_second
-        self._say(
+        self._log(
             f"  {row.name:16} {system.name:10} {load.per_second:>10,.0f}/s  p50 {load.p50_ms:8.3f} ms  "
             f"p99 {load.p99_ms:8.3f} ms{'' if measured else '  (not counted)'}"
         )

@@ -118,7 +118,7 @@ def _pgload() -> Path:
     return program
 
 
-def run(rounds: int, operations: int, say: Callable[[str], None]) -> dict[str, Any]:
+def run(rounds: int, operations: int, log: Callable[[str], None]) -> dict[str, Any]:
     """Return throughput, server CPU time and single-client latency, measured in alternating rounds."""
     found: dict[str, list[dict[str, float]]] = {}
     with Comity() as comity, PostgreSQL() as postgresql:
@@ -151,7 +151,7 @@ def run(rounds: int, operations: int, say: Callable[[str], None]) -> dict[str, A
                 spent = 100_000 * (cpu_seconds(system.pids(), with_children=True) - before) / count
                 figures = {"per_second": result.per_second, "p50_ms": result.p50_ms, "cpu_s_per_100k": spent}
                 found[name].append(figures)
-                say(f"  {name}: {result.per_second:,.0f}/s, p50 {result.p50_ms:.2f} ms, CPU {spent:.1f} s")
+                log(f"  {name}: {result.per_second:,.0f}/s, p50 {result.p50_ms:.2f} ms, CPU {spent:.1f} s")
 
     def median(name: str, figure: str, other: str) -> float:
         pairs = zip(found[name], found[other], strict=True)

@@ -18,8 +18,10 @@ from comity.chaos.targets.etcd import Etcd
 from comity.chaos.targets.postgresql import PostgreSQL
 
 pytestmark = pytest.mark.slow
-needs_etcd = pytest.mark.skipif(bool(Etcd.missing()), reason=Etcd.missing())
-needs_postgresql = pytest.mark.skipif(bool(PostgreSQL.missing()), reason=PostgreSQL.missing())
+needs_etcd = pytest.mark.skipif(bool(Etcd.missing_dependency()), reason=Etcd.missing_dependency())
+needs_postgresql = pytest.mark.skipif(
+    bool(PostgreSQL.missing_dependency()), reason=PostgreSQL.missing_dependency()
+)
 
 
 def write(cluster: PostgreSQL, key: str, cancels: bool = False) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from comity.chaos.accounting import account_for
 from comity.chaos.network import free_ports
-from comity.chaos.scenario import Trial
+from comity.chaos.scenario import Workload
 from comity.checkers.history import Outcome
 from comity.checkers.inputs import read_history
 from comity.ops.processes import ServerProcess, wait_until
@@ -49,14 +49,16 @@ def forgetful(tmp_path: Path) -> Iterator[OneRedis]:
     server.process.kill()
 
 
-def run(server: OneRedis, operations: int, history_file: Path | None = None, restart: bool = False) -> Trial:
+def run(
+    server: OneRedis, operations: int, history_file: Path | None = None, restart: bool = False
+) -> Workload:
     addresses = [("127.0.0.1", server.port)]
-    with Trial(addresses, clients=8, rate=2000.0, seed=1, history_file=history_file) as trial:
+    with Workload(addresses, clients=8, rate=2000.0, seed=1, history_file=history_file) as trial:
         trial.start()
         wait_until(lambda: trial.counts[Outcome.OK] > operations, 30, "operations")
         if restart:
             server.process.kill()
-            trial.note("kill", "redis-server")
+            trial.record_fault("kill", "redis-server")
             server.start()
             seen = trial.counts[Outcome.OK]
             wait_until(lambda: trial.counts[Outcome.OK] > seen + operations, 30, "operations")

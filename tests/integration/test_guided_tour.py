@@ -16,8 +16,8 @@ import pytest
 from rich.console import Console
 
 from comity.cli.main import main
-from comity.cli.tour import Guide
-from comity.learn.tour.steps import STOPS, Step
+from comity.cli.tour import TourSession
+from comity.learn.tour.steps import LESSONS, Step
 from comity.ops.local.preflight import bind_error
 from comity.ops.processes import wait_until
 
@@ -38,7 +38,7 @@ def test_step_list_matches_docs_and_unknown_step_is_rejected(capsys: pytest.Capt
     with pytest.raises(SystemExit, match="0"):
         main(["tour", "--list"])
     assert f"--list\n{capsys.readouterr().out}```" in (DOCS / "learning/tour.md").read_text()
-    assert all((DOCS / stop.page).is_file() for stop in STOPS.values())
+    assert all((DOCS / stop.page).is_file() for stop in LESSONS.values())
     with pytest.raises(SystemExit, match="2"):
         main(["tour", "13"])
     assert "unknown step '13'; pass 1 to 12" in capsys.readouterr().err
@@ -58,9 +58,9 @@ def test_unexpected_reply_fails_tour_unless_user_ran_own_commands(
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO(typed))
     screen = io.StringIO()
-    guide = Guide(MagicMock(run=lambda *_, **__: "NOT OK"), Console(file=screen), attended=True)
-    guide.lead(["replication", "raft"])
-    guide.take_leave()
+    guide = TourSession(MagicMock(run=lambda *_, **__: "NOT OK"), Console(file=screen), attended=True)
+    guide.run(["replication", "raft"])
+    guide.print_summary()
     assert guide.exit_status == status
     assert says in screen.getvalue()
 
@@ -106,6 +106,6 @@ def test_tour_handles_arbitrary_input_and_stops_its_nodes_on_signal(tmp_path: Pa
 def test_full_tour_gets_every_expected_reply(tmp_path: Path) -> None:
     with begin(tmp_path, "--json") as tour:
         steps = json.loads(tour.communicate()[0])
-    lines = [part.line for stop in STOPS.values() for part in stop.parts if isinstance(part, Step)]
+    lines = [part.line for stop in LESSONS.values() for part in stop.parts if isinstance(part, Step)]
     assert [step["line"] for step in steps if step["as_told"]] == lines
     assert (tour.returncode, list(tmp_path.iterdir())) == (0, [])

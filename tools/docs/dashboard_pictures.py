@@ -36,17 +36,17 @@ PICTURES = {
 
 def load(cluster: Cluster, ended: threading.Event, number: int) -> None:
     """Run one client, which sends most of its requests to the `orders` keyspace."""
-    draw = random.Random(number)
+    rng = random.Random(number)
     node = cluster.nodes[number % len(cluster.nodes)]
     while not ended.is_set():
         try:
             with node.client(2.0) as client:
-                while not ended.wait(draw.expovariate(60)):
-                    name = draw.choice([*KEYSPACES, "orders", "orders", "orders"])
+                while not ended.wait(rng.expovariate(60)):
+                    name = rng.choice([*KEYSPACES, "orders", "orders", "orders"])
                     # Use a skewed distribution, so that some keys are hot.
-                    key = f"{name}:{int(draw.paretovariate(0.5))}"
-                    if draw.random() < 0.3:
-                        client.set(key, draw.randbytes(100))
+                    key = f"{name}:{int(rng.paretovariate(0.5))}"
+                    if rng.random() < 0.3:
+                        client.set(key, rng.randbytes(100))
                     else:
                         client.get(key)
         except redis.RedisError:

@@ -75,19 +75,19 @@ def _register(key: str, writes: Sequence[Operation], found: str | None) -> Itera
     acknowledged = [write for write in writes if write.outcome is Outcome.OK]
     if found is None:
         if acknowledged:
-            yield f"{key}: {_who(acknowledged[-1])} was acknowledged, but the final read found no key"
+            yield f"{key}: {_describe_write(acknowledged[-1])} was acknowledged, but the final read found no key"
         return
     if found in possible:
-        yield from _lost_since(key, acknowledged, found)
+        yield from _lost_writes(key, acknowledged, found)
         return
     refused = [write for write in writes if written_value(write) == found]
     if refused:
-        yield f"{key}: {_who(refused[0])} was rejected, but the final read returned its value"
+        yield f"{key}: {_describe_write(refused[0])} was rejected, but the final read returned its value"
     else:
         yield f"{key}: the final read returned {found!r}, which was never written"
 
 
-def _lost_since(key: str, acknowledged: Sequence[Operation], found: str) -> Iterator[str]:
+def _lost_writes(key: str, acknowledged: Sequence[Operation], found: str) -> Iterator[str]:
     """Report acknowledged writes that began after the write of the final value was acknowledged: they were
     lost.
     """
@@ -97,7 +97,7 @@ def _lost_since(key: str, acknowledged: Sequence[Operation], found: str) -> Iter
     later = [write for write in acknowledged if write.invoked > kept[0].completed]
     if later:
         yield (
-            f"{key}: {_who(later[-1])} was acknowledged, but the final read returned the older "
+            f"{key}: {_describe_write(later[-1])} was acknowledged, but the final read returned the older "
             f"{found!r}: {len(later)} acknowledged writes lost"
         )
 
@@ -107,11 +107,11 @@ def _log(key: str, writes: Sequence[Operation], found: str) -> Iterator[str]:
     for write in writes:
         times = words.pop(write.value, 0)
         if write.outcome is Outcome.OK and times == 0:
-            yield f"{key}: {_who(write)} was acknowledged, but is not in the final log"
+            yield f"{key}: {_describe_write(write)} was acknowledged, but is not in the final log"
         elif write.outcome is Outcome.FAIL and times:
-            yield f"{key}: {_who(write)} was rejected, but is in the final log"
+            yield f"{key}: {_describe_write(write)} was rejected, but is in the final log"
         elif times > 1:
-            yield f"{key}: {_who(write)} was sent once, but is in the log {times} times"
+            yield f"{key}: {_describe_write(write)} was sent once, but is in the log {times} times"
     for word in words:
         yield f"{key}: the log contains {word!r}, which was never appended"
 
@@ -130,7 +130,7 @@ def _counter(key: str, writes: Sequence[Operation], found: str | None) -> Iterat
             yield f"{key}: INCR returned the value {answer} to {times} requests"
 
 
-def _who(write: Operation) -> str:
+def _describe_write(write: Operation) -> str:
     return f"{write.f.upper()} {written_value(write)!r} by process {write.process}"
 
 
@@ -143,7 +143,7 @@ def acknowledged_ns(history: History) -> list[int]:
     )
 
 
-def longest_silence_ns(history: History, since_ns: int = 0) -> tuple[int, int]:
+def longest_outage_ns(history: History, since_ns: int = 0) -> tuple[int, int]:
     """Return the length and start time of the longest period in which no write was acknowledged.
 
     Periods that ended before `since_ns` are ignored, as is the time before the first acknowledgement and

@@ -16,7 +16,7 @@ from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS, ProtocolAttack
 BYZANTINE_ENTRY_POINT = "comity.cli.byzantine_node"
 VAULT = "vault"
 SESSIONS = 3
-MOOD_NS = 2_000_000_000
+ATTACK_PERIOD_NS = 2_000_000_000
 """How long the attacker keeps one random set of attacks before it picks another."""
 
 
@@ -28,8 +28,8 @@ class ByzantineRun:
         path = create_charter(directory, VAULT, cluster.members)
         for node in cluster.nodes:
             node.command += ["--charters", str(directory)]
-        *self.honest, self.traitor = cluster.nodes
-        self.traitor.command[self.traitor.command.index(ENTRY_POINT)] = BYZANTINE_ENTRY_POINT
+        *self.honest, self.attacker = cluster.nodes
+        self.attacker.command[self.attacker.command.index(ENTRY_POINT)] = BYZANTINE_ENTRY_POINT
         listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(SESSIONS)]
         quorums = [quorum_of(path, directory / "client-app.key", 5.0) for _ in listeners]
         self.charter = quorums[0].charter
@@ -45,8 +45,8 @@ class ByzantineRun:
         Also kill the attacker, so that the honest replicas can converge.
         """
         proofs = double_votes(self.charter, replica_statuses(self.charter))
-        proof = proofs.pop(self.traitor.number, None)
-        self.traitor.kill()
+        proof = proofs.pop(self.attacker.number, None)
+        self.attacker.kill()
         for verifier in self.verifiers:
             verifier.close()
         caught = (
@@ -54,13 +54,13 @@ class ByzantineRun:
             if proof
             else "no evidence was recorded"
         )
-        return f"{self.traitor.name} was Byzantine; {caught}", [
+        return f"{self.attacker.name} was Byzantine; {caught}", [
             f"honest node {node} voted twice" for node in proofs
         ]
 
 
 @cache
-def _traitor(host: Host) -> ProtocolAttacker:
+def _attacker(host: Host) -> ProtocolAttacker:
     return ProtocolAttacker(
         host, SeededRng(os.getpid(), "traitor"), PROTOCOL_ATTACKS, {host.config.node: host.config.signing_key}
     )
@@ -71,7 +71,7 @@ def install_attacker() -> None:
     honest = Host.turn
 
     def turn(host: Host) -> Turn:
-        mood, traitor = SeededRng(host.context.now_ns // MOOD_NS, "mood"), _traitor(host)
+        mood, traitor = SeededRng(host.context.now_ns // ATTACK_PERIOD_NS, "mood"), _attacker(host)
         traitor.lies = {"answer", *(lie for lie in PROTOCOL_ATTACKS if mood.chance(0.4))} - {"desert"}
         return traitor.tamper(honest(host))
 

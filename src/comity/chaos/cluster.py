@@ -42,7 +42,7 @@ class Node(Server):
         self.data = data
         self.login = login
 
-    def ask(self, path: str, timeout_s: float = 1.0) -> tuple[int, bytes] | None:
+    def admin_get(self, path: str, timeout_s: float = 1.0) -> tuple[int, bytes] | None:
         """Send a GET to the admin port. Return the HTTP status and body, or None if the node is
         unreachable.
         """
@@ -63,12 +63,12 @@ class Node(Server):
 
     def healthy(self) -> bool:
         """Return whether the node's /health endpoint reports success."""
-        answer = self.ask("/health")
+        answer = self.admin_get("/health")
         return answer is not None and answer[0] == 200
 
     def status(self) -> dict[str, Any] | None:
         """Return the parsed /status response, or None if the request fails."""
-        answer = self.ask("/status")
+        answer = self.admin_get("/status")
         if answer is None or answer[0] != 200:
             return None
         try:
@@ -151,13 +151,13 @@ class Cluster(Servers):
             replace(each, peer_port=proxy_ports[each.node]) if proxy_ports else each
             for each in self.endpoints
         ]
-        self.login = self._begin_secrets() if secure else Login()
+        self.login = self._create_secrets() if secure else Login()
         self.options = list(options)
         if self.network.cuts and not secure:
             self.options.append("--insecure")  # The nodes listen on non-loopback addresses.
         self.nodes: list[Node] = [self._node(endpoint, engine, keyspaces) for endpoint in self.endpoints]
 
-    def _begin_secrets(self) -> Login:
+    def _create_secrets(self) -> Login:
         secrets = self.directory / "secrets"
         hosts = {endpoint.node: [endpoint.host] for endpoint in self.endpoints}
         _, password = pki_dir.create_pki_directory(secrets, "comity", hosts)
@@ -206,8 +206,10 @@ class Cluster(Servers):
         try:
             wait_until(ready, timeout_s, "")
         except TimeoutError:
-            said = [f"{node.name}: {(node.ask('/health') or (0, b'unreachable'))[1]!r}" for node in waited]
-            raise NotConverged(f"not ready within {timeout_s:g} s; {'; '.join(said)}") from None
+            reports = [
+                f"{node.name}: {(node.admin_get('/health') or (0, b'unreachable'))[1]!r}" for node in waited
+            ]
+            raise NotConverged(f"not ready within {timeout_s:g} s; {'; '.join(reports)}") from None
 
     def leader(self, group: str = "default") -> Node | None:
         """Return the group's leader in the highest term that any running node reports, or None."""
@@ -240,20 +242,20 @@ class Cluster(Servers):
         """
         deadline = time.monotonic() + timeout_s
         found: dict[int, tuple[int, str]] = {}
-        trouble = ""
+        last_error = ""
         while time.monotonic() < deadline:
             try:
                 found = {node.number: self._digest(node, keyspace) for node in nodes or self.nodes}
-                trouble = ""
+                last_error = ""
             except redis.RedisError as error:
-                trouble = f" ({type(error).__name__}: {error})"
+                last_error = f" ({type(error).__name__}: {error})"
             else:
                 if len({index for index, _ in found.values()}) == 1:
                     return found
             time.sleep(0.1)
         indices = ", ".join(f"node {number} at {index}" for number, (index, _) in sorted(found.items()))
         raise NotConverged(
-            f"the nodes did not reach the same log index within {timeout_s:g} s: {indices}{trouble}"
+            f"the nodes did not reach the same log index within {timeout_s:g} s: {indices}{last_error}"
         )
 
     @staticmethod
@@ -265,18 +267,18 @@ class Cluster(Servers):
     def stop(self) -> list[str]:
         """Stop every node gracefully, and return a message for each one that did not exit cleanly."""
         self.restore_paused()
-        troubles = []
+        errors = []
         for node in self.nodes:
             if not node.running:
                 continue
             try:
                 code = node.stop()
             except ProcessFailed as failure:
-                troubles.append(str(failure))
+                errors.append(str(failure))
             else:
                 if code != 0:
-                    troubles.append(f"{node.name} stopped with exit code {code}\n{node.tail()}")
-        return troubles
+                    errors.append(f"{node.name} stopped with exit code {code}\n{node.tail()}")
+        return errors
 
     def restore_paused(self) -> None:
         """Send SIGCONT to every paused node."""

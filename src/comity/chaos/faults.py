@@ -21,7 +21,7 @@ from comity.ops.processes import ProcessFailed
 
 READY_TIMEOUT_S = 30.0
 FLAP_PAUSE_S = 0.25
-CALM_S = 3.0
+COOLDOWN_S = 3.0
 """How long clients keep running after the last fault is healed, to show that the cluster recovered."""
 
 
@@ -53,8 +53,8 @@ def _names(nodes: Sequence[Server]) -> str:
     return ", ".join(node.name for node in nodes)
 
 
-def _leader_or_any(cluster: Servers, draw: random.Random) -> Server:
-    return cluster.leader() or draw.choice(cluster.nodes)
+def _leader_or_any(cluster: Servers, rng: random.Random) -> Server:
+    return cluster.leader() or rng.choice(cluster.nodes)
 
 
 def _kill(victims: Sequence[Server]) -> str:
@@ -63,20 +63,20 @@ def _kill(victims: Sequence[Server]) -> str:
     return _names(victims)
 
 
-def _kill_one(cluster: Servers, draw: random.Random) -> str:
-    return _kill([draw.choice(cluster.nodes)])
+def _kill_one(cluster: Servers, rng: random.Random) -> str:
+    return _kill([rng.choice(cluster.nodes)])
 
 
-def _kill_leader(cluster: Servers, draw: random.Random) -> str:
-    return _kill([_leader_or_any(cluster, draw)])
+def _kill_leader(cluster: Servers, rng: random.Random) -> str:
+    return _kill([_leader_or_any(cluster, rng)])
 
 
-def _kill_majority(cluster: Servers, draw: random.Random) -> str:
-    return _kill(draw.sample(cluster.nodes, cluster.quorum))
+def _kill_majority(cluster: Servers, rng: random.Random) -> str:
+    return _kill(rng.sample(cluster.nodes, cluster.quorum))
 
 
-def _kill_all(cluster: Servers, draw: random.Random) -> str:
-    return _kill(draw.sample(cluster.nodes, len(cluster.nodes)))
+def _kill_all(cluster: Servers, rng: random.Random) -> str:
+    return _kill(rng.sample(cluster.nodes, len(cluster.nodes)))
 
 
 def _pause(victims: Sequence[Server]) -> str:
@@ -85,26 +85,26 @@ def _pause(victims: Sequence[Server]) -> str:
     return _names(victims)
 
 
-def _pause_one(cluster: Servers, draw: random.Random) -> str:
-    return _pause([draw.choice(cluster.nodes)])
+def _pause_one(cluster: Servers, rng: random.Random) -> str:
+    return _pause([rng.choice(cluster.nodes)])
 
 
-def _pause_leader(cluster: Servers, draw: random.Random) -> str:
-    return _pause([_leader_or_any(cluster, draw)])
+def _pause_leader(cluster: Servers, rng: random.Random) -> str:
+    return _pause([_leader_or_any(cluster, rng)])
 
 
-def _pause_majority(cluster: Servers, draw: random.Random) -> str:
-    return _pause(draw.sample(cluster.nodes, cluster.quorum))
+def _pause_majority(cluster: Servers, rng: random.Random) -> str:
+    return _pause(rng.sample(cluster.nodes, cluster.quorum))
 
 
-def _restart_one(cluster: Servers, draw: random.Random) -> str:
-    node = draw.choice(cluster.nodes)
+def _restart_one(cluster: Servers, rng: random.Random) -> str:
+    node = rng.choice(cluster.nodes)
     node.stop()
     return node.name
 
 
-def _restart_leader(cluster: Servers, draw: random.Random) -> str:
-    node = _leader_or_any(cluster, draw)
+def _restart_leader(cluster: Servers, rng: random.Random) -> str:
+    node = _leader_or_any(cluster, rng)
     node.stop()
     return node.name
 
@@ -120,44 +120,44 @@ def _others(cluster: Servers, node: Server) -> list[Server]:
     return [other for other in cluster.nodes if other is not node]
 
 
-def _isolate_leader(cluster: Servers, draw: random.Random) -> str:
-    node = _leader_or_any(cluster, draw)
+def _isolate_leader(cluster: Servers, rng: random.Random) -> str:
+    node = _leader_or_any(cluster, rng)
     _separate(cluster, [node], _others(cluster, node))
     return f"{node.name} alone"
 
 
-def _split(cluster: Servers, draw: random.Random) -> str:
-    minority = draw.sample(cluster.nodes, (len(cluster.nodes) - 1) // 2)
+def _split(cluster: Servers, rng: random.Random) -> str:
+    minority = rng.sample(cluster.nodes, (len(cluster.nodes) - 1) // 2)
     majority = [node for node in cluster.nodes if node not in minority]
     _separate(cluster, minority, majority)
     return f"{_names(minority)} | {_names(majority)}"
 
 
-def _mute(cluster: Servers, draw: random.Random) -> str:
-    node = _leader_or_any(cluster, draw) if draw.random() < 0.5 else draw.choice(cluster.nodes)
+def _mute(cluster: Servers, rng: random.Random) -> str:
+    node = _leader_or_any(cluster, rng) if rng.random() < 0.5 else rng.choice(cluster.nodes)
     for other in _others(cluster, node):
         cluster.network.cut(node.number, other.number)
     return f"{node.name} can receive but not send"
 
 
-def _deafen(cluster: Servers, draw: random.Random) -> str:
-    node = _leader_or_any(cluster, draw) if draw.random() < 0.5 else draw.choice(cluster.nodes)
+def _deafen(cluster: Servers, rng: random.Random) -> str:
+    node = _leader_or_any(cluster, rng) if rng.random() < 0.5 else rng.choice(cluster.nodes)
     for other in _others(cluster, node):
         cluster.network.cut(other.number, node.number)
     return f"{node.name} can send but not receive"
 
 
-def _part_pair(cluster: Servers, draw: random.Random) -> str:
-    one, other = draw.sample(cluster.nodes, 2)
+def _partition_pair(cluster: Servers, rng: random.Random) -> str:
+    one, other = rng.sample(cluster.nodes, 2)
     _separate(cluster, [one], [other])
     return f"{one.name} and {other.name} cannot reach each other"
 
 
-def _move(cluster: Servers, draw: random.Random) -> str:
+def _reshard(cluster: Servers, rng: random.Random) -> str:
     """Reshard the `default` keyspace while clients are using it."""
     assert isinstance(cluster, Cluster)
-    shards = draw.randint(1, 4)
-    with draw.choice(cluster.nodes).client() as client:
+    shards = rng.randint(1, 4)
+    with rng.choice(cluster.nodes).client() as client:
         try:
             client.execute_command("KEYSPACE", "ALTER", "default", "SHARDS", str(shards))
         except redis.RedisError as error:
@@ -187,18 +187,18 @@ FAMILIES: Families = {
         Fault("split", _split, (1.0, 8.0)),
         Fault("cut one way: mute", _mute, (1.0, 6.0)),
         Fault("cut one way: deaf", _deafen, (1.0, 6.0)),
-        Fault("cut partly", _part_pair, (1.0, 8.0)),
+        Fault("cut partly", _partition_pair, (1.0, 8.0)),
         Fault("cut flapping", _isolate_leader, (2.0, 6.0), flaps=True),
     ),
-    "move": (Fault("move", _move, (0.0, 2.0)),),
+    "move": (Fault("move", _reshard, (0.0, 2.0)),),
 }
 """The fault families that `--faults` can select, by name."""
 
 
-def draw_fault(families: Sequence[str], draw: random.Random, known: Families = FAMILIES) -> Fault:
+def draw_fault(families: Sequence[str], rng: random.Random, known: Families = FAMILIES) -> Fault:
     """Pick a family uniformly at random, then one of its faults by weight."""
-    faults = known[draw.choice(list(families))]
-    return draw.choices(faults, [fault.weight for fault in faults])[0]
+    faults = known[rng.choice(list(families))]
+    return rng.choices(faults, [fault.weight for fault in faults])[0]
 
 
 def _ignore(event: FaultEvent) -> None:
@@ -229,14 +229,14 @@ class Nemesis(threading.Thread):
         self._cluster = cluster
         self._families = list(families)
         self._known = known or FAMILIES
-        self._draw = random.Random(f"nemesis {seed}")
+        self._rng = random.Random(f"nemesis {seed}")
         self._on_event = on_event or _ignore
         self._finish = threading.Event()
 
     def run(self) -> None:
         """Inject faults until `finish` is called. All faults are healed on return."""
         try:
-            while not self._finish.wait(self._draw.uniform(0.5, 3.0)):
+            while not self._finish.wait(self._rng.uniform(0.5, 3.0)):
                 self._one_round()
         except Exception as error:  # noqa: BLE001  # the caller re-raises it
             self.error = error
@@ -249,37 +249,37 @@ class Nemesis(threading.Thread):
         self.join()
 
     def _one_round(self) -> None:
-        self._note_crashes()
-        fault = draw_fault(self._families, self._draw, self._known)
+        self._record_crashes()
+        fault = draw_fault(self._families, self._rng, self._known)
         events = [self._inject(fault)]
-        if self._draw.random() < 0.2:
-            events.append(self._inject(draw_fault(self._families, self._draw, self._known)))
-        for _ in self._held(fault):
+        if self._rng.random() < 0.2:
+            events.append(self._inject(draw_fault(self._families, self._rng, self._known)))
+        for _ in self._hold(fault):
             self._cluster.network.heal()
             self._finish.wait(FLAP_PAUSE_S)
-            fault.inject(self._cluster, self._draw)
-        self._note_crashes()
+            fault.inject(self._cluster, self._rng)
+        self._record_crashes()
         self._cluster.restore()
         for event in events:
             event.healed_ns = time.monotonic_ns()
             self._on_event(event)
-        if self._draw.random() < 0.8:
+        if self._rng.random() < 0.8:
             self._recover(events)
 
     def _inject(self, fault: Fault) -> FaultEvent:
         event = FaultEvent(fault.kind, "", time.monotonic_ns())
         self.events.append(event)
         try:
-            event.detail = fault.inject(self._cluster, self._draw)
+            event.detail = fault.inject(self._cluster, self._rng)
         except ProcessFailed as failure:
             event.detail = "did not stop"
             self.crashes.append(str(failure))
         self._on_event(event)
         return event
 
-    def _held(self, fault: Fault) -> Iterator[None]:
+    def _hold(self, fault: Fault) -> Iterator[None]:
         """Wait for the fault's duration. For a flapping fault, yield each time it should flap."""
-        deadline = time.monotonic() + self._draw.uniform(*fault.hold_s)
+        deadline = time.monotonic() + self._rng.uniform(*fault.hold_s)
         while (left := deadline - time.monotonic()) > 0:
             if self._finish.wait(min(left, FLAP_PAUSE_S) if fault.flaps else left):
                 return
@@ -293,9 +293,9 @@ class Nemesis(threading.Thread):
             kinds = " and ".join(event.kind for event in events)
             self.recoveries_missed.append(f"after {kinds}: {late}")
         except ProcessFailed:
-            self._note_crashes()
+            self._record_crashes()
 
-    def _note_crashes(self) -> None:
+    def _record_crashes(self) -> None:
         self.crashes.extend(
             f"{node.name} exited unexpectedly with exit code {node.exit_code}\n{node.tail()}"
             for node in self._cluster.nodes

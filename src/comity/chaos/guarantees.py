@@ -33,8 +33,8 @@ PACE_S = 0.025
 LEVEL_TIMEOUT_S = 4.0
 KEYSPACE_TIMEOUT_S = 7.0
 CHECK_LIMIT_NS = 60_000_000_000
-CREATE_PATIENCE_S = 30.0
-CONVERGE_PATIENCE_S = 60.0
+CREATE_TIMEOUT_S = 30.0
+CONVERGE_TIMEOUT_S = 60.0
 
 Addresses = Sequence[tuple[str, int]]
 
@@ -45,7 +45,7 @@ class Worker(threading.Thread):
     def __init__(self, name: str, addresses: Addresses, seed: int, timeout_s: float, level: str = "") -> None:
         super().__init__(name=name, daemon=True)
         self.error: Exception | None = None
-        self.draw = random.Random(f"{name} {seed}")
+        self.rng = random.Random(f"{name} {seed}")
         self.sessions = 0
         self._addresses = list(addresses)
         self._timeout_s = timeout_s
@@ -53,14 +53,14 @@ class Worker(threading.Thread):
         self._finish = threading.Event()
 
     @abstractmethod
-    def ask(self, client: redis.Redis) -> bool:
+    def run_operation(self, client: redis.Redis) -> bool:
         """Run one operation. Return False if the session must end."""
 
     def run(self) -> None:
         try:
             while not self._finish.is_set():
                 self.sessions += 1
-                host, port = self.draw.choice(self._addresses)
+                host, port = self.rng.choice(self._addresses)
                 with connect(host, port, self._timeout_s) as client:
                     self._one_session(client)
                 self._finish.wait(PACE_S)
@@ -73,8 +73,8 @@ class Worker(threading.Thread):
                 client.execute_command("COMITY.CONSISTENCY", self._level)  # type: ignore[no-untyped-call]
         except redis.RedisError:
             return
-        while not self._finish.is_set() and self.ask(client):
-            self._finish.wait(self.draw.expovariate(1 / PACE_S))
+        while not self._finish.is_set() and self.run_operation(client):
+            self._finish.wait(self.rng.expovariate(1 / PACE_S))
 
     def finish(self) -> None:
         """Ask the thread to stop after its current operation."""
@@ -91,9 +91,9 @@ class _Register(Worker):
         self._recorder = recorder
         self._written = 0
 
-    def ask(self, client: redis.Redis) -> bool:
-        key = f"{self.prefix}{self.draw.randrange(KEYS)}"
-        writes = self.draw.random() < 0.4
+    def run_operation(self, client: redis.Redis) -> bool:
+        key = f"{self.prefix}{self.rng.randrange(KEYS)}"
+        writes = self.rng.random() < 0.4
         if writes:
             self._written += 1
         value = f"{self.number}.{self._written}" if writes else None
@@ -123,7 +123,7 @@ class _Counter(Worker):
         self.acknowledged = 0
         self.unknown = 0
 
-    def ask(self, client: redis.Redis) -> bool:
+    def run_operation(self, client: redis.Redis) -> bool:
         try:
             client.incr(self.key)
         except redis.RedisError as error:
@@ -135,7 +135,7 @@ class _Counter(Worker):
 
 def create_keyspaces(address: tuple[str, int], commands: Mapping[str, Sequence[str]]) -> None:
     """Run each keyspace's creation command, with retries. Raise `NotConverged` on timeout."""
-    deadline = time.monotonic() + CREATE_PATIENCE_S
+    deadline = time.monotonic() + CREATE_TIMEOUT_S
     with connect(*address, 10.0) as client:
         for name, command in commands.items():
             while True:
@@ -150,7 +150,7 @@ def create_keyspaces(address: tuple[str, int], commands: Mapping[str, Sequence[s
                     time.sleep(0.2)
 
 
-class Promises:
+class RecordedWorkload:
     """A set of client threads, with one recorded history per consistency level or keyspace."""
 
     def __init__(self, names: Sequence[str]) -> None:
@@ -184,7 +184,7 @@ class Promises:
         return paths
 
 
-class Levels(Promises):
+class LevelWorkload(RecordedWorkload):
     """A workload that uses the default keyspace at each weaker consistency level."""
 
     def __init__(self, addresses: Addresses, seed: int) -> None:
@@ -196,7 +196,7 @@ class Levels(Promises):
         ]
 
 
-class Keyspaces(Promises):
+class KeyspaceWorkload(RecordedWorkload):
     """A workload that uses one keyspace per replication mode."""
 
     def __init__(self, addresses: Addresses, seed: int) -> None:
@@ -218,10 +218,10 @@ class Keyspaces(Promises):
         """Create the keyspaces. Raise `NotConverged` on timeout."""
         create_keyspaces(self.address, {name: trial.create(name) for name, trial in TRIALS.items()})
 
-    def apart(self, cluster: Cluster) -> list[str]:
+    def check_convergence(self, cluster: Cluster) -> list[str]:
         """Return a message for each keyspace whose replicas do not converge after all faults are healed."""
         problems = []
-        deadline = time.monotonic() + CONVERGE_PATIENCE_S
+        deadline = time.monotonic() + CONVERGE_TIMEOUT_S
         for name in (name for name, trial in TRIALS.items() if trial.converges):
             while len(set((found := _digests(cluster, name)).values())) != 1:
                 if time.monotonic() > deadline:
@@ -237,7 +237,7 @@ class Keyspaces(Promises):
         Return the guarantee violations and a summary of the losses per keyspace.
         """
         problems: list[str] = []
-        told: dict[str, str] = {}
+        summaries: dict[str, str] = {}
         for name in dict.fromkeys(counter.keyspace for counter in self.counters):
             lost = acknowledged = 0
             with connect(*self.address, 10.0) as client:
@@ -251,13 +251,15 @@ class Keyspaces(Promises):
             failovers = info["view"]["epoch"] - 1
             bound = info["here"].get("loss_bound_entries", 0)
             words = f"{acknowledged:,} acknowledged INCRs, {lost} lost in {failovers} failovers"
-            told[name] = f"{words}; documented limit: {bound} entries per failover" if bound else words
+            summaries[name] = f"{words}; documented limit: {bound} entries per failover" if bound else words
             if bound and lost > bound * max(1, failovers) * CLIENTS:
-                problems.append(f"keyspace {name} lost more writes than its guarantee allows: {told[name]}")
-        return problems, told
+                problems.append(
+                    f"keyspace {name} lost more writes than its guarantee allows: {summaries[name]}"
+                )
+        return problems, summaries
 
 
-def judge_promises(histories: Mapping[str, History]) -> dict[str, Analysis]:
+def check_guarantees(histories: Mapping[str, History]) -> dict[str, Analysis]:
     """Check each history against the consistency models that its level or keyspace guarantees."""
     limits = Limits(time_ns=CHECK_LIMIT_NS)
     return {
@@ -277,7 +279,7 @@ def _models(name: str) -> Sequence[str]:
     return LEVELS.get(level, (level,))
 
 
-def broken(what: str, analyses: Mapping[str, Analysis]) -> list[str]:
+def violation_messages(what: str, analyses: Mapping[str, Analysis]) -> list[str]:
     """Return a message for each violated model. `what` is the message prefix: "level" or "keyspace"."""
     return [
         f"{what} {name}: not {model}. {analysis.explanation}"

@@ -24,7 +24,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
-NAMES = "comity"
+NAME_PREFIX = "comity"
 """The name prefix of every namespace and interface. The creator's process ID follows it."""
 
 
@@ -138,7 +138,7 @@ class Namespaces:
         _require_tools()
         remove_abandoned()
         self._label = f"{os.getpid():x}"
-        self._bridge = f"{NAMES}{self._label}"
+        self._bridge = f"{NAME_PREFIX}{self._label}"
         self._subnet = _unused_subnet()
         self._dropped: set[tuple[int, int]] = set()
         try:
@@ -153,7 +153,7 @@ class Namespaces:
         _run("ip", "link", "set", self._bridge, "up")
         for node in self._nodes:
             name = self._namespace(node)
-            outside, inside = f"{NAMES}{self._label}v{node}", f"c{self._label}p{node}"
+            outside, inside = f"{NAME_PREFIX}{self._label}v{node}", f"c{self._label}p{node}"
             _run("ip", "netns", "add", name)
             _run("ip", "link", "add", outside, "type", "veth", "peer", "name", inside)
             _run("ip", "link", "set", inside, "netns", name)
@@ -164,7 +164,7 @@ class Namespaces:
             self._iptables(node, "-L", "INPUT", "-n")
 
     def _namespace(self, node: int) -> str:
-        return f"{NAMES}-{self._label}-{node}"
+        return f"{NAME_PREFIX}-{self._label}-{node}"
 
     def _iptables(self, node: int, *arguments: str) -> None:
         _run("ip", "netns", "exec", self._namespace(node), "iptables", "-w", *arguments)
@@ -199,24 +199,26 @@ class Namespaces:
 
 def remove_abandoned() -> None:
     """Remove the namespaces and interfaces left by processes that were killed before they could clean up."""
-    listed = _listed("ip", "netns", "list")
-    labels = set(re.findall(rf"^{NAMES}-([0-9a-f]+)-\d+", listed, re.MULTILINE))
-    listed = _listed("ip", "-o", "link")
-    labels |= set(re.findall(rf"^\d+: {NAMES}([0-9a-f]+)(?:v\d+)?[@:]", listed, re.MULTILINE))
+    listed = _output_of("ip", "netns", "list")
+    labels = set(re.findall(rf"^{NAME_PREFIX}-([0-9a-f]+)-\d+", listed, re.MULTILINE))
+    listed = _output_of("ip", "-o", "link")
+    labels |= set(re.findall(rf"^\d+: {NAME_PREFIX}([0-9a-f]+)(?:v\d+)?[@:]", listed, re.MULTILINE))
     for label in sorted(labels):
         if not os.path.exists(f"/proc/{int(label, 16)}"):
             _remove(label)
 
 
 def _remove(label: str) -> None:
-    for name in re.findall(rf"^\d+: ({NAMES}{label}v\d+)[@:]", _listed("ip", "-o", "link"), re.MULTILINE):
-        _listed("ip", "link", "del", name)
-    for name in re.findall(rf"^({NAMES}-{label}-\d+)", _listed("ip", "netns", "list"), re.MULTILINE):
-        _listed("ip", "netns", "del", name)
-    _listed("ip", "link", "del", f"{NAMES}{label}")
+    for name in re.findall(
+        rf"^\d+: ({NAME_PREFIX}{label}v\d+)[@:]", _output_of("ip", "-o", "link"), re.MULTILINE
+    ):
+        _output_of("ip", "link", "del", name)
+    for name in re.findall(rf"^({NAME_PREFIX}-{label}-\d+)", _output_of("ip", "netns", "list"), re.MULTILINE):
+        _output_of("ip", "netns", "del", name)
+    _output_of("ip", "link", "del", f"{NAME_PREFIX}{label}")
 
 
-def _listed(*command: str) -> str:
+def _output_of(*command: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
@@ -235,8 +237,8 @@ def _require_tools() -> None:
 
 
 def _unused_subnet() -> str:
-    taken = _listed("ip", "-o", "-4", "addr")
-    taken += _listed("ip", "route")
+    taken = _output_of("ip", "-o", "-4", "addr")
+    taken += _output_of("ip", "route")
     for number in range(213, 250):
         if f"10.{number}." not in taken:
             return f"10.{number}.0"
@@ -246,5 +248,5 @@ def _unused_subnet() -> str:
 def _run(*command: str) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
-        said = (done.stderr or done.stdout).strip()
-        raise CannotCutLinks(f"`{' '.join(command)}` failed: {said or f'exit code {done.returncode}'}")
+        output = (done.stderr or done.stdout).strip()
+        raise CannotCutLinks(f"`{' '.join(command)}` failed: {output or f'exit code {done.returncode}'}")

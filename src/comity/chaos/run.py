@@ -15,12 +15,12 @@ from comity.chaos import exit_codes
 from comity.chaos.cluster import NotConverged
 from comity.chaos.faults import FaultEvent
 from comity.chaos.servers import Servers
-from comity.chaos.verdict import Judgement
+from comity.chaos.verdict import RunVerdict
 from comity.checkers.history import Outcome
 from comity.checkers.verdict import Status
 from comity.ops.processes import ProcessFailed
 
-SHOWN_PROBLEMS = 10
+MAX_SHOWN_PROBLEMS = 10
 
 
 @dataclass
@@ -38,12 +38,12 @@ class Run(abc.ABC):
     level_files: dict[str, Path] = field(default_factory=dict, init=False)
     counts: Counter[Outcome] = field(default_factory=Counter, init=False)
 
-    kept: ClassVar[str] = "all guarantees held"
-    broken: ClassVar[str] = ""
+    valid_suffix: ClassVar[str] = "all guarantees held"
+    violation_suffix: ClassVar[str] = ""
     """The text after `violation` in the report's last line. `valid_suffix` is the text after `valid`."""
 
     @abc.abstractmethod
-    def go(self, seconds: float) -> Judgement:
+    def execute(self, seconds: float) -> RunVerdict:
         """Run the workload and the nemesis for `seconds`, and return the verdict."""
 
     def announce(self) -> None:
@@ -66,7 +66,7 @@ class Run(abc.ABC):
             return [f"the cluster did not recover after the last fault: {late}"]
         return []
 
-    def to_json(self, judgement: Judgement) -> dict[str, object]:
+    def to_json(self, judgement: RunVerdict) -> dict[str, object]:
         """Return the result as JSON-serializable values."""
         return judgement.to_json() | {
             "seed": self.seed,
@@ -77,7 +77,7 @@ class Run(abc.ABC):
             "kept": str(self.cluster.directory) if self.cluster.keep else None,
         }
 
-    def show(self, judgement: Judgement) -> None:
+    def show(self, judgement: RunVerdict) -> None:
         """Print the human-readable report."""
         console = self.console
 
@@ -89,7 +89,7 @@ class Run(abc.ABC):
         say("operations", f"{ok:,} acknowledged, {fail:,} failed, {info:,} with unknown outcome")
         kinds = Counter(event.kind for event in self.events)
         say("faults", ", ".join(f"{kind} {count}" for kind, count in sorted(kinds.items())) or "none")
-        say("longest write outage", f"{judgement.silence_ns / 1e9:.2f} s, including periods without a quorum")
+        say("longest write outage", f"{judgement.outage_ns / 1e9:.2f} s, including periods without a quorum")
         say(
             "slowest recovery",
             f"{judgement.recovery_ns / 1e9:.2f} s from the end of a fault to the next write",
@@ -102,35 +102,35 @@ class Run(abc.ABC):
             f"checked in {report.seconds:.1f} s",
         )
         for level, analysis in judgement.levels.items():
-            told = ", ".join(f"{model} {status.value}" for model, status in analysis.models.items())
-            say(f"level {level}", f"{analysis.operations:,} operations: {told}")
+            results = ", ".join(f"{model} {status.value}" for model, status in analysis.models.items())
+            say(f"level {level}", f"{analysis.operations:,} operations: {results}")
         for name, analysis in judgement.keyspaces.items():
-            told = ", ".join(f"{model} {status.value}" for model, status in analysis.models.items())
-            say(name, f"{analysis.operations:,} operations: {told}")
+            results = ", ".join(f"{model} {status.value}" for model, status in analysis.models.items())
+            say(name, f"{analysis.operations:,} operations: {results}")
         for name, loss in judgement.losses.items():
             say(name, loss)
         say("replicas", _digest_line(judgement))
         say("history", str(self.history_file))
         if self.cluster.keep:
             say("data and logs kept", str(self.cluster.directory))
-        for problem in judgement.problems[:SHOWN_PROBLEMS]:
+        for problem in judgement.problems[:MAX_SHOWN_PROBLEMS]:
             console.print(f"\n[red]✗[/red] {_escaped(problem)}")
-        if len(judgement.problems) > SHOWN_PROBLEMS:
+        if len(judgement.problems) > MAX_SHOWN_PROBLEMS:
             console.print(
-                f"\n... and {len(judgement.problems) - SHOWN_PROBLEMS:,} more; --json shows them all"
+                f"\n... and {len(judgement.problems) - MAX_SHOWN_PROBLEMS:,} more; --json shows them all"
             )
         if judgement.status is Status.UNKNOWN:
             console.print(f"\nunknown: {_escaped(report.explanation)}")
         words = {
-            exit_codes.HELD: f"[green]valid[/green]: {self.kept}",
-            exit_codes.BROKEN: f"[red]violation[/red]{self.broken} (run again with --seed {self.seed})",
+            exit_codes.HELD: f"[green]valid[/green]: {self.valid_suffix}",
+            exit_codes.BROKEN: f"[red]violation[/red]{self.violation_suffix} (run again with --seed {self.seed})",
             exit_codes.UNDECIDED: "[yellow]unknown[/yellow]",
             exit_codes.NOTHING_TESTED: "[yellow]nothing was tested[/yellow]: no write was acknowledged",
         }
         console.print(f"\n{words[judgement.exit_status]}")
 
 
-def _digest_line(judgement: Judgement) -> str:
+def _digest_line(judgement: RunVerdict) -> str:
     if not judgement.digests:
         return "not compared"
     digests = {digest for _, digest in judgement.digests.values()}

@@ -29,13 +29,13 @@ from comity.checkers.history import History, Outcome
 from comity.checkers.inputs import JsonLinesWriter
 from comity.checkers.recorder import Recorder
 
-READ_AT_ONCE = 500
-READ_PATIENCE_S = 60.0
+READ_BATCH_SIZE = 500
+READ_TIMEOUT_S = 60.0
 TIMEOUTS_S = (2.0, 7.0)
 """Client timeouts: one shorter and one longer than the node's own request deadline."""
 
 
-class Trial:
+class Workload:
     """A set of clients, their recorded history, and the final value of every key.
 
     `addresses` lists every node's (host, port). `rate` limits the total operations per second. The history is
@@ -77,7 +77,7 @@ class Trial:
             for number in range(clients)
         ]
 
-    def __enter__(self) -> Trial:
+    def __enter__(self) -> Workload:
         return self
 
     def __exit__(
@@ -92,7 +92,7 @@ class Trial:
         with self._count_lock:
             self.counts[outcome] += 1
 
-    def note(self, fault: str, detail: str) -> None:
+    def record_fault(self, fault: str, detail: str) -> None:
         """Record a fault event in the history."""
         self._recorder.fault(fault, detail, time_ns=time.monotonic_ns())
 
@@ -134,10 +134,10 @@ class Trial:
         Raise `NotConverged` if reads still fail after `READ_TIMEOUT_S`.
         """
         keys = list(dict.fromkeys(str(operation.key) for operation in self.history().operations))
-        deadline = time.monotonic() + READ_PATIENCE_S
+        deadline = time.monotonic() + READ_TIMEOUT_S
         start = turn = 0
         while start < len(keys):
-            chunk = keys[start : start + READ_AT_ONCE]
+            chunk = keys[start : start + READ_BATCH_SIZE]
             host, port = self.addresses[turn % len(self.addresses)]
             turn += 1
             try:

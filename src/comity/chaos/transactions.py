@@ -9,7 +9,7 @@ from typing import Any
 
 import redis
 
-from comity.chaos.guarantees import KEYSPACE_TIMEOUT_S, Addresses, Promises, Worker, create_keyspaces
+from comity.chaos.guarantees import KEYSPACE_TIMEOUT_S, Addresses, RecordedWorkload, Worker, create_keyspaces
 from comity.checkers.history import Outcome
 from comity.checkers.recorder import Recorder
 from comity.ops.outcomes import outcome_of
@@ -19,7 +19,7 @@ CLIENTS = 8
 KINDS = {"bank": ("raft", "SHARDS", "4"), "till": ("chain",), "safe": ("primary-backup",)}
 ACCOUNTS = tuple(f"{name}:account{number}" for name in KINDS for number in range(4))
 LISTS = tuple(f"{name}:list{number}" for name in KINDS for number in range(3))
-LEFT = '"event": "transaction left undecided"'
+RESOLVED_EVENT = '"event": "transaction left undecided"'
 """The log event of a node that resolves a transaction which another node began."""
 
 
@@ -29,13 +29,13 @@ class _Teller(Worker):
     def __init__(self, number: int, recorder: Recorder, *session: Any) -> None:
         super().__init__(f"{NAME} {number}", *session)
         self.number = number
-        self.wrong: list[str] = []
+        self.violations: list[str] = []
         self._recorder = recorder
         self._appended = 0
 
-    def ask(self, client: redis.Redis) -> bool:
+    def run_operation(self, client: redis.Redis) -> bool:
         """Run one random transaction. Return False if the session must end."""
-        what = self.draw.random()
+        what = self.rng.random()
         try:
             if what < 0.4:
                 self._transfer(client)
@@ -48,7 +48,7 @@ class _Teller(Worker):
         return True
 
     def _transfer(self, client: redis.Redis) -> None:
-        source, target = self.draw.sample(ACCOUNTS, 2)
+        source, target = self.rng.sample(ACCOUNTS, 2)
         with client.pipeline(transaction=True) as pipe:
             pipe.decrby(source, 7)
             pipe.incrby(target, 7)
@@ -60,13 +60,13 @@ class _Teller(Worker):
                 pipe.get(account)
             found = pipe.execute()
         if sum(int(each or 0) for each in found):
-            self.wrong.append(f"the account balances must sum to zero, but a client read {found}")
+            self.violations.append(f"the account balances must sum to zero, but a client read {found}")
 
     def _lists(self, client: redis.Redis) -> bool:
         steps: list[list[Any]] = []
         with client.pipeline(transaction=True) as pipe:
-            for key in self.draw.sample(LISTS, self.draw.randint(1, 3)):
-                if self.draw.random() < 0.5:
+            for key in self.rng.sample(LISTS, self.rng.randint(1, 3)):
+                if self.rng.random() < 0.5:
                     self._appended += 1
                     steps.append(["append", key, self.number * 1_000_000 + self._appended])
                     pipe.rpush(key, steps[-1][2])
@@ -83,15 +83,15 @@ class _Teller(Worker):
                     process, time_ns=time.monotonic_ns()
                 )
                 return refused
-        told = [
+        results = [
             [f, key, [int(each) for each in answer] if f == "r" else value]
             for (f, key, value), answer in zip(steps, found, strict=True)
         ]
-        self._recorder.ok(process, told, time_ns=time.monotonic_ns())
+        self._recorder.ok(process, results, time_ns=time.monotonic_ns())
         return True
 
 
-class Transactions(Promises):
+class TransactionWorkload(RecordedWorkload):
     """A workload of transactions that span several keyspaces."""
 
     def __init__(self, addresses: Addresses, seed: int) -> None:
@@ -108,11 +108,16 @@ class Transactions(Promises):
             {name: ("KEYSPACE", "CREATE", name, "REPLICATION", *words) for name, words in KINDS.items()},
         )
 
-    def wrong(self) -> list[str]:
+    def balance_violations(self) -> list[str]:
         """Return each client's first report of balances that did not sum to zero."""
-        return [found for teller in self.tellers for found in teller.wrong[:1]]
+        return [found for teller in self.tellers for found in teller.violations[:1]]
 
-    def left(self, logs: Path) -> int:
+    def count_resolved(self, logs: Path) -> int:
         """Count the transactions that a node other than their coordinator resolved, using the node logs."""
-        names = {line for log in logs.glob("*.log") for line in log.read_text().splitlines() if LEFT in line}
+        names = {
+            line
+            for log in logs.glob("*.log")
+            for line in log.read_text().splitlines()
+            if RESOLVED_EVENT in line
+        }
         return len({str(json.loads(line)["transaction"]) for line in names})

@@ -19,10 +19,10 @@ from comity.formats.versions import SUPPORTED, WITH_REVISIONS
 
 BUILD_TIMEOUT_S = 300.0
 FINALIZE_TIMEOUT_S = 10.0
-REST_S = 0.5
+RESTART_PAUSE_S = 0.5
 """The minimum pause between node restarts, so that clients can reconnect to the restarted node."""
 PAUSE_MS = 15_000
-PASSING = "LOADING"
+TRANSIENT_ERROR = "LOADING"
 """The error that a starting node returns, as Redis does. Clients treat it as a failed connection."""
 
 
@@ -30,7 +30,7 @@ class NoSuchVersion(ValueError):
     """The requested earlier version cannot be built or run."""
 
 
-def unpacked(source: str, directory: Path) -> Path:
+def unpack_release(source: str, directory: Path) -> Path:
     """Unpack a wheel file, or a wheel built from a git revision, and return the directory that holds the
     package.
     """
@@ -59,14 +59,14 @@ def _build(source: str, *command: str | Path) -> None:
     try:
         subprocess.run(command, capture_output=True, text=True, check=True, timeout=BUILD_TIMEOUT_S)
     except (OSError, subprocess.SubprocessError) as error:
-        said = str(getattr(error, "stderr", "") or error).strip().splitlines()[-1]
+        reason = str(getattr(error, "stderr", "") or error).strip().splitlines()[-1]
         raise NoSuchVersion(
-            f"cannot build a wheel from --earlier {source} ({said}); pass a .whl file, or pass a git "
+            f"cannot build a wheel from --earlier {source} ({reason}); pass a .whl file, or pass a git "
             "revision and run from the root of the comity repository"
         ) from None
 
 
-class Upgrade(Nemesis):
+class UpgradeNemesis(Nemesis):
     """A nemesis that switches one node's version before each fault, in alternating upgrade and rollback
     passes.
 
@@ -83,7 +83,7 @@ class Upgrade(Nemesis):
         self._earlier = cluster.nodes[0].package
         self._format = max(self._formats())
         self._passes = 0
-        self._left: list[Node] = []
+        self._remaining: list[Node] = []
         """The nodes that the current pass has not switched yet."""
 
     def _one_round(self) -> None:
@@ -96,20 +96,20 @@ class Upgrade(Nemesis):
         super().finish()
         self._recover(self.events[-1:])
         while not (self.error or self.crashes or self.recoveries_missed):
-            time.sleep(REST_S)
-            if not self._left and self._passes >= 3 and self._passes % 2:
+            time.sleep(RESTART_PAUSE_S)
+            if not self._remaining and self._passes >= 3 and self._passes % 2:
                 self._finalize()
                 return
             self._change_one()
 
     def _change_one(self) -> None:
-        if not self._left:
+        if not self._remaining:
             self._passes += 1
-            self._left = self._draw.sample(self._cluster.nodes, len(self._cluster.nodes))
-        node, forth = self._left.pop(), self._passes % 2
-        self._note_crashes()
+            self._remaining = self._rng.sample(self._cluster.nodes, len(self._cluster.nodes))
+        node, forth = self._remaining.pop(), self._passes % 2
+        self._record_crashes()
         event = self._begin("upgrade" if forth else "roll back", node.name)
-        if self._families and self._draw.random() < 0.5:
+        if self._families and self._rng.random() < 0.5:
             node.kill()  # Make the other version replay a WAL.
         else:
             # Before cluster format version 6, nodes reject commands during shutdown, so pause the clients.
@@ -127,18 +127,18 @@ class Upgrade(Nemesis):
             )
 
     def _finalize(self) -> None:
-        event, said = self._begin("finalize", f"format {SUPPORTED.newest}"), ""
+        event, last_error = self._begin("finalize", f"format {SUPPORTED.newest}"), ""
         deadline = time.monotonic() + FINALIZE_TIMEOUT_S
         while self._formats() != {SUPPORTED.newest}:
             if time.monotonic() > deadline:
-                self.recoveries_missed.append(f"the upgrade could not be finalized: {said}")
+                self.recoveries_missed.append(f"the upgrade could not be finalized: {last_error}")
                 break
             try:
-                with self._draw.choice(self._cluster.nodes).client() as client:
+                with self._rng.choice(self._cluster.nodes).client() as client:
                     client.execute_command("COMITY.FINALIZE")
             except redis.RedisError as error:
-                said = str(error)
-            time.sleep(REST_S)
+                last_error = str(error)
+            time.sleep(RESTART_PAUSE_S)
         self._end(event)
 
     def _begin(self, kind: str, detail: str) -> FaultEvent:
@@ -162,7 +162,7 @@ class Upgrade(Nemesis):
         wrong = [
             f"a client got an error although no fault was injected: {error}"
             for error in errors
-            if not error.startswith(PASSING)
+            if not error.startswith(TRANSIENT_ERROR)
         ]
         formats = f"from format {self._format} to {max(self._formats(), default=self._format)}"
         return (formats, []) if self._families else (f"{formats}; error replies: {seen or 'none'}", wrong)

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from comity.chaos import exit_codes
-from comity.chaos.accounting import Account, account_for, longest_silence_ns, slowest_recovery_ns
-from comity.chaos.guarantees import broken, judge_promises
+from comity.chaos.accounting import Account, account_for, longest_outage_ns, slowest_recovery_ns
+from comity.chaos.guarantees import check_guarantees, violation_messages
 from comity.checkers import Analysis, History, Limits, Report, Status, check_history
 
 CHECK_LIMIT_NS = 300_000_000_000
@@ -22,14 +22,14 @@ EXITS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class RunVerdict:
     """The results of all checks on one chaos run."""
 
     report: Report
     account: Account
     digests: Mapping[int, tuple[int, str]]
     """Node -> (applied index, hex digest); empty when they were not compared."""
-    silence_ns: int
+    outage_ns: int
     """The longest time without an acknowledged write."""
     recovery_ns: int
     """The longest time from the end of a fault to the next acknowledged write."""
@@ -80,7 +80,7 @@ class Judgement:
                 "unaccounted": list(self.account.problems),
             },
             "digests": {str(node): list(digest) for node, digest in sorted(self.digests.items())},
-            "longest_unavailability_s": round(self.silence_ns / 1e9, 3),
+            "longest_unavailability_s": round(self.outage_ns / 1e9, 3),
             "slowest_recovery_s": round(self.recovery_ns / 1e9, 3),
         }
 
@@ -107,7 +107,7 @@ class Evidence:
     losses: Mapping[str, str] = field(default_factory=dict)
 
 
-def judge(evidence: Evidence, limits: Limits | None = None) -> Judgement:
+def check_run(evidence: Evidence, limits: Limits | None = None) -> RunVerdict:
     """Run all checks on the evidence and return the verdict."""
     account = account_for(evidence.history, evidence.final)
     report = check_history(evidence.history, "kv", limits or Limits(time_ns=CHECK_LIMIT_NS))
@@ -124,16 +124,16 @@ def judge(evidence: Evidence, limits: Limits | None = None) -> Judgement:
         )
         index = next(iter(evidence.digests.values()))[0]
         problems.append(f"the replicas differ at index {index}: {each}")
-    levels, keyspaces = judge_promises(evidence.levels), judge_promises(evidence.keyspaces)
-    problems += [*broken("level", levels), *broken("keyspace", keyspaces)]
+    levels, keyspaces = check_guarantees(evidence.levels), check_guarantees(evidence.keyspaces)
+    problems += [*violation_messages("level", levels), *violation_messages("keyspace", keyspaces)]
     problems.extend(evidence.crashes)
     problems.extend(evidence.missed)
     problems.extend(
         f"unexpected error reply, {times} times: {text}" for text, times in evidence.unexpected.items()
     )
-    silence_ns, _ = longest_silence_ns(evidence.history)
+    silence_ns, _ = longest_outage_ns(evidence.history)
     recovery_ns = slowest_recovery_ns(evidence.history, evidence.faults)
-    return Judgement(
+    return RunVerdict(
         report,
         account,
         evidence.digests,

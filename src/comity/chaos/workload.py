@@ -28,7 +28,7 @@ PIPELINE = 6
 KINDS = (Kind.REGISTER, Kind.COUNTER, Kind.LOG, Kind.LEDGER)
 KIND_WEIGHTS = (45, 15, 15, 25)
 OPERATIONS_PER_CONNECTION = 300
-NOBODY_ANSWERS_PAUSE_S = 0.05
+RECONNECT_PAUSE_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,10 +68,10 @@ class Client(threading.Thread):
         """Counts of all error replies, by message."""
         self.error: Exception | None = None
         self._addresses = list(addresses)
-        self._place = number % len(self._addresses)
+        self._address_index = number % len(self._addresses)
         self._keys = keys
         self._recorder = recorder
-        self._draw = random.Random(f"client {number} {seed}")
+        self._rng = random.Random(f"client {number} {seed}")
         self._pace_s = pace_s
         self._timeout_s = timeout_s
         self._on_outcome = on_outcome
@@ -85,14 +85,14 @@ class Client(threading.Thread):
             while not self._finish.is_set():
                 client = self._connected()
                 if client is None:
-                    self._finish.wait(NOBODY_ANSWERS_PAUSE_S)
+                    self._finish.wait(RECONNECT_PAUSE_S)
                     continue
                 try:
-                    self._one(client)
+                    self._run_operation(client)
                 except redis.RedisError:
                     # redis-py failed during cleanup, after the operation was already recorded.
                     self._drop()
-                self._finish.wait(self._draw.expovariate(1 / self._pace_s))
+                self._finish.wait(self._rng.expovariate(1 / self._pace_s))
         except Exception as error:  # noqa: BLE001  # the caller re-raises it
             self.error = error
         finally:
@@ -112,30 +112,30 @@ class Client(threading.Thread):
             self._left_on_connection -= 1
             return self._client
         self._drop()
-        host, port = self._addresses[self._place]
+        host, port = self._addresses[self._address_index]
         client = connect(host, port, self._timeout_s)
         try:
             client.ping()
         except redis.RedisError:
             client.close()
-            self._place = self._draw.randrange(len(self._addresses))
+            self._address_index = self._rng.randrange(len(self._addresses))
             return None
         self._client = client
-        self._left_on_connection = self._draw.randrange(1, OPERATIONS_PER_CONNECTION)
+        self._left_on_connection = self._rng.randrange(1, OPERATIONS_PER_CONNECTION)
         return client
 
     def _drop(self) -> None:
         if self._client is not None:
             self._client.close()
             self._client = None
-            self._place = self._draw.randrange(len(self._addresses))
+            self._address_index = self._rng.randrange(len(self._addresses))
 
     # -- operations
 
-    def _one(self, client: redis.Redis) -> None:
-        roll = self._draw.random()
+    def _run_operation(self, client: redis.Redis) -> None:
+        roll = self._rng.random()
         if roll < 0.15:
-            self._compare_and_set(client, self._keys.pick(Kind.REGISTER, self._draw))
+            self._compare_and_set(client, self._keys.pick(Kind.REGISTER, self._rng))
         elif roll < 0.25:
             self._pipeline(client, [self._step() for _ in range(PIPELINE)])
         else:
@@ -143,9 +143,9 @@ class Client(threading.Thread):
             self._record(self._process(), step, lambda: _send(client, step.command))
 
     def _step(self) -> Step:
-        kind = self._draw.choices(KINDS, KIND_WEIGHTS)[0]
-        key = self._keys.pick(kind, self._draw)
-        if kind is not Kind.LEDGER and self._draw.random() < 0.35:
+        kind = self._rng.choices(KINDS, KIND_WEIGHTS)[0]
+        key = self._keys.pick(kind, self._rng)
+        if kind is not Kind.LEDGER and self._rng.random() < 0.35:
             return Step("GET", key, None, ("GET", key))
         if kind is Kind.COUNTER:
             return Step("INCR", key, None, ("INCR", key))

@@ -51,13 +51,13 @@ class Keys:
         self._used[key] = 0
         return key
 
-    def pick(self, kind: Kind, draw: random.Random) -> str:
+    def pick(self, kind: Kind, rng: random.Random) -> str:
         """Return an active key of the given type. Ledger keys are never reused."""
         with self._lock:
             if kind is Kind.LEDGER:
                 return f"{self._prefix}{kind}:{next(self._numbers)}"
             keys = self._active[kind]
-            place = draw.randrange(len(keys))
+            place = rng.randrange(len(keys))
             key = keys[place]
             self._used[key] += 1
             if self._used[key] >= self._operations_per_key:

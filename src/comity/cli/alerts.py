@@ -57,22 +57,22 @@ def alerts(
     """
     if silence or hear:
         _change(url, silence, duration, hear)
-    told: dict[str, Any] = json.loads(execute_or_exit("alerts", url, "COMITY.CLUSTER"))
+    status: dict[str, Any] = json.loads(execute_or_exit("alerts", url, "COMITY.CLUSTER"))
     if as_json:
-        typer.echo(json.dumps({"alerts": told["alerts"], "silences": told["silences"]}))
+        typer.echo(json.dumps({"alerts": status["alerts"], "silences": status["silences"]}))
     else:
-        for each in told["alerts"]:
+        for each in status["alerts"]:
             rule, _, subject = each["name"].partition(" ")
             subject = shown_subject(subject)
             typer.secho(f"{_time(each['since_ms'] // 1000)}  {rule}, {subject}: {each['text']}", fg="red")
             # The alert may come from a node that runs another version.
-            if remedy := told["remedies"].get(rule):
+            if remedy := status["remedies"].get(rule):
                 typer.echo(f"    {remedy}")
-        if not told["alerts"]:
+        if not status["alerts"]:
             typer.echo("no active alerts")
-        for rule, until_s in told["silences"].items():
+        for rule, until_s in status["silences"].items():
             typer.echo(f"{rule} is silenced" + (f" until {_time(until_s)}" if until_s else ""))
-    raise typer.Exit(1 if told["alerts"] else 0)
+    raise typer.Exit(1 if status["alerts"] else 0)
 
 
 def _change(url: str, silence: str, duration: str, hear: str) -> None:

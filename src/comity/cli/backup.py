@@ -17,7 +17,7 @@ from comity.backup.archive import restorable_spans
 from comity.backup.errors import BackupError, format_time
 from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
-from comity.cli.backup_options import At, Key, Place, bar, told
+from comity.cli.backup_options import At, Key, Place, exit_on_backup_error, progress_bar
 from comity.cli.detached import detach
 from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, Url, seconds_of
@@ -54,7 +54,7 @@ def _bytes(option: str, text: str) -> int:
     raise BackupError(f"{option} {text!r} must be a size above 0, such as 8mb or 2gb")
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     typer.echo(f"{format_time(time.time_ns() // 1_000_000)} {text}", err=True)
 
 
@@ -95,7 +95,7 @@ def start(
     background.
     """
     command = f"backup {context.info_name}"
-    with told(command):
+    with exit_on_backup_error(command):
         verify_s = 0 if verify_every == "never" else _seconds("--verify-every", verify_every)
         plan = Plan(
             _seconds("--keep", keep),
@@ -103,7 +103,7 @@ def start(
             verify_s,
             _bytes("--rate", rate),
         )
-        most_bytes, archive = _bytes("--spool-bytes", spool_bytes), archive_at(place, encryption_key)
+        max_bytes, archive = _bytes("--spool-bytes", spool_bytes), archive_at(place, encryption_key)
         spool_dir = claim_target(url, archive, spool)
         if context.info_name == "start":
             given = {
@@ -120,13 +120,13 @@ def start(
             )
         service = create_service(
             url,
-            Spool(archive, spool_dir, most_bytes),
+            Spool(archive, spool_dir, max_bytes),
             plan,
             partial(verify_in_subprocess, archive.url, encryption_key, spool_dir),
-            _say,
+            _log,
         )
         if not encryption_key:
-            _say(
+            _log(
                 "the backup is not encrypted and exposes all data, users and cluster keys; see "
                 "--encryption-key"
             )
@@ -134,30 +134,30 @@ def start(
 
 
 def _serve(service: Service) -> None:
-    began_s, ready, said = time.monotonic(), False, ""
+    began_s, ready, last_problem = time.monotonic(), False, ""
 
     def each_time(progress: Progress) -> None:
-        nonlocal ready, said
-        trouble = progress.trouble if progress.age_ms > ALIVE_MS else ""
+        nonlocal ready, last_problem
+        problem = progress.trouble if progress.age_ms > ALIVE_MS else ""
         if not ready and (
             progress.age_ms <= ALIVE_MS or time.monotonic() > began_s + RECOVERY_POINT_TIMEOUT_S
         ):
             ready = True
             service.capture.poll_nodes()
             state = (
-                f"nothing can be restored yet: {trouble}"
+                f"nothing can be restored yet: {problem}"
                 if progress.age_ms > ALIVE_MS
                 else f"recovery points start at {format_time(progress.newest_ms)} UTC"
             )
             typer.echo(f"ready: process {os.getpid()} is backing up to {progress.target}; {state}")
-        if ready and trouble[:40] != said[:40]:
-            _say(trouble or "the backup is up to date")
-            said = trouble
+        if ready and problem[:40] != last_problem[:40]:
+            _log(problem or "the backup is up to date")
+            last_problem = problem
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: setattr(service, "stopping", True))
     service.run(each_time)
-    _say("stopped" if service.stopping else "stopped: the backup was stopped or replaced through the cluster")
+    _log("stopped" if service.stopping else "stopped: the backup was stopped or replaced through the cluster")
 
 
 @app.command()
@@ -222,7 +222,7 @@ def status(place: Place = "", url: Url = "", encryption_key: Key = "", as_json: 
 
 
 def _status_at(place: str, key: str, as_json: bool) -> None:
-    with told("backup status"):
+    with exit_on_backup_error("backup status"):
         listing = archive_at(place, key).listing()
     found, size = restorable_spans(listing), sum(listing.values())
     if as_json:
@@ -263,9 +263,9 @@ def verify(
     place = place or (_progress("backup verify", url) or Progress()).target
     if not place:
         fail("backup verify", "the cluster has no running backup; pass the backup URL", 2)
-    with told("backup verify"):
+    with exit_on_backup_error("backup verify"):
         name, image, keys, segments = verify_by_restoring(
-            place, encryption_key, at, bar, all_segments=everything
+            place, encryption_key, at, progress_bar, all_segments=everything
         )
     if as_json:
         typer.echo(json.dumps({"at_ms": name.at_ms, "keys": keys, "samples": image.samples}))

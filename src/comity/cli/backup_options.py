@@ -39,7 +39,7 @@ At = Annotated[
 
 
 @contextmanager
-def told(command: str) -> Iterator[None]:
+def exit_on_backup_error(command: str) -> Iterator[None]:
     """Print backup errors and exit: with 1 for corruption or a failed operation, and with 2 for invalid
     input.
     """
@@ -53,7 +53,7 @@ def told(command: str) -> Iterator[None]:
 
 
 @contextmanager
-def bar(what: str) -> Iterator[ProgressCallback]:
+def progress_bar(what: str) -> Iterator[ProgressCallback]:
     """Show a progress bar if standard error is a terminal, and yield the callback that updates it."""
     console = Console(stderr=True)
     with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:

@@ -22,11 +22,11 @@ Directory = Annotated[
     Path,
     typer.Option("--secrets", help="The CA directory created by `comity init`.", envvar="COMITY_AUTHORITY"),
 ]
-HERE = Path("comity-secrets")
+DEFAULT_SECRETS = Path("comity-secrets")
 Days = Annotated[int, typer.Option(min=1, max=3650, help="Validity period in days.")]
 
 
-def _opened(directory: Path) -> PkiDirectory:
+def _open_pki(directory: Path) -> PkiDirectory:
     from comity.server.errors import SettingsError
     from comity.server.pki_dir import PkiDirectory
 
@@ -39,7 +39,7 @@ def _opened(directory: Path) -> PkiDirectory:
 @app.command()
 def issue(
     who: Annotated[str, typer.Argument(help="N=HOST[,HOST] for a node, or a user name.")],
-    secrets: Directory = HERE,
+    secrets: Directory = DEFAULT_SECRETS,
     days: Days = 365,
 ) -> None:
     """Issue a certificate for a node or a user.
@@ -51,11 +51,11 @@ def issue(
       comity certs issue 4=db4.example.com,10.0.0.4
       comity certs issue shop --days 90
     """
-    keeping = _opened(secrets)
+    pki = _open_pki(secrets)
     try:
         if "=" in who:
             ((node, hosts),) = hosts_of([who]).items()
-            created = keeping.issue_node(node, hosts, days)
+            created = pki.issue_node(node, hosts, days)
             typer.echo(f"created {created}: copy it to node {node} and pass it as --secrets")
             return
     except ValueError as error:
@@ -64,7 +64,7 @@ def issue(
         fail(
             "certs", f"{who!r} is not a valid user name; use at most 200 printable characters, without '/'", 2
         )
-    path = keeping.issue_user(who, days)
+    path = pki.issue_user(who, days)
     typer.echo(
         f"created {path} and {path.with_suffix('.key').name}: pass them to redis-cli as --cert and --key"
     )
@@ -72,7 +72,7 @@ def issue(
 
 @app.command()
 def renew(
-    secrets: Directory = HERE,
+    secrets: Directory = DEFAULT_SECRETS,
     within: Annotated[
         int, typer.Option(min=0, help="Renew certificates that expire within this many days.")
     ] = 30,
@@ -85,7 +85,7 @@ def renew(
     Example:
       comity certs renew --within 30
     """
-    renewed = _opened(secrets).renew(within)
+    renewed = _open_pki(secrets).renew(within)
     for each in renewed:
         typer.echo(f"renewed: {each.kind} {each.name}")
     if not renewed:
@@ -93,7 +93,7 @@ def renew(
 
 
 @app.command("list")
-def list_(secrets: Directory = HERE, as_json: AsJson = False) -> None:
+def list_(secrets: Directory = DEFAULT_SECRETS, as_json: AsJson = False) -> None:
     """List the issued certificates and their expiry dates.
 
     \b
@@ -101,10 +101,10 @@ def list_(secrets: Directory = HERE, as_json: AsJson = False) -> None:
       comity certs list
     """
     if as_json:
-        typer.echo(json.dumps([each._asdict() for each in _opened(secrets).issued], indent=1))
+        typer.echo(json.dumps([each._asdict() for each in _open_pki(secrets).issued], indent=1))
         return
     rows = [("subject", "serial", "expires", "")]
-    issued = _opened(secrets).issued
+    issued = _open_pki(secrets).issued
     last = {(each.kind, each.name): each.serial for each in issued}
     for each in issued:
         ends = time.strftime("%Y-%m-%d", time.gmtime(each.ends_s))
@@ -121,7 +121,7 @@ def revoke(
         str,
         typer.Argument(help="A serial number from `comity certs list`, or a subject such as 'node 3'."),
     ],
-    secrets: Directory = HERE,
+    secrets: Directory = DEFAULT_SECRETS,
 ) -> None:
     """Revoke one certificate, or all certificates of a node or user.
 
@@ -133,7 +133,7 @@ def revoke(
       comity certs revoke 'user shop'
     """
     try:
-        revoked = _opened(secrets).revoke(number)
+        revoked = _open_pki(secrets).revoke(number)
     except KeyError:
         fail("certs", f"no unrevoked certificate matches {number!r}; see comity certs list", 2)
     for each in revoked:

@@ -19,17 +19,17 @@ from rich.progress import Progress
 from comity.chaos import exit_codes
 from comity.chaos.byzantine import VAULT, ByzantineRun
 from comity.chaos.cluster import Cluster, NotConverged
-from comity.chaos.faults import CALM_S, FAMILIES, Families, FaultEvent, Nemesis
-from comity.chaos.guarantees import Keyspaces, Levels
+from comity.chaos.faults import COOLDOWN_S, FAMILIES, Families, FaultEvent, Nemesis
+from comity.chaos.guarantees import KeyspaceWorkload, LevelWorkload
 from comity.chaos.network import CannotCutLinks, Loopback, Namespaces, Network
 from comity.chaos.run import Run
-from comity.chaos.scenario import Trial
-from comity.chaos.targets import target_called
+from comity.chaos.scenario import Workload
+from comity.chaos.targets import find_target
 from comity.chaos.targets.scenario import TargetRun
 from comity.chaos.targets.target import Unusable
-from comity.chaos.transactions import NAME, Transactions
-from comity.chaos.upgrade import NoSuchVersion, Upgrade, unpacked
-from comity.chaos.verdict import Evidence, Judgement, judge
+from comity.chaos.transactions import NAME, TransactionWorkload
+from comity.chaos.upgrade import NoSuchVersion, UpgradeNemesis, unpack_release
+from comity.chaos.verdict import Evidence, RunVerdict, check_run
 from comity.checkers.history import Outcome
 from comity.cli.options import AsJson, Engine
 from comity.ops import login
@@ -143,7 +143,7 @@ def chaos(
     signal.signal(signal.SIGTERM, _interrupt)
     network: Network | None = None
     try:
-        kind = target_called(target) if target else None
+        kind = find_target(target) if target else None
         known = kind.faults() if kind else FAMILIES
         families = [] if earlier and faults == "none" else _families(faults, cut_links, nodes, known)
         given = (families, seed, clients, rate, history, console)
@@ -151,15 +151,15 @@ def chaos(
         if kind is not None:
             with kind(nodes, network, **dict(each.partition("=")[::2] for each in setting or ())) as other:
                 other.keep = keep
-                _carry_out(TargetRun(other, *given), minutes, as_json)
+                _run_and_exit(TargetRun(other, *given), minutes, as_json)
         with Cluster(nodes, network=network, engine=engine, secure=secure) as cluster:
             cluster.keep = keep
             login.use(cluster.login)
-            package = unpacked(earlier, cluster.directory) if earlier else None
+            package = unpack_release(earlier, cluster.directory) if earlier else None
             for node in cluster.nodes:
                 node.package = package
-            treason = ByzantineRun(cluster) if byzantine else None
-            _carry_out(_Run(cluster, *given, all_keyspaces, transactions, treason), minutes, as_json)
+            byzantine_run = ByzantineRun(cluster) if byzantine else None
+            _run_and_exit(_Run(cluster, *given, all_keyspaces, transactions, byzantine_run), minutes, as_json)
     except (CannotCutLinks, NoSuchVersion, Unusable) as error:
         _fail(str(error), exit_codes.UNUSABLE)
     except (ProcessFailed, NotConverged) as error:
@@ -171,8 +171,8 @@ def chaos(
             network.close()
 
 
-def _carry_out(run: Run, minutes: float, as_json: bool) -> NoReturn:
-    judgement = run.go(minutes * 60)
+def _run_and_exit(run: Run, minutes: float, as_json: bool) -> NoReturn:
+    judgement = run.execute(minutes * 60)
     run.cluster.keep |= judgement.exit_status != exit_codes.HELD
     if as_json:
         typer.echo(json.dumps(run.to_json(judgement), indent=2))
@@ -211,17 +211,17 @@ class _Run(Run):
     cluster: Cluster
     all_keyspaces: bool = False
     transactions: bool = False
-    treason: ByzantineRun | None = None
+    byzantine: ByzantineRun | None = None
 
-    def go(self, seconds: float) -> Judgement:
+    def execute(self, seconds: float) -> RunVerdict:
         cluster = self.cluster
         cluster.start()
         self.announce()
         addresses = [(node.endpoint.host, node.endpoint.redis_port) for node in cluster.nodes]
         with (
-            Trial(
-                self.treason.addresses if self.treason else addresses,
-                prefix=f"{VAULT}:" if self.treason else "",
+            Workload(
+                self.byzantine.addresses if self.byzantine else addresses,
+                prefix=f"{VAULT}:" if self.byzantine else "",
                 clients=self.clients,
                 rate=self.rate,
                 seed=self.seed,
@@ -229,15 +229,15 @@ class _Run(Run):
             ) as trial,
             self.progress() as progress,
         ):
-            levels = Levels(addresses, self.seed)
-            keyspaces = Keyspaces(addresses, self.seed) if self.all_keyspaces else None
-            transactions = Transactions(addresses, self.seed) if self.transactions else None
+            levels = LevelWorkload(addresses, self.seed)
+            keyspaces = KeyspaceWorkload(addresses, self.seed) if self.all_keyspaces else None
+            transactions = TransactionWorkload(addresses, self.seed) if self.transactions else None
             if keyspaces is not None:
                 keyspaces.create()
             if transactions is not None:
                 transactions.create()
-            given = (cluster, self.families, self.seed, self._noting(trial))
-            upgrade = Upgrade(*given) if cluster.nodes[0].package else None
+            given = (cluster, self.families, self.seed, self._fault_recorder(trial))
+            upgrade = UpgradeNemesis(*given) if cluster.nodes[0].package else None
             nemesis = upgrade or Nemesis(*given)
             self.events = nemesis.events
             task = progress.add_task("chaos", total=seconds, status="")
@@ -258,7 +258,7 @@ class _Run(Run):
             if nemesis.error is not None:
                 raise nemesis.error
             missed += self.settle()
-            time.sleep(CALM_S)
+            time.sleep(COOLDOWN_S)
             trial.finish()
             levels.finish()
             self.level_files = levels.save(self.history_file)
@@ -269,8 +269,8 @@ class _Run(Run):
             if transactions is not None:
                 transactions.finish()
                 self.level_files |= transactions.save(self.history_file)
-                missed += transactions.wrong()
-                left = transactions.left(cluster.directory)
+                missed += transactions.balance_violations()
+                left = transactions.count_resolved(cluster.directory)
                 losses[NAME] = f"{left:,} transactions were resolved by a node other than their coordinator"
             if keyspaces is not None:
                 keyspaces.finish()
@@ -278,10 +278,10 @@ class _Run(Run):
                 progress.add_task("comparing keyspaces", total=None, status="")
                 too_much, lost = keyspaces.losses()
                 losses |= lost
-                missed += [*keyspaces.apart(cluster), *too_much]
-            missed += self._find_out(trial, progress)
-            if self.treason is not None:
-                losses[VAULT], wronged = self.treason.finish()
+                missed += [*keyspaces.check_convergence(cluster), *too_much]
+            missed += self._read_final_values(trial, progress)
+            if self.byzantine is not None:
+                losses[VAULT], wronged = self.byzantine.finish()
                 missed += wronged
             digests, apart = self._digests(progress)
             progress.add_task("checking linearizability", total=None, status="")
@@ -303,21 +303,21 @@ class _Run(Run):
                 },
                 losses,
             )
-            return judge(evidence)
+            return check_run(evidence)
 
-    def _noting(self, trial: Trial) -> Callable[[FaultEvent], None]:
+    def _fault_recorder(self, trial: Workload) -> Callable[[FaultEvent], None]:
         def note(event: FaultEvent) -> None:
-            trial.note("heal" if event.healed_ns else event.kind, event.detail)
+            trial.record_fault("heal" if event.healed_ns else event.kind, event.detail)
 
         return note
 
-    def _status(self, trial: Trial) -> str:
+    def _status(self, trial: Workload) -> str:
         last = self.events[-1] if self.events else None
         doing = f"{last.kind} ({last.detail})" if last is not None and not last.healed_ns else "no fault"
         ok, fail, info = (trial.counts[outcome] for outcome in (Outcome.OK, Outcome.FAIL, Outcome.INFO))
         return f"{ok:,} ok, {fail:,} failed, {info:,} unknown; {len(self.events)} faults; {doing}"
 
-    def _find_out(self, trial: Trial, progress: Progress) -> list[str]:
+    def _read_final_values(self, trial: Workload, progress: Progress) -> list[str]:
         task = progress.add_task("reading every key", total=None, status="")
         try:
             trial.read_everything(lambda done, total: progress.update(task, completed=done, total=total))
@@ -328,8 +328,8 @@ class _Run(Run):
     def _digests(self, progress: Progress) -> tuple[dict[int, tuple[int, str]], list[str]]:
         progress.add_task("comparing replicas", total=None, status="")
         try:
-            if self.treason is not None:
-                return self.cluster.digests(keyspace=VAULT, nodes=self.treason.honest), []
+            if self.byzantine is not None:
+                return self.cluster.digests(keyspace=VAULT, nodes=self.byzantine.honest), []
             return self.cluster.digests(), []
         except NotConverged as apart:
             return {}, [str(apart)]

@@ -20,7 +20,7 @@ from comity.cli.progress import progress_of
 if TYPE_CHECKING:
     from comity.checkers import Analysis, Limits, Reading
 
-SWELLING = 6
+MEMORY_FACTOR = 6
 """The approximate ratio of a parsed history's memory use to its file size."""
 COMPRESSION = 10
 
@@ -105,15 +105,17 @@ def check(
         try:
             backend = backend_at(backend, address)
         except ValueError as error:
-            raise typer.Exit(_refuse(files[0], str(error), as_json)) from None
+            raise typer.Exit(_report_unusable(files[0], str(error), as_json)) from None
     options = {"initial": initial, "nil_read": nil_read, "failed_cas": failed_cas}
     limits = Limits(time_ns=int(seconds * 1e9), memory_bytes=memory << 20, states=states)
-    asked = _Asked(data_type, model, format_name, options, limits, jobs, backend, html, svg, progress)
-    codes = [_one(file, asked, by_key, as_json) for file in files]
+    request = _CheckOptions(
+        data_type, model, format_name, options, limits, jobs, backend, html, svg, progress
+    )
+    codes = [_check_file(file, request, by_key, as_json) for file in files]
     raise typer.Exit(exit_codes.worst(codes))
 
 
-class _Asked(NamedTuple):
+class _CheckOptions(NamedTuple):
     """The check options that apply to every input file."""
 
     data_type: str | None
@@ -128,84 +130,86 @@ class _Asked(NamedTuple):
     progress: bool
 
 
-def _one(file: Path, asked: _Asked, by_key: bool | None, as_json: bool) -> int:
+def _check_file(file: Path, request: _CheckOptions, by_key: bool | None, as_json: bool) -> int:
     from comity.checkers import CheckerError
 
     try:
-        needed = _size(file) * SWELLING * (COMPRESSION if file.suffix == ".gz" else 1)
-        if by_key is None and needed > asked.limits.memory_bytes:
+        needed = _size(file) * MEMORY_FACTOR * (COMPRESSION if file.suffix == ".gz" else 1)
+        if by_key is None and needed > request.limits.memory_bytes:
             by_key = True
             _warn(f"{file} needs about {needed >> 20:,} MiB, more than --memory: splitting it by key")
-        reading, analysis, outcomes = _by_key(file, asked) if by_key else _whole(file, asked)
+        reading, analysis, outcomes = _check_by_key(file, request) if by_key else _check_whole(file, request)
     except CheckerError as error:
-        return _refuse(file, str(error), as_json)
+        return _report_unusable(file, str(error), as_json)
     except OSError as error:
-        return _refuse(file, f"{file}: {error.strerror}", as_json)
+        return _report_unusable(file, f"{file}: {error.strerror}", as_json)
     if as_json:
         typer.echo(json.dumps({"file": str(file), "format": reading.format, **analysis.to_json()}))
     else:
         from comity.checkers.report.terminal import show
 
-        show(Console(highlight=False, soft_wrap=True), str(file), reading, analysis, asked.html, outcomes)
-        if asked.svg is not None:
-            typer.echo(f"SVG timeline: {asked.svg}")
+        show(Console(highlight=False, soft_wrap=True), str(file), reading, analysis, request.html, outcomes)
+        if request.svg is not None:
+            typer.echo(f"SVG timeline: {request.svg}")
     return analysis.exit_status
 
 
-def _whole(file: Path, asked: _Asked) -> tuple[Reading, Analysis, dict[str, int] | None]:
+def _check_whole(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis, dict[str, int] | None]:
     from comity.checkers import analyse, open_history
 
-    with _reading(file, asked.progress) as tell:
-        reading = open_history(str(file), asked.format_name, tell)
-    with _checking(asked.progress):
-        semantics = _semantics(reading, asked.options)
+    with _reading(file, request.progress) as on_progress:
+        reading = open_history(str(file), request.format_name, on_progress)
+    with _checking(request.progress):
+        semantics = _semantics(reading, request.options)
         analysis = analyse(
             reading.history,
-            _type_of(reading, asked),
+            _type_of(reading, request),
             semantics=semantics,
-            models=asked.models,
-            limits=asked.limits,
-            jobs=asked.jobs,
-            backend=asked.backend,
+            models=request.models,
+            limits=request.limits,
+            jobs=request.jobs,
+            backend=request.backend,
         )
-    if asked.html is not None:
+    if request.html is not None:
         from comity.checkers.report.html import write_page
 
-        write_page(asked.html, str(file), reading.history, analysis)
-    if asked.svg is not None:
+        write_page(request.html, str(file), reading.history, analysis)
+    if request.svg is not None:
         from comity.checkers.report.picture import picture
 
-        asked.svg.write_text(picture(reading.history, analysis, semantics=semantics), encoding="utf-8")
+        request.svg.write_text(picture(reading.history, analysis, semantics=semantics), encoding="utf-8")
     return reading, analysis, None
 
 
-def _by_key(file: Path, asked: _Asked) -> tuple[Reading, Analysis, dict[str, int] | None]:
+def _check_by_key(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis, dict[str, int] | None]:
     from comity.checkers import UnsuitableHistory
     from comity.checkers.by_key import WHOLE_HINT, ByKey, no_progress
     from comity.checkers.inputs import stream_history
 
-    if asked.html or asked.svg:
+    if request.html or request.svg:
         raise UnsuitableHistory(
             f"--html and --svg are not available for a history that is split by key: {WHOLE_HINT}"
         )
-    progress = partial(progress_of, console=Console(stderr=True)) if asked.progress else no_progress
+    progress = partial(progress_of, console=Console(stderr=True)) if request.progress else no_progress
     with ExitStack() as bar:
-        tell = bar.enter_context(_reading(file, asked.progress))
-        with stream_history(file, asked.format_name, tell) as (reading, batches):
+        on_progress = bar.enter_context(_reading(file, request.progress))
+        with stream_history(file, request.format_name, on_progress) as (reading, batches):
 
             def until_read() -> Iterator[Any]:
                 with bar:
                     yield from batches
 
-            semantics, jobs = _semantics(reading, asked.options), asked.jobs or os.cpu_count() or 1
-            judge = ByKey(_type_of(reading, asked), semantics, asked.models, asked.limits, jobs)
-            return reading, judge.run(until_read(), asked.backend, _warn, progress), judge.outcomes
+            semantics, jobs = _semantics(reading, request.options), request.jobs or os.cpu_count() or 1
+            judge = ByKey(_type_of(reading, request), semantics, request.models, request.limits, jobs)
+            return reading, judge.run(until_read(), request.backend, _warn, progress), judge.outcomes
 
 
-def _type_of(reading: Reading, asked: _Asked) -> str:
+def _type_of(reading: Reading, request: _CheckOptions) -> str:
     from comity.checkers import UnsuitableHistory
 
-    chosen = asked.data_type or reading.data_type or ("register" if not reading.history.operations else None)
+    chosen = (
+        request.data_type or reading.data_type or ("register" if not reading.history.operations else None)
+    )
     if chosen is None:
         raise UnsuitableHistory(
             "cannot infer the data type from the operations: pass --type register, kv, set, queue, "
@@ -257,12 +261,12 @@ def _reading(file: Path, wanted: bool) -> Iterator[Callable[[int], None] | None]
         return
     with progress_of(size, Console(stderr=True)) as advance:
 
-        def tell(read: int) -> None:
+        def on_progress(read: int) -> None:
             nonlocal done
             advance((read >> 20) - done, "MiB read")
             done = read >> 20
 
-        yield tell
+        yield on_progress
 
 
 @contextmanager
@@ -275,7 +279,7 @@ def _checking(wanted: bool) -> Iterator[None]:
         yield
 
 
-def _refuse(file: Path, reason: str, as_json: bool) -> int:
+def _report_unusable(file: Path, reason: str, as_json: bool) -> int:
     if as_json:
         typer.echo(json.dumps({"file": str(file), "status": "unusable", "error": reason}))
     else:

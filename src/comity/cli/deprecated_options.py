@@ -32,7 +32,7 @@ RENAMED_SUBCOMMANDS: Final[Mapping[str, Mapping[str, str]]] = {
 }
 
 
-def rewritten(command: str, words: Sequence[str]) -> list[str]:
+def rewrite_arguments(command: str, words: Sequence[str]) -> list[str]:
     """Return a command's arguments with deprecated option and subcommand names replaced."""
     names = RENAMED.get(command, {})
     options: list[str] = []

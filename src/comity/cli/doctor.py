@@ -27,7 +27,7 @@ from comity.server.replacement import read_replacement
 COLOURS = {FINE: "green", WARNING: "yellow", PROBLEM: "red"}
 
 
-class Local(NamedTuple):
+class LocalNode(NamedTuple):
     """A node on this machine."""
 
     place: int
@@ -58,7 +58,9 @@ def doctor(
     try:
         settings = load(config, {"data": data})
         configured = bool(config or {"COMITY_CONFIG", "COMITY_REDIS"} & os.environ.keys())
-        here, own_url = _served(settings) if configured else _found(Path(settings.data), bool(url))
+        here, own_url = (
+            _configured_node(settings) if configured else _discover_nodes(Path(settings.data), bool(url))
+        )
         resolve_url(url or own_url)
     except (StartError, ValueError) as error:
         fail("doctor", str(error), 2)
@@ -75,14 +77,14 @@ def doctor(
     raise typer.Exit(int(any(each.level == PROBLEM for each in findings)))
 
 
-def _served(settings: ServerConfig) -> tuple[list[Local], str]:
+def _configured_node(settings: ServerConfig) -> tuple[list[LocalNode], str]:
     """Return the local node that these settings describe, and the URL of its cluster."""
     addresses = [settings.redis, settings.peer, settings.admin, settings.cluster_address]
     url = ",".join([settings.redis, *(member.redis for member in settings.membership())])
-    return [Local(settings.node, Path(settings.data), list(filter(None, addresses)))], url
+    return [LocalNode(settings.node, Path(settings.data), list(filter(None, addresses)))], url
 
 
-def _found(data: Path, elsewhere: bool) -> tuple[list[Local], str]:
+def _discover_nodes(data: Path, elsewhere: bool) -> tuple[list[LocalNode], str]:
     """Return the local nodes in a data directory, and the URL of their cluster.
 
     For an empty directory, assume the default three nodes, unless `elsewhere` says that --url named a
@@ -91,17 +93,17 @@ def _found(data: Path, elsewhere: bool) -> tuple[list[Local], str]:
     if identity := identity_of(str(data)):
         successor = read_replacement(data)
         place = successor.place if successor else identity.get("node", 1)
-        return [Local(place, data, [])], ",".join(first_addresses(str(data)))
+        return [LocalNode(place, data, [])], ",".join(first_addresses(str(data)))
     url, places = url_of(data), node_directories(data)
     if not places and not elsewhere:
         places = {place: data / f"node-{place}" for place in (1, 2, 3)}
     return [
-        Local(place, directory, list(addresses_at(url or DEFAULT_NODES[0], place).values()))
+        LocalNode(place, directory, list(addresses_at(url or DEFAULT_NODES[0], place).values()))
         for place, directory in places.items()
     ], url
 
 
-def _findings(settings: ServerConfig, here: list[Local], url: str, own_url: str) -> Iterator[Finding]:
+def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: str) -> Iterator[Finding]:
     data = Path(settings.data)
     processes = {each.place: lock_holder(str(each.directory)) for each in here}
     seen: list[NodeStatus] = []
@@ -124,8 +126,8 @@ def _findings(settings: ServerConfig, here: list[Local], url: str, own_url: str)
         checks.append(("data", machine.log(each.directory, rebuild)))
         checks.append(("leftovers", machine.leftovers(each.directory, rebuild, [one.node for one in seen])))
     if any(each.status for each in seen):
-        asked = (cluster.nodes, cluster.links, cluster.versions, cluster.clocks_and_alerts)
-        checks += [("nodes", check(seen)) for check in asked]
+        cluster_checks = (cluster.nodes, cluster.links, cluster.versions, cluster.clocks_and_alerts)
+        checks += [("nodes", check(seen)) for check in cluster_checks]
     for subject, check in checks:
         try:
             yield from check

@@ -81,9 +81,9 @@ def _described(
     from comity.keyspaces.catalogue import KeyspaceError
     from comity.protocols.plugins import with_outside
 
-    protocols, troubles = with_outside(sources or ())
-    if troubles:
-        fail("explain", troubles[0], 2)
+    protocols, errors = with_outside(sources or ())
+    if errors:
+        fail("explain", errors[0], 2)
     try:
         protocol = choices.find_protocol(protocols, replication)
         replicas = replicas or choices.default_replicas(protocol)

@@ -19,7 +19,7 @@ from rich.console import Console
 from comity.chaos import exit_codes
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, ProtocolOption, among, ending_in
-from comity.cli.progress import many
+from comity.cli.progress import pluralize
 from comity.explorer import Model, Result, Unexplorable, counterexample, search
 from comity.explorer.cores import CoreModel
 from comity.explorer.models import MODELS
@@ -44,7 +44,7 @@ LARGER = "A bug may need larger bounds: try --operations 3 --duplicates 1, or mo
 GUARD_SECONDS = 0.25
 
 
-class Overrun(BaseException):
+class LimitExceeded(BaseException):
     """The search exceeded the named limit. Not an `Exception`, which would be reported as a bug in
     the model.
     """
@@ -60,7 +60,7 @@ class Subject(NamedTuple):
     """The mutant to patch into a protocol core. An abstract model's mutants are separate models instead."""
 
 
-class Watcher:
+class SearchMonitor:
     """Displays search progress and enforces the time and memory limits."""
 
     def __init__(self, seconds: float, megabytes: int) -> None:
@@ -76,9 +76,9 @@ class Watcher:
             self.shown = now
             show = self.status.update if self.console.is_terminal else self.console.print
             show(f"  depth {result.depth}, {result.states:,} states, {megabytes:,} MB")
-        return self._used_up(now, megabytes)
+        return self._exceeded_limit(now, megabytes)
 
-    def _used_up(self, now: float, megabytes: int) -> str:
+    def _exceeded_limit(self, now: float, megabytes: int) -> str:
         return (
             "memory" if megabytes > self.megabytes else "seconds" if now - self.began > self.seconds else ""
         )
@@ -93,8 +93,8 @@ class Watcher:
         def look(*_: object) -> None:
             nonlocal limit
             if limit:
-                raise Overrun(limit)
-            limit = self._used_up(time.monotonic(), resident_bytes() >> 20)
+                raise LimitExceeded(limit)
+            limit = self._exceeded_limit(time.monotonic(), resident_bytes() >> 20)
 
         before = signal.signal(signal.SIGPROF, look)
         signal.setitimer(signal.ITIMER_PROF, GUARD_SECONDS, GUARD_SECONDS)
@@ -183,7 +183,7 @@ def explore(
         if not as_json:
             typer.echo(f"{title}: {', '.join(f'{name} {size}' for name, size in bounds._asdict().items())}")
         gc.collect()
-        watch = Watcher(seconds, memory)
+        watch = SearchMonitor(seconds, memory)
         try:
             with inserted(subject.bug), watch.status, watch.guarding():
                 result = search.explore(
@@ -201,7 +201,7 @@ def explore(
             fail(
                 "explore", f"{title}: the model called exit; raise an exception instead", exit_codes.UNUSABLE
             )
-        except Overrun as limit:
+        except LimitExceeded as limit:
             result, watch.result.cut_by = watch.result, str(limit)
         except KeyboardInterrupt:
             result, watch.result.cut_by = watch.result, INTERRUPT
@@ -209,7 +209,7 @@ def explore(
         about = {"model": subject.name, "mutant": subject.mutant, "bounds": bounds._asdict(), "seconds": took}
         rows.append(about | asdict(result))
         if not as_json:
-            typer.echo("".join(f"  {line}\n" for line in _told(result, took)))
+            typer.echo("".join(f"  {line}\n" for line in _format_result(result, took)))
         if result.violation and not picture:
             picture = counterexample.draw(title, bounds.nodes, result.counterexample, result.violation)
         if result.cut_by == INTERRUPT:
@@ -267,16 +267,16 @@ def _cores(source: str, name: str, words: Mapping[str, str], sizes: Mapping[str,
     return [Subject(protocol.name, model), *(Subject(protocol.name, model, bug.name, bug) for bug in bugs)]
 
 
-def _told(result: Result, seconds: float) -> list[str]:
+def _format_result(result: Result, seconds: float) -> list[str]:
     alike = f"up to {result.symmetries}-fold symmetry" if result.symmetries > 1 else "no symmetry"
     lines = [
-        f"{many(result.states, 'state')} ({alike}), {many(result.steps, 'step')} taken, "
+        f"{pluralize(result.states, 'state')} ({alike}), {pluralize(result.steps, 'step')} taken, "
         f"{result.commuted:,} skipped, {seconds} s"
     ]
     for number, line in enumerate(result.counterexample, 1):
         lines += [f"{number:4}  {line.words}", *(f"        -> {fact}" for fact in line.facts)]
     limit = INTERRUPT if result.cut_by == INTERRUPT else f"--{result.cut_by}"
-    depth, length = many(result.depth, "step"), many(len(result.counterexample), "step")
+    depth, length = pluralize(result.depth, "step"), pluralize(len(result.counterexample), "step")
     verdicts = {
         search.HELD: f"HELD in every execution within these bounds: no new state after {depth}.",
         search.BROKEN: f"BROKEN in {length} (shortest counterexample): {result.violation}",

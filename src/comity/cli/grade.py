@@ -68,7 +68,7 @@ def grade(
         for each in tasks:
             result = _result(sheet, grading.grade(each, seats, seed, effort), out)
             if not as_json:
-                _say(result, with_steps=not any(earlier["steps"] for earlier in results))
+                _print_result(result, with_steps=not any(earlier["steps"] for earlier in results))
             results.append(result)
     code = worst(CODES[result["verdict"]] for result in results)
     points = sum(result["verdict"] == "passed" for result in results)
@@ -115,7 +115,7 @@ def _result(sheet: str, graded: grading.Grade, out: Path) -> dict[str, Any]:
     return {**graded._asdict(), "task": graded.task.name, "steps": tell(graded), "picture": picture}
 
 
-def _say(result: dict[str, Any], with_steps: bool) -> None:
+def _print_result(result: dict[str, Any], with_steps: bool) -> None:
     if result["verdict"] == "passed":
         typer.echo("passed  {task}: {runs} runs".format_map(result))
         return

@@ -21,7 +21,7 @@ from comity.ops.redis_connection import resolve_url
 from comity.security.redaction import redact_url
 from comity.store.glob import matcher
 
-SHOWN = 10
+MAX_SHOWN_KEYS = 10
 """The maximum number of rejected keys to print."""
 
 
@@ -74,7 +74,7 @@ def import_(
             keys, different = len(copy.copied), copy.differences() if not changed else []
         else:
             file = RdbImport(Path(source), target, match, database)
-            _whole(file)
+            _copy_file(file)
             keys, different = file.keys, file.differences()
             if file.other_database_keys:
                 typer.echo(
@@ -90,10 +90,10 @@ def import_(
         typer.echo(json.dumps({"keys": keys, "seconds": round(seconds, 1), **lost}))
     else:
         typer.echo(f"imported {keys:,} keys in {seconds:.0f} s")
-    for key, reason in islice(target.rejected.items(), SHOWN):
+    for key, reason in islice(target.rejected.items(), MAX_SHOWN_KEYS):
         typer.echo(f"rejected: {key.decode('utf-8', 'backslashreplace')}: {reason}", err=True)
-    if len(target.rejected) > SHOWN:
-        typer.echo(f"and {len(target.rejected) - SHOWN:,} more were rejected", err=True)
+    if len(target.rejected) > MAX_SHOWN_KEYS:
+        typer.echo(f"and {len(target.rejected) - MAX_SHOWN_KEYS:,} more were rejected", err=True)
     for key in different:
         typer.echo(f"differs from the source: {key.decode('utf-8', 'backslashreplace')}", err=True)
     if changed:
@@ -113,30 +113,30 @@ def _progress() -> Any:
     return Progress(*columns, console=Console(stderr=True), transient=True)
 
 
-def _whole(file: RdbImport) -> None:
+def _copy_file(file: RdbImport) -> None:
     """Copy an RDB file, with a progress bar."""
     with _progress() as progress:
         task = progress.add_task(file.path.name, total=file.path.stat().st_size)
         file.copy(lambda size: progress.advance(task, size))
 
 
-def _passes(copy: LiveImport, most: int, quiet: bool) -> int:
+def _passes(copy: LiveImport, max_passes: int, quiet: bool) -> int:
     """Copy in passes until one finds no change or the limit is reached. Return the last pass's
     change count.
     """
     changed, matches = 0, matcher(copy.match.encode())
     with _progress() as progress, ChangeTracker(copy.source) as changes:
-        for number in range(1, most + 1):
-            told = changes.drain() if number > 1 else None
-            if told is not None:
-                told = {key for key in told if matches(key)}
-            total = len(told) if told is not None else copy.source.dbsize() if copy.match == "*" else None
+        for number in range(1, max_passes + 1):
+            dirty = changes.drain() if number > 1 else None
+            if dirty is not None:
+                dirty = {key for key in dirty if matches(key)}
+            total = len(dirty) if dirty is not None else copy.source.dbsize() if copy.match == "*" else None
             task = progress.add_task(f"pass {number}", total=total)
 
             def advance(count: int, task: Any = task) -> None:
                 progress.advance(task, count)
 
-            changed = copy.copy_all(advance) if told is None else copy.copy_keys(told, advance)
+            changed = copy.copy_all(advance) if dirty is None else copy.copy_keys(dirty, advance)
             progress.remove_task(task)
             if not quiet:
                 typer.echo(f"pass {number}: {changed:,} keys copied, updated or deleted")

@@ -65,9 +65,9 @@ def create(
       comity keyspace create carts --replication gossip --consistency causal
       comity keyspace create orders --partition hash --shards 8 --replicas 3
     """
-    words = _words(replication, consistency, replicas, partition, shards, nodes, option)
+    words = _keyspace_args(replication, consistency, replicas, partition, shards, nodes, option)
     execute_or_exit("keyspace", url, "KEYSPACE", "CREATE", name, *words)
-    if _is_over(name, url, wait):
+    if _finish_change(name, url, wait):
         typer.echo(f"created: {name}; run `comity explain {name}{url_argument(url)}` to see its guarantees")
 
 
@@ -120,11 +120,11 @@ def alter(
     Example:
       comity keyspace alter orders --shards 16 --wait
     """
-    words = _words(replication, consistency, replicas, partition, shards, nodes, option)
+    words = _keyspace_args(replication, consistency, replicas, partition, shards, nodes, option)
     if not words:
         fail("keyspace", "nothing to change; pass an option such as --consistency or --shards", 2)
     execute_or_exit("keyspace", url, "KEYSPACE", "ALTER", name, *words)
-    if _is_over(name, url, wait):
+    if _finish_change(name, url, wait):
         typer.echo(f"altered: {name}")
 
 
@@ -165,13 +165,13 @@ def drop(
       comity keyspace drop carts --delete
     """
     if delete is None:
-        delete = _ask_what_becomes(name, url)
+        delete = _prompt_delete_keys(name, url)
     execute_or_exit("keyspace", url, "KEYSPACE", "DROP", name, "DELETE" if delete else "KEEP")
-    if _is_over(name, url, wait, gone=True):
+    if _finish_change(name, url, wait, gone=True):
         typer.echo(f"dropped: {name}")
 
 
-def _ask_what_becomes(name: str, url: str) -> bool:
+def _prompt_delete_keys(name: str, url: str) -> bool:
     """Ask whether to delete the keyspace's keys (True) or keep them. Exit with an error if there is no
     terminal.
     """
@@ -192,7 +192,7 @@ def _ask_what_becomes(name: str, url: str) -> bool:
     return bool(answer.strip().lower() == "delete")
 
 
-def _is_over(name: str, url: str, wanted: bool | None, *, gone: bool = False) -> bool:
+def _finish_change(name: str, url: str, wanted: bool | None, *, gone: bool = False) -> bool:
     """Return whether a keyspace change has completed, waiting for it if requested or in an interactive
     session.
 
@@ -211,7 +211,7 @@ def _is_over(name: str, url: str, wanted: bool | None, *, gone: bool = False) ->
     return False
 
 
-def _words(
+def _keyspace_args(
     replication: str,
     consistency: str,
     replicas: int,
@@ -221,7 +221,7 @@ def _words(
     option: list[str] | None,
 ) -> list[str]:
     """Convert command-line options to arguments of KEYSPACE CREATE or ALTER."""
-    said = {
+    values = {
         "REPLICATION": replication,
         "CONSISTENCY": consistency,
         "REPLICAS": replicas,
@@ -229,7 +229,7 @@ def _words(
         "SHARDS": shards,
         "NODES": nodes,
     }
-    words = [word for name, value in said.items() if value for word in (name, str(value))]
+    words = [word for name, value in values.items() if value for word in (name, str(value))]
     try:
         return words + [word for pair in parse_options(option).items() for word in ("OPTION", *pair)]
     except ValueError as error:

@@ -39,7 +39,7 @@ Diagram = Annotated[
 
 
 @app.command("flp")
-def starve(
+def run_flp(
     experiments: Annotated[
         list[str] | None,
         typer.Argument(
@@ -124,7 +124,7 @@ def replay(
     Example:
       comity lab replay --step 6 --diagram bivalent.svg
     """
-    adversary, told, panels = Bivalent(), [], []
+    adversary, witnesses, panels = Bivalent(), [], []
     with _working(as_json) as bar:
         run = flp.Run(_named(experiment, PROVABLE), seed, adversary)
         run.play(step, partial(bar.advance, bar.add_task(experiment, total=step)))
@@ -134,11 +134,11 @@ def replay(
     for opening, bit in (("Either", 0), ("Or", 1)):
         witness = adversary.witnesses[bit]
         decisions, panel = flp.replay(run, witness)
-        told.append({"steps": list(map(str, witness)), "decisions": decisions})
+        witnesses.append({"steps": list(map(str, witness)), "decisions": decisions})
         panels.append(panel)
         lines += [f"{opening}:", *(f"  {event}" for event in witness), f"  {panel.heading}."]
     _draw(diagram, f"Two continuations (blue) of the same run (grey) after step {step:,}", panels)
-    whole = {"inputs": run.system.inputs, "schedule": list(map(str, run.schedule)), "witnesses": told}
+    whole = {"inputs": run.system.inputs, "schedule": list(map(str, run.schedule)), "witnesses": witnesses}
     typer.echo(json.dumps(whole, indent=2) if as_json else "\n".join(lines))
 
 
@@ -172,12 +172,12 @@ def two_phase(seeds: Seeds = 200, seed: Seed = 0, as_json: AsJson = False) -> No
     with _working(as_json) as bar:
         for kind in commitment.KINDS:
             numbers = bar.track(range(seed, seed + seeds), description=kind)
-            told = commitment.summary(kind, commitment.run(kind, numbers))
-            if told["torn"]:
-                raise Refuted(f"{kind} violated atomicity with seeds {told['torn']}")
-            rows.append({key: told[key] for key in ("protocol", "committed", "aborted", "blocked")})
-            if told["blocked"]:
-                words = f"--replication {kind} --seed {told['first_blocked']} --diagram blocked.svg"
+            summary = commitment.summary(kind, commitment.run(kind, numbers))
+            if summary["torn"]:
+                raise Refuted(f"{kind} violated atomicity with seeds {summary['torn']}")
+            rows.append({key: summary[key] for key in ("protocol", "committed", "aborted", "blocked")})
+            if summary["blocked"]:
+                words = f"--replication {kind} --seed {summary['first_blocked']} --diagram blocked.svg"
                 note += f"\nExample: comity simulate {words}"
     _report(rows, as_json, note)
 
@@ -204,7 +204,7 @@ def three_clocks(
 
 
 @app.command("split-brain")
-def two_holders(
+def run_split_brain(
     seeds: Seeds = 1000, seed: Seed = 0, diagram: Diagram = None, as_json: AsJson = False
 ) -> None:
     """Pause a lease holder, with and without fencing tokens.
@@ -244,7 +244,7 @@ def detectors(seed: Seed = 1, as_json: AsJson = False) -> None:
 
 
 @app.command("hashing")
-def one_more_node(
+def run_hashing(
     nodes: Annotated[int, typer.Option(min=1, max=100, help="Number of nodes before the addition.")] = 9,
     as_json: AsJson = False,
 ) -> None:

@@ -18,7 +18,7 @@ from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.redis_connection import connect
 
 POLL_S = 0.5
-HELD_BACK_S = 1.0
+REORDER_WINDOW_S = 1.0
 """How long --follow delays an event, because an earlier event from another node may still arrive."""
 _COLOURS = {"warning": typer.colors.YELLOW, "error": typer.colors.RED}
 
@@ -52,20 +52,20 @@ def logs(
     if age_s is None:
         fail("logs", f"--since {since!r} must be a number with s, m, h or d, such as 10m", 2)
     first_s = time.time() - age_s if since else 0.0
-    if keyspace and keyspace not in _known(url):
+    if keyspace and keyspace not in _keyspace_names(url):
         fail("logs", f"keyspace {keyspace!r} does not exist; see `comity keyspace list`", 2)
     known: dict[int, int] = {}
     """The timestamp of the last event fetched from each node."""
     held: list[dict[str, Any]] = []
     while True:
         try:
-            held += _ask(url, known)
+            held += _fetch_events(url, known)
         except ValueError as error:
             fail("logs", str(error), 2)
         except NoNodeReachableError as error:
             if not follow:
                 fail("logs", str(error), 1)
-        limit = int(1e9 * (time.time() - HELD_BACK_S)) if follow else 1 << 63
+        limit = int(1e9 * (time.time() - REORDER_WINDOW_S)) if follow else 1 << 63
         held.sort(key=lambda event: (event["at"], event["node"]))
         while held and held[0]["at"] < limit:
             event = held.pop(0)
@@ -78,7 +78,7 @@ def logs(
         time.sleep(POLL_S)
 
 
-def _known(url: str) -> set[str]:
+def _keyspace_names(url: str) -> set[str]:
     """Return the names of all keyspaces and shards."""
     try:
         found = {name for each in query_members(url) for name in each.keyspaces}
@@ -89,7 +89,7 @@ def _known(url: str) -> set[str]:
     return found | {name.partition(":")[0] for name in found}
 
 
-def _ask(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:
+def _fetch_events(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:
     """Fetch the new events of every reachable node, and advance its cursor in `known`."""
     import redis
 
@@ -99,13 +99,13 @@ def _ask(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:
             continue
         try:
             with connect(each.redis) as client:
-                told = json.loads(client.execute_command("COMITY.EVENTS", str(known.get(each.node, 0))))
+                events = json.loads(client.execute_command("COMITY.EVENTS", str(known.get(each.node, 0))))
         except (redis.RedisError, OSError):
             continue
         names = ("at", "node", "level", "name", "fields")
-        found += [dict(zip(names, event, strict=True)) for event in told]
-        if told:
-            known[each.node] = told[-1][0]
+        found += [dict(zip(names, event, strict=True)) for event in events]
+        if events:
+            known[each.node] = events[-1][0]
     return found
 
 
@@ -115,7 +115,7 @@ def _keyspaces(fields: dict[str, Any]) -> set[str]:
     return names | {name.rpartition(":")[0] for name in names}
 
 
-def _plain(text: str) -> str:
+def _escape(text: str) -> str:
     """Escape control characters, so that the text cannot inject terminal sequences or line breaks."""
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
@@ -123,8 +123,8 @@ def _plain(text: str) -> str:
 def _line(event: dict[str, Any]) -> str:
     when = datetime.fromtimestamp(event["at"] / 1e9, UTC).isoformat(timespec="milliseconds")
     fields = " ".join(
-        f"{typer.style(name, dim=True)}={_plain(str(value))}"
+        f"{typer.style(name, dim=True)}={_escape(str(value))}"
         for name, value in shown_fields(event["fields"]).items()
     )
-    what = typer.style(_plain(event["message"]), fg=_COLOURS.get(event["level"]))
+    what = typer.style(_escape(event["message"]), fg=_COLOURS.get(event["level"]))
     return f"{when.replace('+00:00', 'Z')}  node {event['node']}  {what}  {fields}".rstrip()

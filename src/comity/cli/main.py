@@ -13,7 +13,7 @@ import typer
 from typer.core import TyperGroup
 
 from comity.chaos.exit_codes import CRASHED, INTERRUPTED, UNUSABLE
-from comity.cli.deprecated_options import RENAMED_COMMANDS, rewritten
+from comity.cli.deprecated_options import RENAMED_COMMANDS, rewrite_arguments
 
 SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Run": {
@@ -112,13 +112,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if not words or words in ([group] for group in GROUPS):
         words.append("--help")
     if words[0] in COMMANDS:
-        words[1:] = rewritten(words[0], words[1:])
+        words[1:] = rewrite_arguments(words[0], words[1:])
     try:
         # During shell completion, the arguments are passed in the environment.
         typed = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS") or ""
         code = application({*words, *typed.split()})(words, prog_name="comity", standalone_mode=False)
     except UsageError as error:
-        _say_usage(words[0], error)
+        _print_usage_error(words[0], error)
         raise SystemExit(UNUSABLE) from None
     except (typer.Abort, KeyboardInterrupt):
         raise SystemExit(INTERRUPTED) from None
@@ -181,7 +181,7 @@ def application(wanted: Collection[str]) -> typer.Typer:
     return root
 
 
-def _say_version(wanted: bool) -> None:
+def _print_version(wanted: bool) -> None:
     if wanted:
         import comity
 
@@ -193,7 +193,7 @@ def _root(
     version: Annotated[
         bool,
         typer.Option(
-            "--version", "-V", is_eager=True, callback=_say_version, help="Show the version and exit."
+            "--version", "-V", is_eager=True, callback=_print_version, help="Show the version and exit."
         ),
     ] = False,
 ) -> None:
@@ -204,7 +204,7 @@ def _not_imported() -> None:
     """Do nothing. This is the placeholder for a command that only appears in the help."""
 
 
-def _say_usage(name: str, error: Any) -> None:
+def _print_usage_error(name: str, error: Any) -> None:
     """Print a usage error on one line, with a pointer to the command's help."""
     command = error.ctx.command_path if error.ctx else f"comity {name}"
     text = " ".join(error.format_message().split())

@@ -99,38 +99,44 @@ def measure(
     command = _Command(jobs, backend, address, as_json, output, svg)
     if balancing:
         if keyspace or replication or every or gap or locality or balance:
-            command.refuse(
+            command.usage_error(
                 "--balancing cannot be combined with a keyspace, --replication or another measurement"
             )
         command.balancing()
     described = bool(keyspace) + bool(replication) + every
     if locality or balance:
         if backend != "loky":
-            command.refuse("--locality and --balance run in this process; omit --backend")
+            command.usage_error("--locality and --balance run in this process; omit --backend")
         if locality + balance + gap > 1 or keyspace or every or svg:
-            command.refuse(
+            command.usage_error(
                 "--locality and --balance cannot be combined with a keyspace, --svg or another measurement"
             )
         where = command.topology(topology or ("two-zones" if locality else "lan"), replicas or 4 * balance)
-        kind = command.described(replication.lower() or "raft", option, consistency.lower(), len(where.nodes))
+        kind = command.mode_from_options(
+            replication.lower() or "raft", option, consistency.lower(), len(where.nodes)
+        )
         if locality:
             command.locality(kind, where, range(seeds))
         command.balance(kind, where)
     if described > 1 or (not described and not gap):
-        command.refuse("pass one of: a keyspace of a running cluster, --replication MODE, --all or --gap")
+        command.usage_error(
+            "pass one of: a keyspace of a running cluster, --replication MODE, --all or --gap"
+        )
     if gap and keyspace:
-        command.refuse("--gap does not take a keyspace; use --replication or --all")
+        command.usage_error("--gap does not take a keyspace; use --replication or --all")
     where = command.topology(topology or "three-regions", replicas)
     if keyspace:
-        kinds = [command.running(keyspace, url)]
+        kinds = [command.existing_mode(keyspace, url)]
     elif replication:
-        kinds = [command.described(replication.lower(), option, consistency.lower(), len(where.nodes))]
+        kinds = [
+            command.mode_from_options(replication.lower(), option, consistency.lower(), len(where.nodes))
+        ]
     else:
         if option or consistency:
-            command.refuse("--option and --consistency require --replication")
+            command.usage_error("--option and --consistency require --replication")
         kinds = command.kinds()
     if gap:
-        command.gaps(kinds, where, range(seeds))
+        command.failover_times(kinds, where, range(seeds))
     command.measure(kinds, where, range(seeds))
 
 
@@ -146,7 +152,7 @@ class _Command:
         try:
             self.backend = backend_at(backend, address)
         except ValueError as error:
-            self.refuse(str(error))
+            self.usage_error(str(error))
         self.jobs = jobs or campaign.cores()
         self.as_json = as_json
         self.output = output
@@ -156,7 +162,7 @@ class _Command:
             self.console = Console(highlight=False, markup=False, quiet=as_json, width=WIDTH)
         self.progress_console = Console(stderr=True, highlight=False)
 
-    def refuse(self, reason: str) -> NoReturn:
+    def usage_error(self, reason: str) -> NoReturn:
         typer.echo(f"comity measure: {reason}", err=True)
         raise typer.Exit(exit_codes.UNUSABLE)
 
@@ -170,12 +176,12 @@ class _Command:
             found = found.with_nodes(replicas) if replicas else found
             found.minorities()
         except OSError as error:
-            self.refuse(f"{name}: {error.strerror}")
+            self.usage_error(f"{name}: {error.strerror}")
         except TopologyError as error:
-            self.refuse(str(error))
+            self.usage_error(str(error))
         return found
 
-    def running(self, keyspace: str, url: str) -> KeyspaceMode:
+    def existing_mode(self, keyspace: str, url: str) -> KeyspaceMode:
         from comity.cli.errors import execute_or_exit
         from comity.measure.keyspaces import KeyspaceMode
 
@@ -187,7 +193,7 @@ class _Command:
             level=found["level"],
         )
 
-    def described(
+    def mode_from_options(
         self, replication: str, options: list[str] | None, level: str, replicas: int
     ) -> KeyspaceMode:
         from comity.keyspaces import options as choices
@@ -200,7 +206,7 @@ class _Command:
             checked = choices.checked_options(protocol, parse_options(options))
             given = choices.chosen_level(protocol, checked, replicas, level or None)
         except ValueError as error:
-            self.refuse(str(error))
+            self.usage_error(str(error))
         return KeyspaceMode(name=replication, replication=replication, options=checked, level=given)
 
     def kinds(self) -> list[KeyspaceMode]:
@@ -218,12 +224,14 @@ class _Command:
         from comity.workers import Unfinished
 
         if any(kind.replication == "byzantine" for kind in kinds):
-            self.refuse("byzantine keyspaces cannot be measured; use comity simulate --replication byzantine")
+            self.usage_error(
+                "byzantine keyspaces cannot be measured; use comity simulate --replication byzantine"
+            )
         plans = [Plan(kind=kind, topology=topology) for kind in kinds]
         measured: list[Measurement] = []
         lost = ""
         try:
-            with self.running_all(count_simulations(plans, seeds)) as advance:
+            with self.progress(count_simulations(plans, seeds)) as advance:
                 for each in measure_all(plans, seeds, jobs=self.jobs, backend=self.backend, tell=self.warn):
                     if each is None:
                         advance()
@@ -281,7 +289,9 @@ class _Command:
 
     # -- failover
 
-    def gaps(self, kinds: Sequence[KeyspaceMode], topology: Topology, seeds: Sequence[int]) -> NoReturn:
+    def failover_times(
+        self, kinds: Sequence[KeyspaceMode], topology: Topology, seeds: Sequence[int]
+    ) -> NoReturn:
         from comity.measure.campaign import count_failover_trials, measure_failovers
         from comity.measure.charts import failover
         from comity.workers import Unfinished
@@ -298,7 +308,7 @@ class _Command:
             tell=self.warn,
         )
         try:
-            with self.running_all(count_failover_trials(kinds, topology, seeds)) as advance:
+            with self.progress(count_failover_trials(kinds, topology, seeds)) as advance:
                 for each in running:
                     if isinstance(each, list):
                         gaps = each
@@ -336,7 +346,7 @@ class _Command:
         try:
             found = measure_locality(kind, topology, seeds)
         except ViolationFound as broken:
-            self.broken(broken)
+            self.exit_with_violation(broken)
         self.console.print(f"topology {topology.name}; latencies are medians; seeds: {len(seeds)}")
         self.console.print(locality_table(kind.name, found))
         self.write("", found, [])
@@ -350,7 +360,7 @@ class _Command:
         try:
             found = balance(kind, topology, 0)
         except ViolationFound as broken:
-            self.broken(broken)
+            self.exit_with_violation(broken)
         self.console.print(balance_table(kind.name, found))
         self.console.print(f"balanced {found.took_ms / 1000:g} s after rebalancing was enabled:")
         for decision in found.decisions:
@@ -364,13 +374,13 @@ class _Command:
         from comity.measure.charts import balancing
         from comity.placement.balancers import BALANCERS
 
-        with self.running_all(len(BALANCERS) * len(SCENARIOS)) as advance:
+        with self.progress(len(BALANCERS) * len(SCENARIOS)) as advance:
             found, moved = compare(advance, self.jobs, self.backend)
         self.console.print(balancing_table(found, moved))
         self.write(balancing(found, moved), found, [])
         raise typer.Exit(0)
 
-    def broken(self, found: Exception) -> NoReturn:
+    def exit_with_violation(self, found: Exception) -> NoReturn:
         """Report an invariant violation or a simulation that failed to start, and exit."""
         typer.echo(f"comity measure: {found}", err=True)
         raise typer.Exit(exit_codes.BROKEN)
@@ -393,7 +403,7 @@ class _Command:
             self.console.print(f"chart: {self.svg}")
 
     @contextmanager
-    def running_all(self, total: int) -> Iterator[Callable[[], None]]:
+    def progress(self, total: int) -> Iterator[Callable[[], None]]:
         """Show a progress bar for `total` simulations, and yield a function to call after each one."""
         from comity.workers import BackendMissing
 
@@ -401,7 +411,7 @@ class _Command:
             with progress_of(total, self.progress_console) as advance:
                 yield lambda: advance(1, "simulations")
         except BackendMissing as error:
-            self.refuse(str(error))
+            self.usage_error(str(error))
 
 
 def compared(

@@ -28,7 +28,7 @@ def kind_table(each: Measurement, promise: Guarantees | None) -> Table:
             table.add_row(f"{region}, {name}", *_cells(pair))
     service = promise.at(each.level) if promise is not None else None
     rows = (
-        ("all, no fault", each.steady, _spelled(each, service)),
+        ("all, no fault", each.steady, _round_trips(each, service)),
         ("minority, settled", each.minority.settled, _claim(each, promise, majority=False)),
         ("majority, settled", each.majority.settled, _claim(each, promise, majority=True)),
     )
@@ -88,7 +88,7 @@ def _latency(figures: RequestStats) -> str:
     return f"{figures.median_ms:,.1f} / {figures.p99_ms:,.1f} ms ({figures.round_trips:g} RTT)"
 
 
-def _spelled(each: Measurement, service: Any) -> str:
+def _round_trips(each: Measurement, service: Any) -> str:
     """Format the declared and the measured number of round trips."""
     counted = [
         f"{min(figures):g} to {max(figures):g}" if min(figures) != max(figures) else f"{min(figures):g}"

@@ -104,7 +104,7 @@ def add(
         execute_or_exit("member", url, "COMITY.TOKEN", "INVITE", str(node)) if current().secure else ""
     )
     body = {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace}
-    _order(leader, body, f"node {node} was added as a learner")
+    _send_change(leader, body, f"node {node} was added as a learner")
     if not redis:
         typer.echo(
             f"note: node {node} has no Redis address, so tools and clients cannot discover it; "
@@ -137,7 +137,7 @@ def move(node: NodeNumber, peer: Peer, redis: Redis, url: Url = "", keyspace: Ke
     leader = _leader(url, keyspace)
     if node not in leader.addresses:
         fail("member", f"node {node} is not a member; add it with `comity member add`", 1)
-    _order(
+    _send_change(
         leader,
         {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace},
         f"the addresses of node {node} were updated",
@@ -152,7 +152,7 @@ def promote(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> 
     Example:
       comity member promote 4
     """
-    _order(
+    _send_change(
         _leader(url, keyspace),
         {"action": "promote", "node": node, "keyspace": keyspace},
         f"node {node} was promoted to a voter",
@@ -167,7 +167,7 @@ def remove(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> N
     Example:
       comity member remove 2
     """
-    _order(
+    _send_change(
         _leader(url, keyspace),
         {"action": "remove", "node": node, "keyspace": keyspace},
         f"node {node} was removed",
@@ -189,14 +189,14 @@ def transfer(
       comity member transfer 3
     """
     target = f"node {node}" if node else "another voter"
-    _order(
+    _send_change(
         _leader(url, keyspace),
         {"action": "transfer", "node": node, "keyspace": keyspace},
         f"leadership was transferred to {target}",
     )
 
 
-def _order(leader: NodeStatus, body: dict[str, Any], success: str) -> None:
+def _send_change(leader: NodeStatus, body: dict[str, Any], success: str) -> None:
     """Send a membership change to the leader's admin port, and print `success` once it is done."""
     if not leader.admin:
         fail(

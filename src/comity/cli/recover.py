@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from comity.cli.backup_options import bar, told
+from comity.cli.backup_options import exit_on_backup_error, progress_bar
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, RaftLogs, Sources
 from comity.ops.backup.recovery import Recovery
@@ -46,7 +46,7 @@ def recover(
     Example:
         comity recover --data comity-data/node-1
     """
-    with told("recover"), ExitStack() as stack:
+    with exit_on_backup_error("recover"), ExitStack() as stack:
         settings = ServerConfig(
             encryption_key=encryption_key, keyspaces=keyspaces or "", protocol=tuple(protocol or ())
         )
@@ -58,7 +58,7 @@ def recover(
         groups = [each._asdict() for each in recovery.groups]
         report = {"recovered": agreed, "lost_nodes": recovery.lost_nodes, "groups": groups}
         if agreed:
-            node, report["keys"], old_files = recovery.apply(bar)
+            node, report["keys"], old_files = recovery.apply(progress_bar)
     if as_json:
         typer.echo(json.dumps(report))
     if not agreed:

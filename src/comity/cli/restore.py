@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from comity.backup.errors import format_time
-from comity.cli.backup_options import At, Key, Place, bar, told
+from comity.cli.backup_options import At, Key, Place, exit_on_backup_error, progress_bar
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.ops.backup.restore import RestoreRequest, restore_backup
@@ -64,7 +64,7 @@ def restore(
     """
     if bool(keyspace) != bool(name) or (data is None) != bool(keyspace):
         fail("restore", "pass --data DIR for a new cluster, or --keyspace NAME --as NEW for one keyspace", 2)
-    with told("restore"):
+    with exit_on_backup_error("restore"):
         request = RestoreRequest(
             backup_url=place,
             at=at,
@@ -78,7 +78,7 @@ def restore(
             new_name=name,
             url=url,
         )
-        image, point, keys, notes = restore_backup(request, bar)
+        image, point, keys, notes = restore_backup(request, progress_bar)
     if as_json:
         times = {"since_ms": point.since_ms, "cut_ms": point.cut_ms, "at_ms": point.at_ms}
         during = {"undecided": image.undecided, "moves": list(image.catalogue.migrations)}

@@ -49,10 +49,10 @@ def _described(known: KeyspaceStatus) -> dict[str, Any]:
         "level": known.level,
         "state": known.state,
     }
-    told: dict[str, Any] = {
+    details: dict[str, Any] = {
         key: known.info[key] for key in ("partition", "move", "trouble", "decisions") if key in known.info
     }
-    return {**words, **told, "shards": known.shards}
+    return {**words, **details, "shards": known.shards}
 
 
 def _rows(known: KeyspaceStatus) -> list[tuple[object, ...]]:

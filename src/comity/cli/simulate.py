@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from comity.cli.options import Address, AsJson, Backend, Jobs, ending_in
-from comity.cli.simulate_2pc import KINDS, play_commitment
+from comity.cli.simulate_2pc import KINDS, simulate_two_phase
 from comity.cli.simulate_all import simulate_every_kind
 from comity.cli.simulate_mutants import hunt_mutants
 from comity.cli.simulate_options import ScenarioOptions
@@ -125,51 +125,51 @@ def simulate(
     simulations = Simulations(replication or "raft", start_seed, jobs, backend, out, not no_shrink, as_json)
     simulations.run_at(address)
     if refused:
-        simulations.refuse("--transactions uses several replication modes; omit --replication")
+        simulations.usage_error("--transactions uses several replication modes; omit --replication")
     if protocol:
         if everything or transactions or replication in KINDS:
-            simulations.refuse("--protocol cannot be combined with --all, --transactions or two-phase")
+            simulations.usage_error("--protocol cannot be combined with --all, --transactions or two-phase")
         simulations.source = protocol
         simulations.protocol = replication or simulations.included().trials[0]
-    simulations.world = ScenarioOptions(faults, without, topology, schedule)
-    if (chosen := simulations.world.words) and (mutants or replay is not None or replication in KINDS):
-        simulations.refuse(f"{chosen[0]} cannot be combined with --mutants, --replay or two-phase")
+    simulations.scenario = ScenarioOptions(faults, without, topology, schedule)
+    if (chosen := simulations.scenario.words) and (mutants or replay is not None or replication in KINDS):
+        simulations.usage_error(f"{chosen[0]} cannot be combined with --mutants, --replay or two-phase")
     simulations.mixed = mixed
     if mixed and (mutants or mutant or replay is not None or replication in (*KINDS, "byzantine")):
-        simulations.refuse(
+        simulations.usage_error(
             "--mixed cannot be combined with --mutants, --mutant, --replay, two-phase or byzantine"
         )
     if replication in KINDS:
         if everything or mutants or mutant or byzantine or replay is not None or history is not None:
-            simulations.refuse(f"{replication} supports only --seeds, --seed, --diagram and --json")
+            simulations.usage_error(f"{replication} supports only --seeds, --seed, --diagram and --json")
         if diagram is not None and seed is None:
-            simulations.refuse("--diagram requires --seed")
-        play_commitment(simulations, seeds, seed, diagram)
+            simulations.usage_error("--diagram requires --seed")
+        simulate_two_phase(simulations, seeds, seed, diagram)
     simulations.validate(mutant)
     if everything and (replication or mutant or seed is not None or replay is not None):
-        simulations.refuse("--all cannot be combined with --replication, --mutant, --seed or --replay")
+        simulations.usage_error("--all cannot be combined with --replication, --mutant, --seed or --replay")
     one = seed is not None or replay is not None
     if diagram is not None and not one:
-        simulations.refuse("--diagram requires --seed or --replay")
+        simulations.usage_error("--diagram requires --seed or --replay")
     if history is not None and not one:
-        simulations.refuse("--history requires --seed or --replay")
+        simulations.usage_error("--history requires --seed or --replay")
     if seed is not None and replay is not None:
-        simulations.refuse("--seed cannot be combined with --replay")
+        simulations.usage_error("--seed cannot be combined with --replay")
     if (byzantine or lies) and (everything or mutants or mutant or replay is not None):
-        simulations.refuse(
+        simulations.usage_error(
             "--byzantine and --lies cannot be combined with --all, --mutants, --mutant or --replay"
         )
     if mutants:
         if one or mutant:
-            simulations.refuse("--mutants cannot be combined with --seed, --replay or --mutant")
+            simulations.usage_error("--mutants cannot be combined with --seed, --replay or --mutant")
         hunt_mutants(simulations, replication)
     if everything:
         simulate_every_kind(simulations, nodes or 0, int(seconds * 1000), rate, seeds)
     plan = simulations.plan(nodes or 0, int(seconds * 1000), rate, mutant)
-    plan = simulations.with_liars(plan, byzantine, tuple(filter(None, lies.split(","))))
+    plan = simulations.with_byzantine_nodes(plan, byzantine, tuple(filter(None, lies.split(","))))
     if seed is not None:
-        simulations.one(plan.case(seed), diagram, window, title, history)
+        simulations.run_one(plan.case(seed), diagram, window, title, history)
     elif replay is not None:
-        simulations.one(simulations.read(replay), diagram, window, title, history, replayed=replay)
+        simulations.run_one(simulations.read(replay), diagram, window, title, history, replayed=replay)
     else:
         simulations.campaign(plan, seeds)

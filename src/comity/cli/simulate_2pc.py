@@ -15,32 +15,36 @@ from comity.cli.simulate_report import Simulations
 KINDS = ("two-phase-classic", "two-phase")
 
 
-def play_commitment(simulations: Simulations, seeds: int, seed: int | None, diagram: Path | None) -> NoReturn:
+def simulate_two_phase(
+    simulations: Simulations, seeds: int, seed: int | None, diagram: Path | None
+) -> NoReturn:
     """Crash the coordinator once per seed, report how long keys stayed locked, and exit."""
     from comity.simulator import two_phase
 
     protocol, first = simulations.protocol, simulations.start_seed
     numbers = range(first, first + seeds) if seed is None else (seed,)
-    told = two_phase.summary(protocol, two_phase.run(protocol, numbers))
+    summary = two_phase.summary(protocol, two_phase.run(protocol, numbers))
     if seed is not None and diagram is not None:
         from comity.simulator.diagrams.space_time import Window
 
         window = Window(0, two_phase.ENDS_MS)
         write_diagram(two_phase.record(protocol, seed), diagram, window, two_phase.TITLES[protocol])
-        told["diagram"] = str(diagram)
+        summary["diagram"] = str(diagram)
     if simulations.as_json:
-        typer.echo(json.dumps(told, indent=2))
+        typer.echo(json.dumps(summary, indent=2))
     else:
-        torn, say = len(told["torn"]), simulations.console.print
-        say(f"{protocol}: {told['transactions']:,} transactions with a one-second coordinator crash")
-        say(f"  {told['committed']:,} committed, {told['aborted']:,} aborted, {torn} partially committed")
-        say(f"  keys blocked until the coordinator restarted: {told['blocked']:,} times")
-        say(f"  longest wait: {told['longest_wait_ms']:.0f} ms")
-        if told["blocked"] and seed is None:
-            one = f"--seed {told['first_blocked']} --diagram blocked.svg"
+        torn, say = len(summary["torn"]), simulations.console.print
+        say(f"{protocol}: {summary['transactions']:,} transactions with a one-second coordinator crash")
+        say(
+            f"  {summary['committed']:,} committed, {summary['aborted']:,} aborted, {torn} partially committed"
+        )
+        say(f"  keys blocked until the coordinator restarted: {summary['blocked']:,} times")
+        say(f"  longest wait: {summary['longest_wait_ms']:.0f} ms")
+        if summary["blocked"] and seed is None:
+            one = f"--seed {summary['first_blocked']} --diagram blocked.svg"
             say(f"  example: comity simulate --replication {protocol} {one}")
-        if "diagram" in told:
+        if "diagram" in summary:
             say(f"diagram: {diagram}")
-    if not told["transactions"]:
+    if not summary["transactions"]:
         raise typer.Exit(exit_codes.NOTHING_TESTED)
-    raise typer.Exit(exit_codes.BROKEN if told["torn"] else exit_codes.HELD)
+    raise typer.Exit(exit_codes.BROKEN if summary["torn"] else exit_codes.HELD)

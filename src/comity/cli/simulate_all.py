@@ -9,7 +9,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from comity.cli.progress import account_of
+from comity.cli.progress import seed_summary
 from comity.cli.simulate_mutants import TABLE_WIDTH
 from comity.cli.simulate_report import SHRUNK_FAILURES, Simulations, exit_of
 
@@ -46,10 +46,10 @@ def simulate_every_kind(
             violation = summary.failures[number]
             saved = simulations.save(plan.case(number))
             if not simulations.as_json:
-                simulations.tell_violation(number, violation, f"\n{trial.name}: ")
-                simulations.point_at(saved)
+                simulations.print_violation(number, violation, f"\n{trial.name}: ")
+                simulations.print_paths(saved)
         if not simulations.as_json:
-            simulations.tell_lost(summary, f"{trial.name}: ")
+            simulations.print_lost_seeds(summary, f"{trial.name}: ")
         table.add_row(
             trial.name,
             trial.level,
@@ -65,6 +65,6 @@ def simulate_every_kind(
     else:
         width = None if simulations.console.is_terminal else TABLE_WIDTH
         Console(highlight=False, markup=False, width=width).print(table)
-        simulations.console.print(account_of(summaries))
+        simulations.console.print(seed_summary(summaries))
         simulations.console.print(simulations.meaning(simulations.worst(codes)))
     raise typer.Exit(simulations.worst(codes))

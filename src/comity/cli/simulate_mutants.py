@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.table import Table
 
 from comity.chaos import exit_codes
-from comity.cli.progress import many
+from comity.cli.progress import pluralize
 
 if TYPE_CHECKING:
     from comity.cli.simulate_report import Simulations
@@ -35,7 +35,7 @@ def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
     known = map(mutant_named, simulations.included().mutants) if simulations.source else MUTANTS
     names = [mutant.name for mutant in known if protocol in ("", mutant.protocol, mutant.trial)]
     if simulations.source and not names:
-        simulations.refuse(f"{simulations.source} declares no MUTANTS for {simulations.protocol}")
+        simulations.usage_error(f"{simulations.source} declares no MUTANTS for {simulations.protocol}")
     if simulations.source:
         plans = [Plan(mutant=name, source=simulations.source) for name in names]
         for plan in {plan.trial.name: plan for plan in plans}.values():
@@ -109,5 +109,5 @@ def _show(console: Console, hunted_all: Iterable[MutantSearch]) -> None:
 
 def _word(hunted: MutantSearch) -> str:
     if hunted.violation is None:
-        return f"SURVIVED {many(hunted.seeds, 'seed')}"
+        return f"SURVIVED {pluralize(hunted.seeds, 'seed')}"
     return f"{hunted.violation.kind}, seed {hunted.seed}"

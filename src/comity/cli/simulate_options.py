@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from comity.simulator.coverage import Confidence, Novelty
     from comity.simulator.runtime.topologies import Topology
 
-USUAL_NODES = 5
-STORY_LETTERS = 200_000
+DEFAULT_NODES = 5
+MAX_SCHEDULE_CHARS = 200_000
 
 
 def topology_of(name: str) -> Topology:
@@ -27,11 +27,11 @@ def topology_of(name: str) -> Topology:
     return parse(Path(name).read_bytes(), name, json=suffix == ".json")
 
 
-def _story_in(path: Path) -> str:
+def _read_schedule(path: Path) -> str:
     with path.open(encoding="utf-8-sig") as file:
-        text = file.read(STORY_LETTERS + 1)
-    if len(text) > STORY_LETTERS:
-        raise ValueError(f"a schedule may have at most {STORY_LETTERS:,} characters")
+        text = file.read(MAX_SCHEDULE_CHARS + 1)
+    if len(text) > MAX_SCHEDULE_CHARS:
+        raise ValueError(f"a schedule may have at most {MAX_SCHEDULE_CHARS:,} characters")
     return text
 
 
@@ -61,19 +61,21 @@ class ScenarioOptions:
         from comity.simulator.scenario import Choice, applicable_kinds, commands_of, kinds_of
 
         if not self.words:
-            return replace(plan, nodes=plan.nodes or USUAL_NODES)
+            return replace(plan, nodes=plan.nodes or DEFAULT_NODES)
         fixed = mutant_named(plan.mutant).nodes if plan.mutant else plan.nodes
         topology = topology_of(self.topology) if self.topology else None
-        nodes = fixed or (len(topology.nodes) if topology else USUAL_NODES)
-        told = None
+        nodes = fixed or (len(topology.nodes) if topology else DEFAULT_NODES)
+        schedule = None
         if self.schedule:
             if self.faults or self.without or plan.mixed:
                 raise ValueError("--schedule cannot be combined with --faults, --without or --mixed")
             try:
-                told = schedule_text.read(_story_in(Path(self.schedule)), nodes, commands_of(plan.trial))
+                schedule = schedule_text.read(
+                    _read_schedule(Path(self.schedule)), nodes, commands_of(plan.trial)
+                )
             except ValueError as error:
                 raise ValueError(f"{self.schedule}: {error}") from None
-            if fixed not in (0, nodes := told.nodes):
+            if fixed not in (0, nodes := schedule.nodes):
                 raise ValueError(
                     f"{self.schedule} has {nodes} nodes, but {plan.mutant or '--nodes'} requires {fixed}"
                 )
@@ -92,11 +94,11 @@ class ScenarioOptions:
             raise ValueError("--mixed cannot be combined with --without upgrade")
         if plan.mixed and only is not None:
             only |= kinds_of("upgrade")
-        choice = Choice(only=only, without=without, topology=topology, story=told, words=self.words)
+        choice = Choice(only=only, without=without, topology=topology, story=schedule, words=self.words)
         return replace(plan, nodes=nodes, choice=choice, mixed=plan.mixed or only == kinds_of("upgrade"))
 
 
-def how_sure(confidence: Confidence) -> list[tuple[str, str]]:
+def confidence_rows(confidence: Confidence) -> list[tuple[str, str]]:
     """Return the report rows on state coverage and statistical confidence."""
     known, share = confidence.yardstick, confidence.failing_share_below
     rows = [

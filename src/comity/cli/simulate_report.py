@@ -13,9 +13,9 @@ import typer
 from rich.console import Console
 
 from comity.chaos import exit_codes
-from comity.cli.progress import account_of, many, progress_of
+from comity.cli.progress import pluralize, progress_of, seed_summary
 from comity.cli.simulate_files import write_case, write_diagram, write_histories
-from comity.cli.simulate_options import ScenarioOptions, how_sure
+from comity.cli.simulate_options import ScenarioOptions, confidence_rows
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
@@ -74,15 +74,15 @@ class Simulations:
         self.as_json = as_json
         self.mixed = False
         """Whether --mixed was passed (see `Plan.mixed`)."""
-        self.world = ScenarioOptions()
+        self.scenario = ScenarioOptions()
         self.interrupted = False
-        self.story_missed = False
+        self.schedule_unmatched = False
         self.shrunk_to: dict[int, Violation] = {}
         """The violation of the shrunk case, by seed."""
         self.console = Console(highlight=False, markup=False, soft_wrap=True)
         self.progress_console = Console(stderr=True, highlight=False)
 
-    def refuse(self, reason: str) -> NoReturn:
+    def usage_error(self, reason: str) -> NoReturn:
         if self.as_json:
             typer.echo(json.dumps({"status": "unusable", "reason": reason}))
         else:
@@ -95,7 +95,7 @@ class Simulations:
         try:
             self.backend = backend_at(self.backend, address)
         except ValueError as error:
-            self.refuse(str(error))
+            self.usage_error(str(error))
 
     def included(self, advice: str = "") -> Included:
         """Load the custom protocol, and return the profiles and mutants that it defines."""
@@ -105,7 +105,7 @@ class Simulations:
         try:
             return include(self.source)
         except UnusableProtocol as error:
-            self.refuse(f"{error}{advice}")
+            self.usage_error(f"{error}{advice}")
 
     def validate(self, mutant: str) -> None:
         from comity.protocols import load
@@ -115,15 +115,17 @@ class Simulations:
 
         own = self.included()
         if self.source and mutant and mutant not in own.mutants:
-            self.refuse(f"{self.source} has no mutant {mutant!r}; it has {', '.join(own.mutants) or 'none'}")
+            self.usage_error(
+                f"{self.source} has no mutant {mutant!r}; it has {', '.join(own.mutants) or 'none'}"
+            )
         known = own.trials or {*load(), *TRIALS, *VARIANTS, *two_phase.KINDS}
         if self.protocol not in known:
-            self.refuse(f"unknown protocol {self.protocol!r}; choose from {', '.join(sorted(known))}")
+            self.usage_error(f"unknown protocol {self.protocol!r}; choose from {', '.join(sorted(known))}")
         if mutant:
             try:
                 mutant_named(mutant)
             except KeyError as error:
-                self.refuse(str(error.args[0]))
+                self.usage_error(str(error.args[0]))
 
     def require_startup(self, case: Case) -> None:
         """End the command, with the cause, if the protocol of this case cannot be started."""
@@ -131,7 +133,9 @@ class Simulations:
 
         if (cause := startup_failure(case)) is not None:
             source = f"{case.source}: " if case.source else ""
-            self.refuse(f"{source}protocol {case.protocol} cannot be started (seed {case.seed}): {cause}")
+            self.usage_error(
+                f"{source}protocol {case.protocol} cannot be started (seed {case.seed}): {cause}"
+            )
 
     def plan(self, nodes: int, duration_ms: int, rate: int, mutant: str) -> Plan:
         from comity.simulator.campaign import Plan
@@ -146,13 +150,13 @@ class Simulations:
             mixed=self.mixed,
         )
         try:
-            return self.world.applied(plan)
+            return self.scenario.applied(plan)
         except OSError as error:
-            self.refuse(f"{error.filename}: {error.strerror}")
+            self.usage_error(f"{error.filename}: {error.strerror}")
         except ValueError as error:
-            self.refuse(str(error))
+            self.usage_error(str(error))
 
-    def with_liars(self, plan: Plan, liars: int, lies: tuple[str, ...]) -> Plan:
+    def with_byzantine_nodes(self, plan: Plan, liars: int, lies: tuple[str, ...]) -> Plan:
         """Return the plan with `liars` Byzantine nodes. Warn if that is more than the protocol tolerates."""
         import msgspec
 
@@ -164,18 +168,20 @@ class Simulations:
         chartered = trial_of(plan.protocol).chartered
         known, borne = (PROTOCOL_ATTACKS, max_faulty_of(plan.nodes)) if chartered else (LIES, 0)
         if chartered and not borne:
-            self.refuse(f"{plan.protocol} requires at least 4 nodes; pass --nodes 4")
+            self.usage_error(f"{plan.protocol} requires at least 4 nodes; pass --nodes 4")
         if liars >= plan.nodes or (lies and not liars):
-            self.refuse(f"--byzantine must be 1 to {plan.nodes - 1}, so that at least one node is honest")
+            self.usage_error(
+                f"--byzantine must be 1 to {plan.nodes - 1}, so that at least one node is honest"
+            )
         if unknown := set(lies) - known.keys():
             ways = "".join(f"\n  {name:12}{what}" for name, what in known.items())
-            self.refuse(
+            self.usage_error(
                 f"unknown Byzantine behaviour {min(unknown)!r}; a Byzantine node in {plan.protocol} "
                 f"can:{ways}"
             )
         if liars > borne:
             self.warn(
-                f"{plan.protocol} on {plan.nodes} nodes tolerates {many(borne, 'Byzantine node')}, not "
+                f"{plan.protocol} on {plan.nodes} nodes tolerates {pluralize(borne, 'Byzantine node')}, not "
                 f"{liars}; expect violations"
             )
         return msgspec.structs.replace(plan, liars=liars, lies=lies)
@@ -188,9 +194,9 @@ class Simulations:
         try:
             case = decode_case(path.read_bytes())
         except OSError as error:
-            self.refuse(f"{path}: {error.strerror}")
+            self.usage_error(f"{path}: {error.strerror}")
         except msgspec.DecodeError as error:
-            self.refuse(f"{path} is not a saved case: {error}")
+            self.usage_error(f"{path} is not a saved case: {error}")
         self.protocol = case.protocol
         self.source = self.source or case.source
         self.included("; pass --protocol with the current path of this case's protocol")
@@ -199,7 +205,7 @@ class Simulations:
 
     # -- one simulation
 
-    def one(
+    def run_one(
         self,
         case: Case,
         diagram: Path | None,
@@ -220,7 +226,7 @@ class Simulations:
         result = recording.result
         summary = Summary()
         summary.add(result, wall_ns)
-        self.mind_story(case.protocol, summary)
+        self.check_schedule_matched(case.protocol, summary)
         code = self.worst([exit_of(summary)])
         if diagram is not None:
             write_diagram(recording, diagram, span, title)
@@ -237,25 +243,25 @@ class Simulations:
 
             typer.echo(json.dumps({**msgspec.to_builtins(result), **saved}, indent=2))
         else:
-            self.tell(case, result, wall_ns, code)
+            self.print_result(case, result, wall_ns, code)
             if diagram is not None:
                 self.console.print(f"diagram: {diagram}")
-            self.point_at(saved)
+            self.print_paths(saved)
         raise typer.Exit(code)
 
-    def mind_story(self, protocol: str, summary: Summary) -> None:
+    def check_schedule_matched(self, protocol: str, summary: Summary) -> None:
         """Mark the run as untested if a scheduled delay or loss matched no message."""
         missed = [name for name, count in summary.faults.items() if not count]
-        if self.world.schedule and missed and not summary.failures:
-            self.story_missed = True
+        if self.scenario.schedule and missed and not summary.failures:
+            self.schedule_unmatched = True
             self.warn(
-                f"{self.world.schedule}: in {protocol} there was no {' and no '.join(missed)}. Check the "
+                f"{self.scenario.schedule}: in {protocol} there was no {' and no '.join(missed)}. Check the "
                 "message name, nodes and times. --seed 0 --diagram run.html shows the messages that are "
                 "sent."
             )
 
     def meaning(self, code: int) -> str:
-        if self.story_missed and code == exit_codes.NOTHING_TESTED:
+        if self.schedule_unmatched and code == exit_codes.NOTHING_TESTED:
             return "the schedule was not tested: one of its delays or losses matched nothing"
         return MEANING[code]
 
@@ -268,9 +274,9 @@ class Simulations:
             start, end = (float(word) for word in words.split(":"))
             return Window(start, end)
         except ValueError as error:
-            self.refuse(f"--window must be FROM:TO in milliseconds, not {words!r} ({error})")
+            self.usage_error(f"--window must be FROM:TO in milliseconds, not {words!r} ({error})")
 
-    def tell(self, case: Case, result: Result, wall_ns: int, code: int) -> None:
+    def print_result(self, case: Case, result: Result, wall_ns: int, code: int) -> None:
         settings = case.settings
         bug = f", with mutant {case.mutant}" if case.mutant else ""
         self.console.print(f"{case.protocol}, seed {case.seed}, {case.nodes} nodes{bug}")
@@ -290,12 +296,12 @@ class Simulations:
         )
         self.console.print(f"  outcomes: {_counts(result.operations)}")
         self.console.print(f"  faults: {_counts(result.faults) or 'none'}")
-        self.tell_story(case)
+        self.print_schedule(case)
         self.console.print(f"  trace hash: {result.trace_hash}")
         if result.violation is None:
             self.console.print("no violations found" if code == exit_codes.HELD else self.meaning(code))
         elif case.seed in self.shrunk_to:
-            self.tell_violation(case.seed, result.violation)
+            self.print_violation(case.seed, result.violation)
         else:
             violation = result.violation
             where = f" at node {violation.node}" if violation.node else ""
@@ -303,7 +309,7 @@ class Simulations:
             self.console.print(f"VIOLATION of {violation.kind}{where} after {violation.time_ms} ms{began}")
             self.console.print(violation.detail)
 
-    def tell_violation(self, seed: int, violation: Violation, before: str = "") -> None:
+    def print_violation(self, seed: int, violation: Violation, before: str = "") -> None:
         """Print a violation. If the case was shrunk, print the shrunk case's, which matches the
         saved files.
         """
@@ -311,7 +317,7 @@ class Simulations:
         self.console.print(f"{before}VIOLATION of {violation.kind} {when} of seed {seed}")
         self.console.print(self.shrunk_to.get(seed, violation).detail)
 
-    def tell_story(self, case: Case) -> None:
+    def print_schedule(self, case: Case) -> None:
         from comity.simulator.schedule_text import describe_case
 
         for line in describe_case(case):
@@ -350,11 +356,11 @@ class Simulations:
             self.console.print(
                 f"seed {case.seed} shrunk in {result.runs} runs: {_size(case)} -> {_size(result.case)}{rest}"
             )
-            self.tell_story(result.case)
+            self.print_schedule(result.case)
         self.shrunk_to[case.seed] = result.violation
         return result.case
 
-    def point_at(self, saved: dict[str, str]) -> None:
+    def print_paths(self, saved: dict[str, str]) -> None:
         for word, what in saved.items():
             self.console.print(f"  {word}: {what}")
 
@@ -403,7 +409,7 @@ class Simulations:
             summary.cores = -(-cpu_ns // wall_ns) if "@" in self.backend else cores
             summary.wall_ns = wall_ns * summary.cpu_ns // cpu_ns
             summary.settle(numbers, seen)
-            self.mind_story(plan.protocol, summary)
+            self.check_schedule_matched(plan.protocol, summary)
         return summaries
 
     def gather(self, running: Iterator[Found], total: int, take: Callable[[Found], str]) -> dict[Any, str]:
@@ -417,7 +423,7 @@ class Simulations:
                 for found in running:
                     advance(1, take(found))
         except BackendMissing as error:
-            self.refuse(str(error))
+            self.usage_error(str(error))
         except Unfinished as error:
             return dict(error.lost)
         except KeyboardInterrupt:
@@ -427,7 +433,7 @@ class Simulations:
 
     def worst(self, codes: Iterable[int]) -> int:
         """Return the most severe exit code, taking an interrupt or an unmatched schedule into account."""
-        codes = [*codes, exit_codes.NOTHING_TESTED] if self.story_missed else codes
+        codes = [*codes, exit_codes.NOTHING_TESTED] if self.schedule_unmatched else codes
         return exit_codes.worst([*codes, exit_codes.INTERRUPTED] if self.interrupted else codes)
 
     def warn(self, sentence: str) -> None:
@@ -436,14 +442,14 @@ class Simulations:
 
     def report(self, plan: Plan, summary: Summary, saved: dict[int, dict[str, str]]) -> None:
         for number, violation in summary.failures.items():
-            self.tell_violation(number, violation, "\n")
-            self.point_at(saved.get(number, {"run": f"comity simulate {_options(plan, number)}"}))
+            self.print_violation(number, violation, "\n")
+            self.print_paths(saved.get(number, {"run": f"comity simulate {_options(plan, number)}"}))
         rows = [
             ("seeds passed", f"{summary.passed:,} of {summary.seeds:,}"),
             ("virtual time", f"{summary.simulated_ms / 1000:,.0f} s in {summary.wall_ns / 1e9:,.1f} s"),
             (
                 "speed",
-                f"{summary.speed:.1f} virtual seconds per second per core ({many(summary.cores, 'core')}; "
+                f"{summary.speed:.1f} virtual seconds per second per core ({pluralize(summary.cores, 'core')}; "
                 f"{summary.simulated_ms * 1e6 / max(1, summary.cpu_ns):.1f} per CPU second)",
             ),
             ("operations", f"{_counts(summary.operations)} (fail: had no effect; info: outcome unknown)"),
@@ -454,22 +460,22 @@ class Simulations:
             ("restarts", f"{summary.restarts:,}"),
             ("corrupt logs rejected", f"{summary.refused_logs:,}"),
             ("keys undecided", f"{summary.unknown_keys:,}"),
-            *how_sure(summary.confidence),
+            *confidence_rows(summary.confidence),
         ]
         self.console.print("")
         for name, value in rows:
             self.console.print(f"{name:22}{value}")
         self.console.print("")
-        self.console.print(account_of([summary]))
-        self.tell_lost(summary)
+        self.console.print(seed_summary([summary]))
+        self.print_lost_seeds(summary)
         if summary.failures:
             self.console.print(
-                f"{len(summary.failures)} of {many(summary.seeds, 'seed')} violated a guarantee"
+                f"{len(summary.failures)} of {pluralize(summary.seeds, 'seed')} violated a guarantee"
             )
         else:
             self.console.print(self.meaning(self.worst([exit_of(summary)])))
 
-    def tell_lost(self, summary: Summary, kind: str = "") -> None:
+    def print_lost_seeds(self, summary: Summary, kind: str = "") -> None:
         """Print the seeds that have no result, grouped by reason."""
         for reason in dict.fromkeys(summary.lost.values()):
             seeds = [str(seed) for seed, why in summary.lost.items() if why == reason]
@@ -484,12 +490,17 @@ def _counts(counts: dict[str, int]) -> str:
 def _faults(case: Case) -> str:
     """Format a case's fault count, including its scheduled message delays and losses."""
     of_them = f" ({len(case.delays)} of them delays or losses)" if case.delays else ""
-    return f"{many(len(case.faults) + len(case.delays), 'fault')}{of_them}"
+    return f"{pluralize(len(case.faults) + len(case.delays), 'fault')}{of_them}"
 
 
 def _size(case: Case) -> str:
-    clients = many(len(case.clients), "client") + " and the listeners" * case.settings.listeners
-    sizes = _faults(case), many(len(case.operations), "operation"), clients, many(case.nodes, "node")
+    clients = pluralize(len(case.clients), "client") + " and the listeners" * case.settings.listeners
+    sizes = (
+        _faults(case),
+        pluralize(len(case.operations), "operation"),
+        clients,
+        pluralize(case.nodes, "node"),
+    )
     return f"{', '.join(sizes)}, {case.duration_ms} ms"
 
 

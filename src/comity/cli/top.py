@@ -29,7 +29,7 @@ HEADINGS = {
 }
 VALUES = {"serves": "healthy", "no answer": "unreachable", "not watched": "not probed"}
 """Display text for values in the `--json` output, which is a released interface and cannot change."""
-FIRST_S = 0.8
+WARMUP_S = 0.8
 """The delay after the first query, while the node collects the status of its peers."""
 
 
@@ -51,16 +51,16 @@ def top(
     from rich.console import Console
     from rich.live import Live
 
-    _look(url)
-    time.sleep(FIRST_S)
-    before = _look(url)
+    _sample(url)
+    time.sleep(WARMUP_S)
+    before = _sample(url)
     console = Console()
     shows = console.is_terminal and not once and not as_json
     try:
         with Live(console=console, auto_refresh=False, screen=True) if shows else nullcontext() as live:
             while True:
                 time.sleep(every)
-                now = _look(url)
+                now = _sample(url)
                 nodes, keyspaces = _nodes(before, now), _keyspaces(before, now)
                 if as_json:
                     typer.echo(json.dumps({"nodes": nodes, "keyspaces": keyspaces}))
@@ -75,7 +75,7 @@ def top(
         return
 
 
-def _look(url: str) -> Cluster:
+def _sample(url: str) -> Cluster:
     found: Cluster = json.loads(execute_or_exit("top", url, "COMITY.CLUSTER"))
     return found
 
@@ -108,7 +108,7 @@ def _nodes(before: Cluster, now: Cluster) -> list[Row]:
     for each in now["nodes"]:
         sight, last = each.get("sight"), earlier.get(each["node"], {}).get("sight")
         state = "no answer" if sight is None else "serves" if sight["ready"] else sight["health"]
-        passed_s = _passed_s(before, earlier.get(each["node"], {}), now, each)
+        passed_s = _elapsed_s(before, earlier.get(each["node"], {}), now, each)
         same = bool(last and sight) and last["incarnation"] == sight["incarnation"]
         figures = _figures(last, sight, now["edges_ns"], passed_s) if same and passed_s > 0 else {}
         memory = f"{sight['memory_bytes'] >> 20} MiB" if sight is not None else "-"
@@ -128,7 +128,7 @@ def _keyspaces(before: Cluster, now: Cluster) -> list[Row]:
         known = {
             group["number"]: group.get("commands", 0) for group in last.get("sight", {}).get("groups", ())
         }
-        passed_s = _passed_s(before, last, now, each)
+        passed_s = _elapsed_s(before, last, now, each)
         for group in sight.get("groups", ()) if passed_s > 0 else ():
             new = group.get("commands", 0) - known.get(group["number"], 0)
             rates[group["number"]] += round(max(0, new) / passed_s)
@@ -138,13 +138,13 @@ def _keyspaces(before: Cluster, now: Cluster) -> list[Row]:
             **{name: each[name] for name in ("name", "replication", "level")},
             "shards": len(each["shards"]),
             "commands/s": sum(rates[shard["number"]] for shard in each["shards"]),
-            "held": _held(verdicts.get(each["name"]), now["at_ms"] / 1000),
+            "held": _probe_summary(verdicts.get(each["name"]), now["at_ms"] / 1000),
         }
         for each in now["keyspaces"]
     ]
 
 
-def _passed_s(before: Cluster, earlier: Row, now: Cluster, each: Row) -> float:
+def _elapsed_s(before: Cluster, earlier: Row, now: Cluster, each: Row) -> float:
     """Return the seconds between two samples of a node, or 0 if either is missing."""
     if "age_ms" not in earlier or "age_ms" not in each:
         return 0.0
@@ -184,7 +184,7 @@ def _percentile(buckets: Sequence[int], edges_ns: Sequence[int], share: float) -
     return f"over {edges_ns[-1] / 1e9:g} s"
 
 
-def _held(verdict: dict[str, Any] | None, now_s: float) -> str:
+def _probe_summary(verdict: dict[str, Any] | None, now_s: float) -> str:
     """Format the consistency probe's verdict on a keyspace."""
     if verdict is None:
         return "not watched"

@@ -22,12 +22,12 @@ from comity.chaos import exit_codes
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, among
 from comity.learn.tour.playground import Playground
-from comity.learn.tour.steps import STOPS, Step
+from comity.learn.tour.steps import LESSONS, Step
 from comity.ops.processes import ProcessFailed
 
 WIDTH = 88
-SOON_S = 60.0
-NUMBERS = {name: number for number, name in enumerate(STOPS, 1)}
+CONVERGE_TIMEOUT_S = 60.0
+NUMBERS = {name: number for number, name in enumerate(LESSONS, 1)}
 HELP = """\
   Enter            run the next command of the tour
   GET city         any Redis command; @2 GET city asks node 2
@@ -40,7 +40,9 @@ HELP = """\
 def tour(
     stops: Annotated[
         list[str] | None,
-        typer.Argument(help="Steps to run, by name or number (default: all).", autocompletion=among(*STOPS)),
+        typer.Argument(
+            help="Steps to run, by name or number (default: all).", autocompletion=among(*LESSONS)
+        ),
     ] = None,
     listing: Annotated[
         bool, typer.Option("--list", help="List the steps without starting a cluster.")
@@ -61,10 +63,10 @@ def tour(
       comity tour
       comity tour cap raft --unattended
     """
-    wanted = {_named(word) for word in stops or STOPS}
-    names = [name for name in STOPS if name in wanted]
+    wanted = {_named(word) for word in stops or LESSONS}
+    names = [name for name in LESSONS if name in wanted]
     if listing:
-        rows = [{"number": NUMBERS[name], "name": name, "title": STOPS[name].title} for name in names]
+        rows = [{"number": NUMBERS[name], "name": name, "title": LESSONS[name].title} for name in names]
         lines = "\n".join("{number:2}  {name:13} {title}".format(**row) for row in rows)
         typer.echo(json.dumps(rows, indent=2) if as_json else lines)
         return
@@ -75,14 +77,14 @@ def tour(
     console = Console(stderr=as_json, highlight=False, markup=False, emoji=False)
     try:
         with TemporaryDirectory(prefix="comity-tour-") as place, closing(Playground(Path(place))) as cluster:
-            guide = Guide(cluster, console, attended=not (unattended or as_json))
-            guide.lead(names)
+            guide = TourSession(cluster, console, attended=not (unattended or as_json))
+            guide.run(names)
     except (ProcessFailed, TimeoutError) as error:
         fail("tour", f"{error}; run `comity doctor` to check this machine", exit_codes.CRASHED)
     except KeyboardInterrupt:
         console.print()
         fail("tour", "interrupted; the nodes are stopped and their data removed", exit_codes.INTERRUPTED)
-    guide.take_leave()
+    guide.print_summary()
     if as_json:
         typer.echo(json.dumps(guide.steps, indent=2))
     raise typer.Exit(guide.exit_status)
@@ -92,26 +94,28 @@ def _named(word: str) -> str:
     for name, number in NUMBERS.items():
         if word in (name, str(number)):
             return name
-    raise typer.BadParameter(f"unknown step {word!r}; pass 1 to {len(STOPS)}, or one of {', '.join(STOPS)}")
+    raise typer.BadParameter(
+        f"unknown step {word!r}; pass 1 to {len(LESSONS)}, or one of {', '.join(LESSONS)}"
+    )
 
 
 def _end(number: int, frame: object) -> None:
     raise SystemExit(128 + number)
 
 
-class Guide:
+class TourSession:
     """One interactive session of the tour."""
 
     def __init__(self, playground: Playground, console: Console, *, attended: bool) -> None:
         self.playground, self.console, self.attended = playground, console, attended
         self.steps: list[dict[str, Any]] = []
         """The scripted commands that were run, with their replies."""
-        self.meddled = False
+        self.user_intervened = False
         """Whether the user has typed a command, after which replies may legitimately differ from
         the script.
         """
         self.failed = False
-        self.left: list[str] = []
+        self.remaining: list[str] = []
         """The names of the lessons that are not finished."""
         self.at_terminal = attended and console.is_terminal and sys.stdin.isatty()
 
@@ -122,53 +126,55 @@ class Guide:
             exit_codes.BROKEN if self.failed else exit_codes.HELD if self.steps else exit_codes.NOTHING_TESTED
         )
 
-    def lead(self, names: list[str]) -> None:
+    def run(self, names: list[str]) -> None:
         """Run the named lessons in order, until they are done or the user quits."""
         if self.at_terminal:
             with suppress(ImportError):
                 importlib.import_module("readline")  # Gives `input` line editing and history.
-        self._say("Welcome. The tour is starting a temporary three-node cluster on this machine.", "bold")
-        self.playground.mend()
+        self._print("Welcome. The tour is starting a temporary three-node cluster on this machine.", "bold")
+        self.playground.reset()
         first = self.playground.endpoints[1]
-        self._say(f"Dashboard: http://{first.admin_address}  Connect: redis-cli -p {first.redis_port}")
+        self._print(f"Dashboard: http://{first.admin_address}  Connect: redis-cli -p {first.redis_port}")
         if self.attended:
-            self._say(HELP)
-        self.left = list(names)
+            self._print(HELP)
+        self.remaining = list(names)
         with suppress(EOFError):
-            while self.left:
-                self._visit(self.left[0])
-                del self.left[0]
-                if not self.left:
-                    self._offer("end the tour and remove the cluster")
+            while self.remaining:
+                self._run_lesson(self.remaining[0])
+                del self.remaining[0]
+                if not self.remaining:
+                    self._prompt("end the tour and remove the cluster")
 
-    def take_leave(self) -> None:
+    def print_summary(self) -> None:
         """Print the summary and suggest what to do next."""
         agreed = sum(step["as_told"] for step in self.steps)
-        self._say(f"{agreed} of {len(self.steps)} replies were as expected. The cluster was removed.", "bold")
-        if self.left:
-            self._say(f"To continue: comity tour {' '.join(str(NUMBERS[name]) for name in self.left)}")
+        self._print(
+            f"{agreed} of {len(self.steps)} replies were as expected. The cluster was removed.", "bold"
+        )
+        if self.remaining:
+            self._print(f"To continue: comity tour {' '.join(str(NUMBERS[name]) for name in self.remaining)}")
             if not sys.stdin.isatty():
-                self._say("Pass --unattended to run without waiting for input.")
+                self._print("Pass --unattended to run without waiting for input.")
         else:
-            self._say("Next: comity up, or docs/learning/distributed-systems-concepts.md")
+            self._print("Next: comity up, or docs/learning/distributed-systems-concepts.md")
 
-    def _visit(self, name: str) -> None:
-        stop = STOPS[name]
-        self.playground.mend()
-        heading = f"── {NUMBERS[name]} of {len(STOPS)}: {stop.title} "
-        self._say(heading.ljust(min(WIDTH, self.console.width), "─"), "bold magenta")
+    def _run_lesson(self, name: str) -> None:
+        stop = LESSONS[name]
+        self.playground.reset()
+        heading = f"── {NUMBERS[name]} of {len(LESSONS)}: {stop.title} "
+        self._print(heading.ljust(min(WIDTH, self.console.width), "─"), "bold magenta")
         for part in stop.parts:
             if isinstance(part, str):
-                self._say(part)
-            elif self._offer(part.line):
-                self._take(name, part)
+                self._print(part)
+            elif self._prompt(part.line):
+                self._run_step(name, part)
             else:
                 return
-        self._say(f"More: docs/{stop.page}", "dim")
-        if self.left[1:]:
-            self._offer("continue to the next step")
+        self._print(f"More: docs/{stop.page}", "dim")
+        if self.remaining[1:]:
+            self._prompt("continue to the next step")
 
-    def _offer(self, coming: str) -> bool:
+    def _prompt(self, coming: str) -> bool:
         """Run the user's commands until an empty line. Return False for "skip", and raise `EOFError` for
         "quit".
         """
@@ -186,34 +192,38 @@ class Guide:
                 case "quit" | "exit" | "q":
                     raise EOFError
                 case "help" | "?":
-                    self._say(HELP)
+                    self._print(HELP)
                 case line:
-                    self.meddled = True
+                    self.user_intervened = True
                     # Ctrl-C interrupts `comity top` or BLPOP, not the tour.
                     with suppress(KeyboardInterrupt):
                         self._show(self.playground.run(line, captured=False))
         return True
 
-    def _take(self, name: str, step: Step) -> None:
+    def _run_step(self, name: str, step: Step) -> None:
         self.console.print(f"\n> {step.line}", style="bold", soft_wrap=True)
         began_s, answer = time.monotonic(), self.playground.run(step.line)
         self._show(answer)
-        if step.soon and not step.agrees(answer):
+        if step.eventually and not step.matches(answer):
             self.console.print("Not converged yet. Retrying ...", style="dim")
-            while not step.agrees(answer) and time.monotonic() < began_s + SOON_S:
+            while not step.matches(answer) and time.monotonic() < began_s + CONVERGE_TIMEOUT_S:
                 time.sleep(0.2)
                 answer = self.playground.run(step.line)
             self._show(answer)
-        self.steps.append({"stop": name, "line": step.line, "answer": answer, "as_told": step.agrees(answer)})
-        if step.agrees(answer):
+        self.steps.append(
+            {"stop": name, "line": step.line, "answer": answer, "as_told": step.matches(answer)}
+        )
+        if step.matches(answer):
             return
-        if self.meddled:
-            self._say("The tour expected a different reply, possibly because of your own commands.", "yellow")
+        if self.user_intervened:
+            self._print(
+                "The tour expected a different reply, possibly because of your own commands.", "yellow"
+            )
         else:
             self.failed = True
-            self._say(f"Unexpected reply. It should match: {step.shows}", "red")
+            self._print(f"Unexpected reply. It should match: {step.expected}", "red")
 
-    def _say(self, text: str, style: str = "") -> None:
+    def _print(self, text: str, style: str = "") -> None:
         self.console.print(f"\n{text}", style=style, width=WIDTH)
 
     def _show(self, answer: str) -> None:

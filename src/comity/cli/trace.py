@@ -18,7 +18,7 @@ from comity.ops.keyspace_status import addresses
 from comity.ops.node_status import NoNodeReachableError
 from comity.ops.redis_connection import connect
 
-LOOKS, LOOK_S = 4, 0.25
+POLLS, POLL_S = 4, 0.25
 """Spans are polled repeatedly: a node fetches its peers' spans on demand, and some end after the reply."""
 BAR = 36
 
@@ -51,8 +51,8 @@ def trace(
                 client.execute_command(*command, NEVER_DECODE=True)
             except redis.ResponseError as error:
                 refused = str(error)
-            for _ in range(LOOKS):
-                time.sleep(LOOK_S)
+            for _ in range(POLLS):
+                time.sleep(POLL_S)
                 spans = json.loads(client.execute_command("COMITY.SPANS", name))
     except ValueError as error:
         fail("trace", str(error), 2)

@@ -214,9 +214,9 @@ def _check(
     try:
         flags = {"keyspaces": keyspaces, "keyspace": keyspace or None, "protocol": protocol or None}
         settings = load(config, flags)
-        protocols, troubles = with_outside(settings.protocol)
-        for trouble in troubles:
-            say(f"skipped a protocol that failed to load: {trouble}")
+        protocols, load_errors = with_outside(settings.protocol)
+        for load_error in load_errors:
+            say(f"skipped a protocol that failed to load: {load_error}")
         for name, table in settings.keyspace.items():
             if table.get("replication", "raft").lower() not in protocols:
                 raise SettingsError(f"keyspace {name!r} needs that protocol; fix it, or remove the keyspace")

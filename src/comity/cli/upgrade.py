@@ -39,7 +39,7 @@ def status(url: Url = "", as_json: AsJson = False) -> None:
     Example:
       comity upgrade status
     """
-    found = _standing(url)
+    found = _upgrade_state(url)
     if as_json:
         typer.echo(json.dumps(found))
     else:
@@ -58,7 +58,7 @@ def finalize(url: Url = "") -> None:
     Example:
       comity upgrade finalize
     """
-    found = _standing(url)
+    found = _upgrade_state(url)
     if found["waits_for"]:
         fail("upgrade", f"nothing was done: {_advice(found, url)}", 1)
     if found["state"] == "final":
@@ -67,7 +67,7 @@ def finalize(url: Url = "") -> None:
         typer.echo(f"finalized: cluster format version {execute_or_exit('upgrade', url, 'COMITY.FINALIZE')}")
 
 
-def _standing(url: str) -> dict[str, Any]:
+def _upgrade_state(url: str) -> dict[str, Any]:
     try:
         nodes = [_node(each) for each in query_members(url)]
     except ValueError as error:
@@ -85,14 +85,14 @@ def _standing(url: str) -> dict[str, Any]:
 
 
 def _node(seen: NodeStatus) -> dict[str, Any]:
-    said = seen.status or {}
+    reported = seen.status or {}
     return {
         "node": seen.node,
         "redis": seen.redis,
-        "version": said.get("version"),
-        "writes": said.get("format"),
+        "version": reported.get("version"),
+        "writes": reported.get("format"),
         # Before format version 6, nodes do not report `newest_format`; they finalize automatically.
-        "reads": said.get("newest_format", said.get("format")),
+        "reads": reported.get("newest_format", reported.get("format")),
     }
 
 

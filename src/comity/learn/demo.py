@@ -11,10 +11,10 @@ from rich.console import Console
 from rich.text import Text
 
 from comity.chaos import exit_codes
-from comity.chaos.accounting import acknowledged_ns, longest_silence_ns
+from comity.chaos.accounting import acknowledged_ns, longest_outage_ns
 from comity.chaos.cluster import Cluster, Node, NotConverged, connect
-from comity.chaos.scenario import Trial
-from comity.chaos.verdict import Evidence, Judgement, judge
+from comity.chaos.scenario import Workload
+from comity.chaos.verdict import Evidence, RunVerdict, check_run
 from comity.chaos.workload_keys import Kind, kind_of
 from comity.checkers.history import History, Outcome
 from comity.checkers.verdict import Status
@@ -60,7 +60,7 @@ class Demo:
         self.marks: list[tuple[int, str]] = []
         self.timeouts: list[str] = []
 
-    def run(self) -> Judgement:
+    def run(self) -> RunVerdict:
         """Start the cluster, inject the faults under load, and return the verdict."""
         self._introduce()
         self.cluster.start()
@@ -68,7 +68,7 @@ class Demo:
         served = ", ".join(node.endpoint.redis_address for node in self.cluster.nodes)
         self._narrate(f"three nodes are up: {served}; leader: {leader.name}")
         addresses = [(node.endpoint.host, node.endpoint.redis_port) for node in self.cluster.nodes]
-        with Trial(
+        with Workload(
             addresses, clients=CLIENTS, rate=RATE, seed=1, history_file=self.history_file, timeouts_s=(2.0,)
         ) as trial:
             trial.start()
@@ -105,11 +105,11 @@ class Demo:
 
     # -- faults
 
-    def _kill_leader(self, trial: Trial) -> None:
+    def _kill_leader(self, trial: Workload) -> None:
         leader = self.cluster.wait_leader()
         since_ns = self._mark("K")
         leader.kill()
-        trial.note("kill -9", leader.name)
+        trial.record_fault("kill -9", leader.name)
         self._narrate(f"kill -9 {leader.name}, the leader", FAULT_STYLE)
         time.sleep(FAULT_S)
         self._report_failover(trial, since_ns)
@@ -117,11 +117,11 @@ class Demo:
         self._mark("r")
         self._wait_caught_up(leader, "restarted")
 
-    def _pause_leader(self, trial: Trial) -> None:
+    def _pause_leader(self, trial: Workload) -> None:
         leader = self.cluster.wait_leader()
         since_ns = self._mark("S")
         leader.pause()
-        trial.note("pause", leader.name)
+        trial.record_fault("pause", leader.name)
         self._narrate(f"SIGSTOP {leader.name}, the leader: it hangs with its connections open", FAULT_STYLE)
         time.sleep(FAULT_S)
         self._report_failover(trial, since_ns)
@@ -129,8 +129,8 @@ class Demo:
         self._mark("c")
         self._wait_caught_up(leader, "resumed (SIGCONT) as a follower")
 
-    def _report_failover(self, trial: Trial, since_ns: int) -> None:
-        silence_ns, _ = longest_silence_ns(trial.history(), since_ns)
+    def _report_failover(self, trial: Workload, since_ns: int) -> None:
+        silence_ns, _ = longest_outage_ns(trial.history(), since_ns)
         leader = self.cluster.wait_leader()
         self._narrate(f"the leader is now {leader.name}; writes resumed after {silence_ns / 1e6:,.0f} ms")
 
@@ -164,7 +164,7 @@ class Demo:
 
     # -- the verdict
 
-    def _check(self, trial: Trial) -> Judgement:
+    def _check(self, trial: Workload) -> RunVerdict:
         digests: dict[int, tuple[int, str]] = {}
         try:
             trial.read_everything()
@@ -175,7 +175,7 @@ class Demo:
             f"{node.name} exited unexpectedly\n{node.tail()}" for node in self.cluster.nodes if node.crashed()
         ]
         evidence = Evidence(trial.history(), trial.final, digests, trial.unexpected(), crashes, self.timeouts)
-        return judge(evidence)
+        return check_run(evidence)
 
     def _chart(self, history: History, since_ns: int) -> None:
         """Print a bar chart of acknowledged writes over time, with a letter under each fault and recovery."""
@@ -199,7 +199,7 @@ class Demo:
         self.console.print(f"  {bars}", style="cyan")
         self.console.print(f"  {''.join(signs).rstrip()}\n", style=FAULT_STYLE)
 
-    def _conclude(self, trial: Trial, judgement: Judgement) -> None:
+    def _conclude(self, trial: Workload, judgement: RunVerdict) -> None:
         account, report = judgement.account, judgement.report
         yes, no = "[green]✓[/green]", "[red]✗[/red]"
         say = self.console.print

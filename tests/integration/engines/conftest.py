@@ -13,7 +13,7 @@ from comity.chaos.targets.postgresql import PostgreSQL
 
 @pytest.fixture(scope="module")
 def urls() -> Iterator[dict[str, str]]:
-    if missing := Etcd.missing() or PostgreSQL.missing():
+    if missing := Etcd.missing_dependency() or PostgreSQL.missing_dependency():
         pytest.skip(missing)
     with Etcd(1) as etcd, PostgreSQL(1) as postgresql:
         yield {"etcd": etcd.url, "postgresql": postgresql.url}

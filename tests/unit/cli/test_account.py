@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from comity.chaos.accounting import account_for, longest_silence_ns, slowest_recovery_ns
+from comity.chaos.accounting import account_for, longest_outage_ns, slowest_recovery_ns
 from comity.checkers.history import History
 from comity.checkers.recorder import Recorder
 
@@ -118,7 +118,7 @@ def test_longest_gap_is_measured_between_acknowledged_writes_of_all_clients() ->
         recorder.ok(process, "OK", time_ns=ended)
     recorder.invoke(9, "GET", "ledger:1", time_ns=50)
     recorder.ok(9, "3", time_ns=60)
-    assert longest_silence_ns(recorder.history()) == (50, 40)
+    assert longest_outage_ns(recorder.history()) == (50, 40)
 
 
 def test_recovery_time_runs_from_fault_end_to_next_acknowledged_write() -> None:

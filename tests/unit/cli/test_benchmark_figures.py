@@ -14,7 +14,7 @@ import pytest
 ROOT = Path(__file__).parents[3]
 sys.path.insert(0, str(ROOT))
 
-from benchmarks import chart, clients, machine, secured, seeing, targets  # noqa: E402
+from benchmarks import chart, clients, machine, observability, targets  # noqa: E402
 from benchmarks.load import Load, go_duration_ms  # noqa: E402
 from benchmarks.throughput import ROWS, SYSTEMS, Cell  # noqa: E402
 
@@ -52,8 +52,8 @@ def figures(ours: float, theirs: float) -> dict[str, Any]:
     return {"throughput": {"set64": {"comity": cell(ours), "etcd": cell(theirs)}}}
 
 
-def judged(what: str, document: dict[str, Any]) -> targets.Judged:
-    return next(one for one in targets.judge(document) if one.what == what)
+def judged(what: str, document: dict[str, Any]) -> targets.TargetResult:
+    return next(one for one in targets.evaluate(document) if one.what == what)
 
 
 def test_target_is_met_only_at_or_above_its_ratio() -> None:
@@ -65,7 +65,7 @@ def test_target_is_met_only_at_or_above_its_ratio() -> None:
 
 
 def test_unmeasured_target_is_neither_met_nor_missed() -> None:
-    assert {one.reached for one in targets.judge({})} == {None}
+    assert {one.reached for one in targets.evaluate({})} == {None}
     without_peer = figures(35_000, 10_000)
     del without_peer["throughput"]["set64"]["etcd"]
     assert judged("SET, 64 clients, by etcd's puts", without_peer).reached is None
@@ -88,7 +88,7 @@ def test_every_target_reads_an_existing_measurement() -> None:
         "moves": {
             run: {"longest_ms": 1.0, "longest_of_chain_ms": 1.0, "errors": 0} for run in ("calm", "killed")
         },
-        "clients": {name: {"longest_s": 1.0, "wrong": 0} for name in clients.WAYS},
+        "clients": {name: {"longest_s": 1.0, "wrong": 0} for name in clients.CLIENT_RUNNERS},
         "client-costs": {
             "connections": 1,
             "near_per_second": 1.0,
@@ -100,13 +100,13 @@ def test_every_target_reads_an_existing_measurement() -> None:
         "transactions": {"times": 1.0, "cpu": 1.0, "latency": 1.0},
         "engines": {"put": {"ratio": 1.0}, "get": {"ratio": 1.0}},
         "backup": {"set": 0.01, "age_s": 1.0},
-        "seeing": {way: dict.fromkeys(("set", "get"), 0.01) for way in seeing.LOSSES},
+        "seeing": {way: dict.fromkeys(("set", "get"), 0.01) for way in observability.LOSSES},
         "contention": {
             "crowd": {"times": 1.0},
             "orphans": {kind: {"median_s": 1.0} for kind in ("raft", "chain")},
         },
     }
-    assert [one.what for one in targets.judge(full) if one.measured is None] == []
+    assert [one.what for one in targets.evaluate(full) if one.measured is None] == []
     assert {system for row in ROWS for system in row.systems} <= set(SYSTEMS)
 
 

@@ -15,7 +15,7 @@ def test_crash_has_its_own_exit_code(
     def fails(*_: object) -> int:
         raise RuntimeError("a fault of our own")
 
-    monkeypatch.setattr(check, "_one", fails)
+    monkeypatch.setattr(check, "_check_file", fails)
     with pytest.raises(SystemExit) as ended:
         main(["check", "history.jsonl"])
     assert ended.value.code == exit_codes.CRASHED

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from comity.chaos import exit_codes
-from comity.chaos.verdict import Evidence, judge
+from comity.chaos.verdict import Evidence, check_run
 from comity.checkers import History, Limits, Recorder, Status
 
 
@@ -31,11 +31,11 @@ SOUND: dict[str, Any] = {
 
 
 def test_run_without_problems_is_valid() -> None:
-    judgement = judge(Evidence(sound_history(), **SOUND))
+    judgement = check_run(Evidence(sound_history(), **SOUND))
     assert judgement.status is Status.VALID
     assert judgement.exit_status == 0
     assert judgement.problems == ()
-    assert judgement.silence_ns == 1_000_000_000
+    assert judgement.outage_ns == 1_000_000_000
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_run_without_problems_is_valid() -> None:
     ],
 )
 def test_any_single_problem_is_a_violation(broken: dict[str, Any], said: str) -> None:
-    judgement = judge(Evidence(sound_history(), **(SOUND | broken)))
+    judgement = check_run(Evidence(sound_history(), **(SOUND | broken)))
     assert judgement.status is Status.VIOLATION
     assert judgement.exit_status == 1
     assert len(judgement.problems) == 1
@@ -63,7 +63,7 @@ def test_run_without_acknowledged_write_is_untested() -> None:
     recorder.fail(1)
     recorder.invoke(2, "GET", "ledger:1")
     recorder.ok(2, None)
-    judgement = judge(Evidence(recorder.history(), {"ledger:1": None}))
+    judgement = check_run(Evidence(recorder.history(), {"ledger:1": None}))
     assert judgement.exit_status == exit_codes.NOTHING_TESTED
     assert judgement.to_json()["status"] == "untested"
 
@@ -75,7 +75,7 @@ def test_a_stale_read_is_a_violation_although_every_write_is_found() -> None:
         recorder.ok(1, "OK")
     recorder.invoke(2, "GET", "register:1")
     recorder.ok(2, "a")
-    judgement = judge(Evidence(recorder.history(), {"register:1": "b"}))
+    judgement = check_run(Evidence(recorder.history(), {"register:1": "b"}))
     assert judgement.account.problems == ()
     assert judgement.exit_status == 1
     assert "register:1" in judgement.problems[0]
@@ -89,6 +89,6 @@ def test_check_that_exceeds_its_limits_is_unknown() -> None:
         recorder.ok(process)
     recorder.invoke(99, "get", "log:1")
     recorder.ok(99, "ab" * 11 + "aabb")
-    judgement = judge(Evidence(recorder.history(), {}), Limits(states=1))
+    judgement = check_run(Evidence(recorder.history(), {}), Limits(states=1))
     assert judgement.status is Status.UNKNOWN
     assert judgement.exit_status == 3

@@ -13,7 +13,7 @@ import pytest
 from tests.support.cli_output import run_cli
 from typer.main import get_command
 
-from comity.cli.deprecated_options import RENAMED, rewritten
+from comity.cli.deprecated_options import RENAMED, rewrite_arguments
 from comity.cli.main import COMMANDS, SECTIONS, application
 from comity.ops.redis_connection import DEFAULT_NODES, resolve_url, url_argument
 
@@ -75,7 +75,7 @@ def test_every_command_that_reports_has_json() -> None:
     ],
 )
 def test_deprecated_names_are_rewritten(command: str, words: str, now: str) -> None:
-    assert rewritten(command, words.split()) == now.split()
+    assert rewrite_arguments(command, words.split()) == now.split()
 
 
 def test_deprecated_names_map_to_existing_options() -> None:

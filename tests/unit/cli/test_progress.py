@@ -34,4 +34,4 @@ def test_summary_accounts_for_every_seed_once() -> None:
         "lost": [[8, 8]],
         "not_run": [[10, 12]],
     }
-    assert progress.account_of([summary]) == "8 seeds requested: 3 passed, 1 failed, 1 lost, 3 not run"
+    assert progress.seed_summary([summary]) == "8 seeds requested: 3 passed, 1 failed, 1 lost, 3 not run"

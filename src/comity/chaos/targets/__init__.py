@@ -12,7 +12,7 @@ import pkgutil
 from comity.chaos.targets.target import Target, Unusable
 
 
-def target_called(name: str) -> type[Target]:
+def find_target(name: str) -> type[Target]:
     """Return the target class with this name, or raise `Unusable`."""
     for module in pkgutil.iter_modules(__path__):
         importlib.import_module(f"{__name__}.{module.name}")

@@ -26,7 +26,7 @@ class Etcd(Target):
     choices: ClassVar = {"reads": ("linearizable", "serializable")}
 
     @classmethod
-    def missing(cls) -> str:
+    def missing_dependency(cls) -> str:
         if shutil.which("etcd") is None:
             return "etcd is not installed; on Debian: apt-get install etcd-server"
         return "" if importlib.util.find_spec("aetcd") else "aetcd is not installed: pip install aetcd"
@@ -52,22 +52,22 @@ class Etcd(Target):
             ]
             node.start()
 
-    def serves(self, node: Member) -> bool:
+    def is_healthy(self, node: Member) -> bool:
         """Return whether the member serves a linearizable read."""
-        return "header" in _ask(node, "kv/range", key="AA==")
+        return "header" in _gateway_request(node, "kv/range", key="AA==")
 
     def leader(self) -> Member | None:
         """Return the member that claims leadership in the highest term, if any."""
         terms = {}
         for node in self.nodes:
-            status = {} if node.paused else _ask(node, "maintenance/status")
+            status = {} if node.paused else _gateway_request(node, "maintenance/status")
             if "leader" in status and status["leader"] == status["header"]["member_id"]:
                 terms[int(status["raftTerm"])] = node
         return terms[max(terms)] if terms else None
 
-    def connect(self, draw: random.Random, reader: bool) -> Connection:
+    def connect(self, rng: random.Random, reader: bool) -> Connection:
         """Connect to a random member."""
-        return Client(draw.choice(self.nodes), reader and self.settings["reads"] == "serializable")
+        return Client(rng.choice(self.nodes), reader and self.settings["reads"] == "serializable")
 
 
 class Client:
@@ -114,7 +114,7 @@ def _awaited(call: Coroutine[Any, Any, Any]) -> Any:
         raise ConnectionError(str(error)) from None
 
 
-def _ask(node: Member, path: str, **request: str) -> dict[str, Any]:
+def _gateway_request(node: Member, path: str, **request: str) -> dict[str, Any]:
     """Send a request to etcd's JSON gateway. Return the response, or an empty dict on failure."""
     try:
         with closing(http.client.HTTPConnection(node.host, node.port, timeout=2)) as connection:

@@ -48,7 +48,7 @@ CONFIGURATION = {
 REPLAYED = """SELECT pg_last_wal_replay_lsn() - '0/0' FROM pg_stat_activity
     WHERE wait_event = 'RecoveryRetrieveRetryInterval' AND NOT EXISTS (SELECT FROM pg_stat_wal_receiver)"""
 """A query for a standby's replay position. It returns no row while WAL is being received or replayed."""
-ALONE_S = ANSWER_TIMEOUT_S + 0.5
+ISOLATION_S = ANSWER_TIMEOUT_S + 0.5
 """How long a primary runs without its standbys before it is killed: long enough for clients to time out."""
 
 
@@ -106,7 +106,7 @@ class PostgreSQL(Target):
     _cut_off: frozenset[Member] = frozenset()
 
     @classmethod
-    def missing(cls) -> str:
+    def missing_dependency(cls) -> str:
         if programs() is None:
             return "PostgreSQL is not installed; on Debian: apt-get install postgresql"
         found = importlib.util.find_spec("psycopg")
@@ -203,7 +203,7 @@ class PostgreSQL(Target):
         except psycopg.OperationalError as error:
             raise ProcessFailed(f"{node.name} is unreachable: {error}\n{node.tail()}") from None
 
-    def serves(self, node: Member) -> bool:
+    def is_healthy(self, node: Member) -> bool:
         """Return whether the node accepts queries and, if it is a standby, is streaming from the primary."""
         streaming = "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'"
         try:
@@ -216,9 +216,9 @@ class PostgreSQL(Target):
         """Return the primary, even if it is down."""
         return self.primary
 
-    def connect(self, draw: random.Random, reader: bool) -> Connection:
+    def connect(self, rng: random.Random, reader: bool) -> Connection:
         """Connect to the primary, or to a random standby for a reader if the settings say so."""
-        node = draw.choice(self.standbys) if reader and self.settings["reads"] == "standby" else self.primary
+        node = rng.choice(self.standbys) if reader and self.settings["reads"] == "standby" else self.primary
         return Client(node, cancels=self.settings["timeout"] == "cancel")
 
     @classmethod
@@ -326,20 +326,20 @@ def _fault(kind: str, cut: int | None, deaths: int = 0) -> Fault:
     The last kill is followed by a failover, and earlier ones by a restart.
     """
 
-    def inject(cluster: Servers, draw: random.Random) -> str:
+    def inject(cluster: Servers, rng: random.Random) -> str:
         assert isinstance(cluster, PostgreSQL)
         if not cluster.standbys:
             raise Unusable(
                 f"the fault '{kind}' needs a standby: use at least two nodes, or pass --faults kill,pause"
             )
-        victims = draw.sample(cluster.standbys, len(cluster.standbys))[:cut]
+        victims = rng.sample(cluster.standbys, len(cluster.standbys))[:cut]
         cluster.cut_off(victims)
         if not deaths:
             return ", ".join(node.name for node in victims)
         for _ in range(deaths - 1):
-            time.sleep(ALONE_S)
+            time.sleep(ISOLATION_S)
             cluster.restart()
-        time.sleep(ALONE_S if victims else 0)
+        time.sleep(ISOLATION_S if victims else 0)
         cluster.fail_over()
         return f"to {cluster.primary.name}"
 
@@ -364,23 +364,23 @@ class Client:
         self._error = psycopg.OperationalError
 
     def get(self, key: str) -> str | None:
-        return self._ask("SELECT value FROM chaos.items WHERE key = %s", key)
+        return self._execute("SELECT value FROM chaos.items WHERE key = %s", key)
 
     def set(self, key: str, value: str) -> None:
         upsert = "INSERT INTO chaos.items VALUES (%s, %s) ON CONFLICT (key) DO UPDATE SET value = %s"
-        self._ask(upsert, key, value, value)
+        self._execute(upsert, key, value, value)
 
     def swap(self, key: str, old: str, new: str) -> bool:
         update = "UPDATE chaos.items SET value = %s WHERE key = %s AND value = %s RETURNING key"
-        return self._ask(update, new, key, old) is not None
+        return self._execute(update, new, key, old) is not None
 
     def close(self) -> None:
         self._connection.close()
         self._socket.close()
 
-    def _ask(self, statement: str, *values: str) -> str | None:
+    def _execute(self, statement: str, *values: str) -> str | None:
         answered = threading.Event()
-        watch = threading.Thread(target=self._give_up, args=(answered,))
+        watch = threading.Thread(target=self._enforce_timeout, args=(answered,))
         watch.start()
         try:
             cursor = self._connection.execute(statement, values)
@@ -392,7 +392,7 @@ class Client:
         row = cursor.fetchone() if cursor.description else None
         return str(row[0]) if row else None
 
-    def _give_up(self, answered: threading.Event) -> None:
+    def _enforce_timeout(self, answered: threading.Event) -> None:
         """Cancel or disconnect if no reply arrives in time. psycopg has no timeout, and a paused server
         enforces none.
         """

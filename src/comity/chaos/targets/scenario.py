@@ -17,12 +17,12 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 from comity.chaos.cluster import NotConverged
-from comity.chaos.faults import CALM_S, FaultEvent, Nemesis
+from comity.chaos.faults import COOLDOWN_S, FaultEvent, Nemesis
 from comity.chaos.run import Run
-from comity.chaos.scenario import READ_PATIENCE_S
+from comity.chaos.scenario import READ_TIMEOUT_S
 from comity.chaos.targets.anomalies import ANOMALIES, anomalies
 from comity.chaos.targets.target import Connection, Target
-from comity.chaos.verdict import Evidence, Judgement, judge
+from comity.chaos.verdict import Evidence, RunVerdict, check_run
 from comity.chaos.workload import OPERATIONS_PER_CONNECTION
 from comity.chaos.workload_keys import Keys, Kind
 from comity.checkers.inputs import JsonLinesWriter
@@ -37,7 +37,7 @@ class Clients:
     def __init__(self, target: Target, recorder: Recorder, count: int, rate: float, seed: int) -> None:
         self._target = target
         self._recorder = recorder
-        self._draws = [random.Random(f"client {number} {seed}") for number in range(count)]
+        self._rngs = [random.Random(f"client {number} {seed}") for number in range(count)]
         self._rate = rate / count
         self._keys = Keys()
         self._values = itertools.count(1)
@@ -48,38 +48,38 @@ class Clients:
     @contextmanager
     def working(self) -> Iterator[None]:
         """Run the clients for the duration of the `with` block, and re-raise any client's exception."""
-        with ThreadPoolExecutor(len(self._draws), "client") as pool:
+        with ThreadPoolExecutor(len(self._rngs), "client") as pool:
             try:
-                ends = pool.map(self._work, self._draws, itertools.cycle((False, True)))
+                ends = pool.map(self._work, self._rngs, itertools.cycle((False, True)))
                 yield
             finally:
                 self._finish.set()
             list(ends)
 
-    def _work(self, draw: random.Random, reader: bool) -> None:
+    def _work(self, rng: random.Random, reader: bool) -> None:
         step = self._read if reader else self._write
         while not self._finish.wait(RECONNECT_PAUSE_S):
-            with suppress(ConnectionError), closing(self._target.connect(draw, reader)) as connection:
+            with suppress(ConnectionError), closing(self._target.connect(rng, reader)) as connection:
                 # Check the connection first, so that a failure to connect is not recorded.
                 connection.get("probe")
-                for _ in range(draw.randrange(1, OPERATIONS_PER_CONNECTION)):
-                    if self._finish.wait(draw.expovariate(self._rate)):
+                for _ in range(rng.randrange(1, OPERATIONS_PER_CONNECTION)):
+                    if self._finish.wait(rng.expovariate(self._rate)):
                         return
-                    step(connection, draw)
+                    step(connection, rng)
 
-    def _read(self, connection: Connection, draw: random.Random) -> None:
-        if self._latest and draw.random() < 0.7:
-            self._get(connection, self._latest[-1] if draw.random() < 0.5 else draw.choice(self._latest))
+    def _read(self, connection: Connection, rng: random.Random) -> None:
+        if self._latest and rng.random() < 0.7:
+            self._get(connection, self._latest[-1] if rng.random() < 0.5 else rng.choice(self._latest))
         else:
-            self._get(connection, self._keys.pick(Kind.REGISTER, draw))
+            self._get(connection, self._keys.pick(Kind.REGISTER, rng))
 
-    def _write(self, connection: Connection, draw: random.Random) -> None:
-        kind = Kind.LEDGER if draw.random() < 0.6 else Kind.REGISTER
-        key, new = self._keys.pick(kind, draw), str(next(self._values))
+    def _write(self, connection: Connection, rng: random.Random) -> None:
+        kind = Kind.LEDGER if rng.random() < 0.6 else Kind.REGISTER
+        key, new = self._keys.pick(kind, rng), str(next(self._values))
         if kind is Kind.LEDGER:
             self._latest.append(key)
-        elif draw.random() < 0.5 and (old := self._get(connection, key)) is not None:
-            self._finish.wait(draw.expovariate(self._rate))
+        elif rng.random() < 0.5 and (old := self._get(connection, key)) is not None:
+            self._finish.wait(rng.expovariate(self._rate))
             self._record("cas", key, (old, new), lambda: connection.swap(key, old, new))
             return
         self._record("SET", key, new, lambda: connection.set(key, new))
@@ -109,12 +109,12 @@ class Clients:
         final, answered = {}, time.monotonic()
         while left:
             try:
-                with closing(self._target.connect(self._draws[0], False)) as connection:
+                with closing(self._target.connect(self._rngs[0], False)) as connection:
                     while left:
                         found = self._get(connection, left[-1])
                         final[left.pop()], answered = found, time.monotonic()
             except ConnectionError as error:
-                if time.monotonic() > answered + READ_PATIENCE_S:
+                if time.monotonic() > answered + READ_TIMEOUT_S:
                     raise NotConverged(f"reads still fail after all faults were healed: {error}") from None
                 time.sleep(RECONNECT_PAUSE_S)
         return final
@@ -124,10 +124,10 @@ class TargetRun(Run):
     """A chaos run against a running cluster of another system."""
 
     cluster: Target
-    kept = "linearizable, and no acknowledged write was lost"
-    broken = " of linearizability, which these settings may not guarantee"
+    valid_suffix = "linearizable, and no acknowledged write was lost"
+    violation_suffix = " of linearizability, which these settings may not guarantee"
 
-    def go(self, seconds: float) -> Judgement:
+    def execute(self, seconds: float) -> RunVerdict:
         target = self.cluster
         settings = " ".join(f"{name}={value}" for name, value in target.settings.items())
         self.console.print(f"{target.version()} with {settings}")
@@ -156,7 +156,7 @@ class TargetRun(Run):
                 if nemesis.error is not None:
                     raise nemesis.error
                 missed = nemesis.recoveries_missed + self.settle()
-                time.sleep(CALM_S)
+                time.sleep(COOLDOWN_S)
             progress.add_task("reading every key and checking the history", total=None, status="")
             final = clients.read_everything()
             history = recorder.history()
@@ -164,11 +164,11 @@ class TargetRun(Run):
             self.anomalies = anomalies(history, final)
             told = {name: f"{count:,} {ANOMALIES[name]}" for name, count in self.anomalies.items()}
             faults = [(event.began_ns, event.healed_ns) for event in self.events]
-            return judge(
+            return check_run(
                 Evidence(history, final, crashes=nemesis.crashes, missed=missed, faults=faults, losses=told)
             )
 
-    def to_json(self, judgement: Judgement) -> dict[str, object]:
+    def to_json(self, judgement: RunVerdict) -> dict[str, object]:
         """Return the result, with the target's version, settings and anomaly counts."""
         target = {"version": self.cluster.version(), "settings": self.cluster.settings}
         return super().to_json(judgement) | {"target": target, "anomalies": self.anomalies}

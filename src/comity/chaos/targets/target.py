@@ -84,7 +84,7 @@ class Target(Servers):
             if value not in self.choices.get(name, ()):
                 offered = ", ".join(f"{each}={'|'.join(values)}" for each, values in self.choices.items())
                 raise Unusable(f"{name}={value} is not a setting of this target: choose from {offered}")
-        if missing := self.missing():
+        if missing := self.missing_dependency():
             raise Unusable(missing)
         self.settings = {name: values[0] for name, values in self.choices.items()} | settings
         numbers = range(1, nodes + 1)
@@ -95,7 +95,7 @@ class Target(Servers):
 
     @classmethod
     @abc.abstractmethod
-    def missing(cls) -> str:
+    def missing_dependency(cls) -> str:
         """Return installation advice for a missing dependency, or an empty string if none is missing."""
 
     @property
@@ -112,11 +112,11 @@ class Target(Servers):
         """Give each node its command line and start it for the first time."""
 
     @abc.abstractmethod
-    def serves(self, node: Member) -> bool:
+    def is_healthy(self, node: Member) -> bool:
         """Return whether the node is a healthy member of the cluster."""
 
     @abc.abstractmethod
-    def connect(self, draw: random.Random, reader: bool) -> Connection:
+    def connect(self, rng: random.Random, reader: bool) -> Connection:
         """Connect to a suitable node, or raise `ConnectionError`.
 
         A reader uses the configured read mode. Other clients can write, and use the strongest read mode.
@@ -136,7 +136,7 @@ class Target(Servers):
         def ready() -> bool:
             for node in late:
                 node.expect_running()
-            late[:] = [node for node in late if not self.serves(node)]
+            late[:] = [node for node in late if not self.is_healthy(node)]
             return not late
 
         try:

@@ -39,12 +39,12 @@ class Playground:
         network = Loopback(NODES)
         self.endpoints = {node: network.endpoint(node) for node in NODES}
         self.url = "redis://" + ",".join(each.redis_address for each in self.endpoints.values())
-        self.cables = PartitionProxy({node: each.peer_port for node, each in self.endpoints.items()})
+        self.proxy = PartitionProxy({node: each.peer_port for node, each in self.endpoints.items()})
         self.cluster = Cluster(
             len(NODES),
             network=network,
             directory=directory / "comity-data",
-            proxy_ports={node: self.cables.port(node) for node in NODES},
+            proxy_ports={node: self.proxy.port(node) for node in NODES},
         )
         for process in self.cluster.nodes:
             process.stop_with_parent = True
@@ -56,14 +56,14 @@ class Playground:
         """The IDs of the running nodes."""
         return [node for node in NODES if self.cluster.node(node).running]
 
-    def mend(self) -> None:
+    def reset(self) -> None:
         """Heal partitions, restart nodes, close connections and wait for a leader.
 
         Raise `ProcessFailed` or `TimeoutError` if the cluster does not recover.
         """
         for node in NODES:
-            self._hang_up(node)
-        self.cables.cut.clear()
+            self._disconnect(node)
+        self.proxy.cut.clear()
         self._start()
         wait_until(self._leader, READY_TIMEOUT_S, "a leader", 0.1)
 
@@ -71,7 +71,7 @@ class Playground:
         """Kill the nodes and close the proxy."""
         for node in self.running:
             self._kill(node)
-        self.cables.close()
+        self.proxy.close()
 
     def run(self, line: str, *, captured: bool = True) -> str:
         """Execute one typed line and return its output. Unless `captured`, comity commands write to the
@@ -86,17 +86,17 @@ class Playground:
                 case ["start"]:
                     return self._start()
                 case ["cut", which]:
-                    self.cables.cut.add(node := self._node(which))
+                    self.proxy.cut.add(node := self._node(which))
                     return f"node {node} is partitioned from the others; clients can still reach it"
                 case ["heal"]:
-                    self.cables.cut.clear()
+                    self.proxy.cut.clear()
                     return "the network is healed"
                 case ["kill" | "start" | "cut" | "heal", *_]:
                     raise ValueError("expected kill NODE, start, cut NODE or heal")
                 case [at, *words] if at.startswith("@"):
                     return self._redis(self._node(at[1:]), words)
                 case words:
-                    return self._redis(min(self.running, key=self.cables.cut.__contains__, default=1), words)
+                    return self._redis(min(self.running, key=self.proxy.cut.__contains__, default=1), words)
         except (ValueError, subprocess.TimeoutExpired) as error:
             return f"(error) {error}"
 
@@ -111,24 +111,24 @@ class Playground:
 
     def _leader(self) -> int:
         """Return the running node that a majority reports as leader, or 0."""
-        told = [ask(self.endpoints[node].admin_address, "/status") for node in self.running]
-        leaders = [status["groups"]["default"]["leader"] for status in told if status]
+        statuses = [ask(self.endpoints[node].admin_address, "/status") for node in self.running]
+        leaders = [status["groups"]["default"]["leader"] for status in statuses if status]
         return next((node for node in self.running if 2 * leaders.count(node) > len(NODES)), 0)
 
     def _kill(self, node: int) -> str:
         if node not in self.running:
             raise ValueError(f"node {node} is already down; type start to restart it")
         self.cluster.node(node).kill()
-        self._hang_up(node)
+        self._disconnect(node)
         return f"node {node} was killed with SIGKILL"
 
     def _start(self) -> str:
         dead = [node for node in NODES if node not in self.running]
         for node in dead:
-            self._hang_up(node)
+            self._disconnect(node)
             self.cluster.node(node).start()
-        if not self.cables.cut:
-            wait_until(lambda: all(map(_serves, self.cluster.nodes)), READY_TIMEOUT_S, "the nodes")
+        if not self.proxy.cut:
+            wait_until(lambda: all(map(_is_ready, self.cluster.nodes)), READY_TIMEOUT_S, "the nodes")
         return "\n".join(f"node {node} restarted" for node in dead) or "all nodes are running"
 
     def _comity(self, words: list[str], captured: bool) -> str:
@@ -171,23 +171,23 @@ class Playground:
             raise ValueError(f"node {node} did not reply: {error}") from None
         finally:
             if reply is False:  # A late reply would be mistaken for the next command's.
-                self._hang_up(node)
-        return _written(reply)
+                self._disconnect(node)
+        return _format_reply(reply)
 
-    def _hang_up(self, node: int) -> None:
+    def _disconnect(self, node: int) -> None:
         if node in self.connections:
             self.connections.pop(node).close()
 
 
-def _serves(node: Node) -> bool:
+def _is_ready(node: Node) -> bool:
     if not node.running:
         raise ProcessFailed(f"{node.name} exited: {' '.join(node.exit_reason())}")
     return node.ready or node.becomes_ready()
 
 
-def _written(reply: object) -> str:
+def _format_reply(reply: object) -> str:
     if isinstance(reply, list):
-        items = (_written(item).replace("\n", "\n   ") for item in reply)
+        items = (_format_reply(item).replace("\n", "\n   ") for item in reply)
         return "\n".join(f"{number}) {item}" for number, item in enumerate(items, 1)) or "(empty)"
     if isinstance(reply, hiredis.ReplyError):
         return f"(error) {reply}"

@@ -11,17 +11,17 @@ class Step:
     """A scripted command and its expected reply."""
 
     line: str
-    shows: str = "OK"
+    expected: str = "OK"
     """A regular expression that must match the whole reply."""
-    soon: bool = False
+    eventually: bool = False
     """Whether the reply is only eventually expected, so that the command is retried until it matches."""
 
-    def agrees(self, answer: str) -> bool:
+    def matches(self, answer: str) -> bool:
         """Return whether a reply is the expected one."""
-        return re.fullmatch(self.shows, answer, re.DOTALL) is not None
+        return re.fullmatch(self.expected, answer, re.DOTALL) is not None
 
 
-class Stop:
+class Lesson:
     """One lesson: its title, a page in docs/ for further reading, and a sequence of paragraphs and
     commands.
     """
@@ -37,8 +37,8 @@ PAY = "CLIENT ONCE till 1 INCRBY paid 30"
 CREATE, CREATED = "comity keyspace create --wait", ".*created.*"
 FEW_READERS = f"{CREATE} tea --replication quorum --option r=1 --option w=2 --consistency"
 
-STOPS = {
-    "replication": Stop(
+LESSONS = {
+    "replication": Lesson(
         "Replication and linearizability",
         "concepts/durability.md",
         "Three processes are running, each with its own data directory. They communicate only by messages. "
@@ -49,7 +49,7 @@ STOPS = {
         "linearizability. The nodes have elected a leader, which orders all writes.",
         Step("comity status", ".* leader .*"),
     ),
-    "tracing": Stop(
+    "tracing": Lesson(
         "Tracing a write",
         "operating/monitoring.md",
         "A trace shows what each node does before the client receives OK. Time runs from left to right.",
@@ -57,7 +57,7 @@ STOPS = {
         "The leader appended the write to its log, and every node wrote the entry to disk. The reply "
         "waited for two of the three nodes, so the write survives the loss of any one disk.",
     ),
-    "raft": Stop(
+    "raft": Lesson(
         "Leader failover in Raft",
         "getting-started/quick-start.md",
         "Write a key, kill the leader, and write again.",
@@ -72,7 +72,7 @@ STOPS = {
         Step("start", "node . restarted"),
         *(Step(f"@{node} GET note", "before-and-after") for node in (1, 2, 3)),
     ),
-    "cap": Stop(
+    "cap": Lesson(
         "Network partitions and the CAP theorem",
         "concepts/replication-modes.md",
         "The CAP theorem says that a partitioned node must either reject requests or risk stale replies. "
@@ -89,12 +89,12 @@ STOPS = {
         Step("@3 INCRBY likes:cat 5", "5"),
         "Heal the partition and read the counter on both sides.",
         HEAL,
-        Step("@3 GET likes:cat", "15", soon=True),
-        Step("@1 GET likes:cat", "15", soon=True),
+        Step("@3 GET likes:cat", "15", eventually=True),
+        Step("@1 GET likes:cat", "15", eventually=True),
         "Each node tracks its own increments, so the counters merge without loss. That works for likes, "
         "but not for a decision such as selling the last seat on a flight.",
     ),
-    "quorums": Stop(
+    "quorums": Lesson(
         "Quorums and stale reads",
         "concepts/consistency.md",
         "Leaderless replication writes to W of the N replicas and reads from R. Try W=2 and R=1.",
@@ -103,16 +103,16 @@ STOPS = {
         "consistency instead, then partition a node.",
         Step(f"{FEW_READERS} eventual", CREATED),
         Step("@1 SET tea:price 10"),
-        Step("@3 GET tea:price", "10", soon=True),
+        Step("@3 GET tea:price", "10", eventually=True),
         CUT,
         Step("@1 SET tea:price 12"),
         Step("@3 GET tea:price", "10"),
         "The write went to two nodes, and the read went to the third. Read and write quorums overlap only "
         "if R + W > N. With eventual consistency, node 3 receives the write after the partition heals.",
         HEAL,
-        Step("@3 GET tea:price", "12", soon=True),
+        Step("@3 GET tea:price", "12", eventually=True),
     ),
-    "clocks": Stop(
+    "clocks": Lesson(
         "Logical clocks and concurrent writes",
         "learning/logical-clocks.md",
         "Clocks on different machines disagree. This experiment simulates three nodes and checks how three "
@@ -128,10 +128,10 @@ STOPS = {
         Step("@1 SET plans:dinner pizza"),
         Step("@3 SET plans:dinner sushi"),
         HEAL,
-        Step("@2 COMITY.SIBLINGS plans:dinner", "(?=.*pizza).*sushi.*", soon=True),
+        Step("@2 COMITY.SIBLINGS plans:dinner", "(?=.*pizza).*sushi.*", eventually=True),
         "The keyspace keeps both values for the client to resolve. Last-write-wins would have dropped one.",
     ),
-    "retries": Stop(
+    "retries": Lesson(
         "Idempotent retries",
         "developing/clients-and-failover.md",
         "A client that gets no reply cannot know whether its write was applied. A sequence number makes "
@@ -144,7 +144,7 @@ STOPS = {
         "The total is 30, not 60, because the sequence number was replicated with the write. comity's "
         "Python client numbers its writes automatically.",
     ),
-    "transactions": Stop(
+    "transactions": Lesson(
         "Transactions across keyspaces",
         "concepts/transactions.md",
         "A sale must update two keys atomically. One uses Raft, and the other uses chain replication.",
@@ -159,7 +159,7 @@ STOPS = {
         "In the classic protocol, keys stay locked until the coordinator restarts. In comity's protocol "
         "(second row), the votes alone decide the outcome, so any node can finish the transaction.",
     ),
-    "shards": Stop(
+    "shards": Lesson(
         "Sharding and online migration",
         "operating/scaling.md",
         "A single leader limits write throughput. Write some keys, then split them by hash into shards "
@@ -173,7 +173,7 @@ STOPS = {
         Step("GET orders:2", "jam"),
         "Paxos served that read. Clients needed no reconfiguration.",
     ),
-    "security": Stop(
+    "security": Lesson(
         "Cluster-wide access control",
         "operating/security.md",
         "ACL users are replicated like data. Create a read-only user on node 1, then log in on node 3.",
@@ -186,7 +186,7 @@ STOPS = {
         Step("@1 ACL SETUSER guest -get"),
         Step("@3 GET menu", r"\(error\) NOPERM.*"),
     ),
-    "flp": Stop(
+    "flp": Lesson(
         "The FLP impossibility result",
         "learning/laboratory.md",
         "Three simulated nodes try to agree on one bit. No node crashes and no message is lost, but an "
@@ -199,7 +199,7 @@ STOPS = {
         "Paterson proved that this can continue forever in any deterministic protocol that tolerates a "
         "crash. Randomized protocols escape the adversary. So does Raft, once network delays are bounded.",
     ),
-    "simulation": Stop(
+    "simulation": Lesson(
         "Deterministic simulation testing",
         "verifying/simulator.md",
         "The simulator runs the same code in virtual time, injects many more faults than you have tried, "

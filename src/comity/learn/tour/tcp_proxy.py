@@ -15,7 +15,7 @@ from comity.formats.handshake import HANDSHAKE_BYTES, decode_hello
 HOST = "127.0.0.1"
 CHUNK_BYTES = 1 << 16
 TIMEOUT_S = 10.0
-LOOK_S = 0.1
+POLL_S = 0.1
 
 
 class PartitionProxy:
@@ -57,7 +57,7 @@ class PartitionProxy:
             nodes, torn = {node, decode_hello(frames[0]).node}, False
             # A stream that has dropped bytes is corrupt, so close it once the partition heals.
             while not torn or nodes & self.cut:
-                for end in select.select(list(other), [], [], LOOK_S)[0]:
+                for end in select.select(list(other), [], [], POLL_S)[0]:
                     if not (data := end.recv(CHUNK_BYTES)):
                         return
                     torn = torn or bool(nodes & self.cut)

@@ -65,7 +65,7 @@ class Slices:
 
     def __init__(self, cluster: Cluster, client: redis.Redis, watcher: subprocess.Popen[bytes]) -> None:
         self.client, self.watcher = client, watcher
-        self.heard = {HTTPConnection(endpoint.admin_address): 0 for endpoint in cluster.endpoints}
+        self.cursors = {HTTPConnection(endpoint.admin_address): 0 for endpoint in cluster.endpoints}
 
     def second(self) -> dict[str, float]:
         """Return the fraction of one second's throughput lost to the probe and to dashboards.
@@ -82,9 +82,9 @@ class Slices:
         before, began = _count(self.client)
         if name == "watch":
             self.watcher.send_signal(signal.SIGCONT)
-        for browser, heard in self.heard.items() if name == "dashboards" else ():
+        for browser, heard in self.cursors.items() if name == "dashboards" else ():
             browser.request("GET", f"/cluster?since={heard}")
-            self.heard[browser] = json.load(browser.getresponse())["heard"]
+            self.cursors[browser] = json.load(browser.getresponse())["heard"]
         time.sleep(max(0.0, began + PART - time.perf_counter()))
         self.watcher.send_signal(signal.SIGSTOP)
         after, ended = _count(self.client)
@@ -105,7 +105,7 @@ Losses = dict[tuple[str, str], list[float]]
 """Samples of the lost fraction of throughput, by cause and command."""
 
 
-def looked_at(seconds: int) -> Losses:
+def probe_and_dashboard_losses(seconds: int) -> Losses:
     """Measure the throughput lost to the consistency probe and to dashboards."""
     found: Losses = defaultdict(list)
     with Comity() as comity:
@@ -128,7 +128,7 @@ def looked_at(seconds: int) -> Losses:
     return found
 
 
-def traced(seconds: int) -> Losses:
+def tracing_losses(seconds: int) -> Losses:
     """Measure the throughput lost to tracing."""
     found: Losses = defaultdict(list)
     processors = os.sched_getaffinity(0)
@@ -168,7 +168,7 @@ def _ratio(clients: Sequence[redis.Redis], ones_in: Sequence[int]) -> float:
     return second / first
 
 
-def _middle(values: Sequence[float]) -> tuple[float, float]:
+def _trimmed_mean(values: Sequence[float]) -> tuple[float, float]:
     """Return the 20 % trimmed mean and its standard error (Tukey & McLaughlin 1963).
 
     Trimming removes outliers in both directions, caused by flushes and disk stalls.
@@ -178,13 +178,13 @@ def _middle(values: Sequence[float]) -> tuple[float, float]:
     return mean(kept), stdev(kept[:1] * cut + kept + kept[-1:] * cut) * len(values) ** 0.5 / len(kept)
 
 
-def run(seconds: int, say: Callable[[str], None]) -> dict[str, Any]:
+def run(seconds: int, log: Callable[[str], None]) -> dict[str, Any]:
     """Return the fraction of throughput that each feature costs, by command, with standard errors."""
-    losses = looked_at(max(2, seconds // 3)) | traced(max(2, 2 * seconds // 3))
+    losses = probe_and_dashboard_losses(max(2, seconds // 3)) | tracing_losses(max(2, 2 * seconds // 3))
     found: dict[str, dict[str, float]] = {way: {} for way in LOSSES}
     for test, (way, causes) in product(TESTS, LOSSES.items()):
-        parts, errors = zip(*(_middle(losses[cause, test]) for cause in causes), strict=True)
+        parts, errors = zip(*(_trimmed_mean(losses[cause, test]) for cause in causes), strict=True)
         part, error = sum(parts), math.hypot(*errors)
         found[way] |= {test: part, f"{test}_error": error}
-        say(f"  {way}: {100 * part:.1f} ± {100 * error:.1f} % of {test.upper()}")
+        log(f"  {way}: {100 * part:.1f} ± {100 * error:.1f} % of {test.upper()}")
     return found

@@ -31,16 +31,16 @@ TITLES = {
     "reads-session-each": "The same, per CPU second of the busiest node",
 }
 SESSION = "raft-session"
-FIRST_GUESS = 1500
-SHORTEST_S = 0.01
+INITIAL_RATE = 1500
+CPU_TICK_S = 0.01
 """The resolution of CPU time measurements."""
 
 
-class _Dial:
+class _ModeBenchmark:
     """Collects the measurements of every replication mode on one cluster."""
 
-    def __init__(self, say: Callable[[str], None], seconds: float) -> None:
-        self.say = say
+    def __init__(self, log: Callable[[str], None], seconds: float) -> None:
+        self.log = log
         self.seconds = seconds
         self.rates: dict[tuple[str, str], float] = {}
         self.cells: dict[str, dict[str, Cell]] = {name: {} for name in TITLES}
@@ -57,14 +57,14 @@ class _Dial:
 
     def one(self, row: str, system: str, run: Callable[[int], Load], pids: list[int], measured: bool) -> None:
         """Run one workload on one system, and record the result unless it is a warm-up."""
-        rate = self.rates.get((row, system), FIRST_GUESS)
+        rate = self.rates.get((row, system), INITIAL_RATE)
         operations = max(CLIENTS * 3, int(rate * (self.seconds if measured else 1.0)))
         os.sync()
         before = [cpu_seconds([pid]) for pid in pids]
         load = run(operations)
         used = [cpu_seconds([pid]) - already for pid, already in zip(pids, before, strict=True)]
         self.rates[row, system] = load.per_second
-        self.say(
+        self.log(
             f"  {row:14} {system:22} {load.per_second:>10,.0f}/s  p50 {load.p50_ms:8.3f} ms"
             f"{'' if measured else '  (not counted)'}"
         )
@@ -75,7 +75,7 @@ class _Dial:
             each = self.cells.get(f"{row}-each")
             if each is not None:
                 cell = each.setdefault(system, Cell())
-                busiest = max(*used, SHORTEST_S)
+                busiest = max(*used, CPU_TICK_S)
                 cell.loads.append(Load(load.operations, load.operations / busiest, load.p50_ms, load.p99_ms))
                 cell.cpu_s_per_100k.append(busiest * 100_000 / load.operations)
 
@@ -104,39 +104,43 @@ def _spread(comity: Comity, words: list[str], nodes: int, operations: int) -> Lo
     )
 
 
-def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, dict[str, Any]]:
+def run(rounds: int, seconds: float, log: Callable[[str], None]) -> dict[str, dict[str, Any]]:
     """Return summaries by row and system. etcd is skipped if it is not installed."""
-    dial = _Dial(say, seconds)
+    benchmark = _ModeBenchmark(log, seconds)
     value = "x" * VALUE_BYTES
     with Comity() as comity, Etcd() as etcd:
         comity.start()
-        dial.create(comity)
+        benchmark.create(comity)
         beside: list[System] = []
         try:
             etcd.start()
             beside.append(etcd)
         except NotInstalled as missing:
-            say(f"skipped: etcd: not installed: {missing}")
-        for name in (*dial.kinds, SESSION):
+            log(f"skipped: etcd: not installed: {missing}")
+        for name in (*benchmark.kinds, SESSION):
             _spread(comity, ["SET", f"{name}:__rand_int__", value], 3, 3 * KEYS // 2)
         for number in range(rounds + 1):
-            say(f"round {number} of {rounds}" if number else "warming up")
+            log(f"round {number} of {rounds}" if number else "warming up")
             measured = number > 0
-            kinds = dial.kinds[number % len(dial.kinds) :] + dial.kinds[: number % len(dial.kinds)]
+            kinds = (
+                benchmark.kinds[number % len(benchmark.kinds) :]
+                + benchmark.kinds[: number % len(benchmark.kinds)]
+            )
             for row, command in (("dial-set64", "SET"), ("dial-get64", "GET")):
                 for kind in kinds:
                     words = [command, f"{kind}:__rand_int__", *([value] if command == "SET" else [])]
-                    dial.one(row, kind, partial(_spread, comity, words, 3), comity.pids(), measured)
+                    benchmark.one(row, kind, partial(_spread, comity, words, 3), comity.pids(), measured)
                 for system in beside:
                     name = row.removeprefix("dial-") + "-spread"  # comity's load goes to all nodes too.
-                    dial.one(row, "etcd", partial(_load, system, name), system.pids(), measured)
+                    benchmark.one(row, "etcd", partial(_load, system, name), system.pids(), measured)
             for row, name in (("reads-chain", "chain"), ("reads-session", SESSION)):
                 for nodes in (1, 2, 3):
                     words = ["GET", f"{name}:__rand_int__"]
                     label = f"{nodes} node{'s' if nodes > 1 else ''}"
-                    dial.one(row, label, partial(_spread, comity, words, nodes), comity.pids(), measured)
+                    benchmark.one(row, label, partial(_spread, comity, words, nodes), comity.pids(), measured)
     return {
-        row: {system: cell.summary() for system, cell in cells.items()} for row, cells in dial.cells.items()
+        row: {system: cell.summary() for system, cell in cells.items()}
+        for row, cells in benchmark.cells.items()
     }
 
 

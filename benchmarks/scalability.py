@@ -33,11 +33,11 @@ CLIENTS = 64
 """The number of clients per shard."""
 PARTS = 5
 """Slices per round. With only one, the busiest node would be whichever ran while the machine was slowest."""
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 def run(
-    rounds: int, operations: int, say: Callable[[str], None], nodes: Sequence[int] = NODES
+    rounds: int, operations: int, log: Callable[[str], None], nodes: Sequence[int] = NODES
 ) -> dict[str, Any]:
     """Return the busiest node's CPU seconds per 100,000 writes, by cluster size and round.
 
@@ -45,7 +45,7 @@ def run(
     """
     busiest: dict[int, list[float]] = {count: [] for count in nodes}
     with contextlib.ExitStack() as running:
-        keyspaces = {count: Spread(running.enter_context(Cluster(count))) for count in nodes}
+        keyspaces = {count: ShardedKeyspace(running.enter_context(Cluster(count))) for count in nodes}
         for each in keyspaces.values():
             each.write(operations // 10)
         for _ in range(rounds):
@@ -58,15 +58,15 @@ def run(
                 spent = sorted(map(statistics.mean, by_node), reverse=True)
                 busiest[count].append(spent[0])
                 formatted = ", ".join(f"{seconds:.2f}" for seconds in spent)
-                say(f"  {count} nodes: CPU s per 100,000 writes: {formatted}")
+                log(f"  {count} nodes: CPU s per 100,000 writes: {formatted}")
     ratio = statistics.median(
         last / first for first, last in zip(busiest[nodes[0]], busiest[nodes[-1]], strict=True)
     )
-    say(f"  the busiest of {nodes[-1]} nodes has {ratio:.2f} of the work of one of {nodes[0]}")
+    log(f"  the busiest of {nodes[-1]} nodes has {ratio:.2f} of the work of one of {nodes[0]}")
     return {"cpu_s_per_100k": {str(count): found for count, found in busiest.items()}, "ratio": ratio}
 
 
-class Spread:
+class ShardedKeyspace:
     """Starts a cluster and creates a keyspace with one shard per node."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -76,7 +76,7 @@ class Spread:
         with cluster.node(1).client(10.0) as client:
             words = ("KEYSPACE", "CREATE", NAME, "REPLICAS", str(REPLICAS), "SHARDS", str(self.count))
             client.execute_command(*words)
-            self._shards = _led(cluster, client, self.count)
+            self._shards = _wait_for_leaders(cluster, client, self.count)
             client.config_set("comity-balance", "no")
 
     def write(self, operations: int) -> None:
@@ -105,9 +105,9 @@ class Spread:
         return {node.number: cpu_seconds([node.pid]) for node in self._cluster.nodes if node.pid}
 
 
-def _led(cluster: Cluster, client: redis.Redis, count: int) -> list[dict[str, Any]]:
+def _wait_for_leaders(cluster: Cluster, client: redis.Redis, count: int) -> list[dict[str, Any]]:
     """Wait until each shard's first replica reports itself as the leader, and return the shards."""
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + TIMEOUT_S
     while time.monotonic() < until:
         shards = _shards(client)
         reported = {}
@@ -118,7 +118,7 @@ def _led(cluster: Cluster, client: redis.Redis, count: int) -> list[dict[str, An
         if len(shards) == count and leaders == [shard["nodes"][0] for shard in shards]:
             return shards
         time.sleep(0.2)
-    raise TimeoutError(f"the shards are not led by their first nodes after {PATIENCE_S:.0f} s: {shards}")
+    raise TimeoutError(f"the shards are not led by their first nodes after {TIMEOUT_S:.0f} s: {shards}")
 
 
 def _shards(client: redis.Redis) -> list[dict[str, Any]]:

@@ -35,10 +35,10 @@ CLIENTS = 64
 PER_SECOND = 640
 CHECKED = 400
 """The number of keys that clients read and overwrite. All other keys are written once."""
-CALM_S = 20.0
-AWAY_S = 3.0
+BASELINE_S = 20.0
+DOWNTIME_S = 3.0
 """How long a killed node stays down."""
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 CLIENT_TIMEOUT_S = 10.0
 
 
@@ -56,15 +56,15 @@ class Client(threading.Thread):
         self.ended = threading.Event()
         self._client = connect(node.endpoint.host, node.endpoint.redis_port, CLIENT_TIMEOUT_S)
         self._recorder = recorder
-        self._draw = random.Random(f"{number} {seed}")
+        self._rng = random.Random(f"{number} {seed}")
 
     def run(self) -> None:
         """Read and write until `ended` is set."""
         written = 0
-        while not self.ended.wait(self._draw.expovariate(PER_SECOND / CLIENTS)):
-            key = f"{NAME}:{self._draw.randrange(CHECKED)}"
+        while not self.ended.wait(self._rng.expovariate(PER_SECOND / CLIENTS)):
+            key = f"{NAME}:{self._rng.randrange(CHECKED)}"
             written += 1
-            value = f"{self.number}.{written}" if self._draw.random() < 0.5 else None
+            value = f"{self.number}.{written}" if self._rng.random() < 0.5 else None
             process = self._recorder.process_of(self.number)
             word = "GET" if value is None else "SET"
             self._recorder.invoke(process, word, key, value, time_ns=time.monotonic_ns())
@@ -82,12 +82,12 @@ class Client(threading.Thread):
         self._client.close()
 
 
-def run(keys: int, kills: bool, say: Callable[[str], None]) -> dict[str, Any]:
+def run(keys: int, kills: bool, log: Callable[[str], None]) -> dict[str, Any]:
     """Return the worst client latency per step, the error count, lost keys and the linearizability
     verdict.
     """
     disk_ms = _longest_of_disk_ms()
-    say(f"  the disk alone, nothing else running: longest wait {disk_ms:.0f} ms")
+    log(f"  the disk alone, nothing else running: longest wait {disk_ms:.0f} ms")
     with Cluster(NODES) as cluster:
         cluster.start()
         with cluster.node(1).client(CLIENT_TIMEOUT_S) as client:
@@ -106,9 +106,9 @@ def run(keys: int, kills: bool, say: Callable[[str], None]) -> dict[str, Any]:
                 each.start()
             time.sleep(2.0)
             calm = time.perf_counter()
-            time.sleep(CALM_S)
-            say(f"  before anything changes: longest wait {_longest_ms(clients, calm):.0f} ms")
-            steps = {what: _step(cluster, client, clients, what, kills, say) for what in STEPS}
+            time.sleep(BASELINE_S)
+            log(f"  before anything changes: longest wait {_longest_ms(clients, calm):.0f} ms")
+            steps = {what: _step(cluster, client, clients, what, kills, log) for what in STEPS}
             for each in clients:
                 each.ended.set()
             for each in clients:
@@ -119,9 +119,9 @@ def run(keys: int, kills: bool, say: Callable[[str], None]) -> dict[str, Any]:
     errors = sorted(error for each in clients for error in each.errors)
     operations = sum(len(each.waits) for each in clients)
     verdict = f"{report.status.value}, {missing} of {keys:,} keys lost"
-    say(f"  {operations:,} operations, {len(errors)} errors, {verdict}")
+    log(f"  {operations:,} operations, {len(errors)} errors, {verdict}")
     for at, error in errors[:5]:
-        say(f"    {at - started:.1f} s: {error}")
+        log(f"    {at - started:.1f} s: {error}")
     return {
         "keys": keys,
         "longest_of_disk_ms": disk_ms,
@@ -140,7 +140,7 @@ def _longest_of_disk_ms() -> float:
     """
     longest = 0.0
     with tempfile.TemporaryFile() as file:
-        ended = time.perf_counter() + CALM_S
+        ended = time.perf_counter() + BASELINE_S
         while (began := time.perf_counter()) < ended:
             os.pwrite(file.fileno(), b"x" * 512, 0)
             os.fdatasync(file.fileno())
@@ -179,7 +179,7 @@ def _step(
     clients: list[Client],
     what: str,
     kills: bool,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> dict[str, float]:
     """Alter the keyspace, wait for the change to complete, and return its duration and the client
     latencies.
@@ -189,13 +189,13 @@ def _step(
     answered = time.perf_counter()
     victim = None
     if kills:
-        victim = _holder(cluster, client)
+        victim = _pick_victim(cluster, client)
         victim.kill()
-        time.sleep(AWAY_S)
+        time.sleep(DOWNTIME_S)
         victim.start()
     while not _settled(result := _info(client)):
-        if time.perf_counter() - began > PATIENCE_S:
-            raise TimeoutError(f"{what} is not done after {PATIENCE_S:.0f} s: {result}")
+        if time.perf_counter() - began > TIMEOUT_S:
+            raise TimeoutError(f"{what} is not done after {TIMEOUT_S:.0f} s: {result}")
         time.sleep(0.05)
     ended = time.perf_counter()
     cluster.wait_ready()
@@ -203,7 +203,7 @@ def _step(
     waits = sorted(waited for each in clients for at, waited in each.waits if at + waited > began)
     longest, p99 = 1000 * waits[-1], 1000 * waits[99 * len(waits) // 100]
     killed = f", {victim.name} killed" if victim else ""
-    say(
+    log(
         f"  {what}: OK in {answered - began:.2f} s, done in {ended - began:.1f} s{killed}; "
         f"longest wait {longest:.0f} ms, p99 {p99:.0f} ms"
     )
@@ -230,7 +230,7 @@ def _settled(result: dict[str, Any]) -> bool:
     return not busy and all(set(each) <= homes for each in nodes)
 
 
-def _holder(cluster: Cluster, client: redis.Redis) -> Node:
+def _pick_victim(cluster: Cluster, client: redis.Redis) -> Node:
     """Return a node to kill: one without clients, and with a replica of the keyspace if possible."""
     holding = _info(client)["nodes"]
     return cluster.node(max(node for node in (*holding, SPARED + 1) if node > SPARED))

@@ -70,7 +70,7 @@ ROWS = [
 def run(
     rounds: int,
     seconds: float,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
     beside: Mapping[str, Callable[[], System]],
 ) -> tuple[dict[str, str], dict[str, Any]]:
     """Return the versions, and summaries by row and system. `beside` adds systems, such as an
@@ -78,7 +78,7 @@ def run(
     """
     systems = {**SYSTEMS, **beside}
     rows = [row if row.name.endswith("-users") else replace(row, systems=tuple(systems)) for row in ROWS]
-    throughput = Throughput(1, seconds, say, systems)
+    throughput = Throughput(1, seconds, log, systems)
     names = list(systems)
     for number in range(rounds):
         turn = number % len(names)
