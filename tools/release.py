@@ -29,10 +29,10 @@ def notes_for(version: str, changelog: str) -> str:
     it.
     """
     if not re.fullmatch(VERSION, version):
-        raise ValueError(f"{version!r} is not MAJOR.MINOR.PATCH; say: make release VERSION=0.2.0")
+        raise ValueError(f"{version!r} is not MAJOR.MINOR.PATCH; for example: make release VERSION=0.2.0")
     notes = changelog.partition(UNRELEASED)[2].partition("\n## ")[0].strip()
     if not notes:
-        raise ValueError(f"{CHANGELOG} has nothing under Unreleased; say there what has changed")
+        raise ValueError(f"{CHANGELOG} has nothing under Unreleased; describe the changes there")
     if last := re.search(rf"^## ({VERSION})", changelog, re.MULTILINE):
         major, minor, patch = map(int, last[1].split("."))
         allowed = [f"{major + 1}.0.0", f"{major}.{minor + 1}.0", f"{major}.{minor}.{patch + 1}"]

@@ -221,7 +221,7 @@ class Abd(RegisterCore):
 
     def flaw(self) -> str:
         over = any(len(phase.heard) >= self.majority for phase in self.phases.values())
-        return "a phase goes on though a majority has answered" if over else ""
+        return "a phase is still open although a majority has replied" if over else ""
 
     def status(self) -> dict[str, Any]:
         return {"role": "replica", "operations": len(self.phases)}

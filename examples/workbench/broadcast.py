@@ -23,15 +23,15 @@ def broadcast(request):
         messages.add(message)
         for neighbour in neighbours:
             if neighbour != request["src"]:
-                tell(neighbour, message)
+                forward(neighbour, message)
 
 
-def tell(neighbour, message):
+def forward(neighbour, message):
     if (neighbour, message) not in acknowledged:
         body = {"type": "broadcast", "message": message}
         node.send(neighbour, body, lambda _: acknowledged.add((neighbour, message)))
         if "once" not in sys.argv:
-            node.after(0.5, lambda: tell(neighbour, message))
+            node.after(0.5, lambda: forward(neighbour, message))
 
 
 @node.on

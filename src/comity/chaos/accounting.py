@@ -75,7 +75,8 @@ def _register(key: str, writes: Sequence[Operation], found: str | None) -> Itera
     acknowledged = [write for write in writes if write.outcome is Outcome.OK]
     if found is None:
         if acknowledged:
-            yield f"{key}: {_describe_write(acknowledged[-1])} was acknowledged, but the final read found no key"
+            last = _describe_write(acknowledged[-1])
+            yield f"{key}: {last} was acknowledged, but the final read found no key"
         return
     if found in possible:
         yield from _lost_writes(key, acknowledged, found)

@@ -123,7 +123,8 @@ class Run(abc.ABC):
             console.print(f"\nunknown: {_escaped(report.explanation)}")
         words = {
             exit_codes.HELD: f"[green]valid[/green]: {self.valid_suffix}",
-            exit_codes.BROKEN: f"[red]violation[/red]{self.violation_suffix} (run again with --seed {self.seed})",
+            exit_codes.BROKEN: f"[red]violation[/red]{self.violation_suffix} "
+            f"(run again with --seed {self.seed})",
             exit_codes.UNDECIDED: "[yellow]unknown[/yellow]",
             exit_codes.NOTHING_TESTED: "[yellow]nothing was tested[/yellow]: no write was acknowledged",
         }

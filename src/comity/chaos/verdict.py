@@ -131,13 +131,13 @@ def check_run(evidence: Evidence, limits: Limits | None = None) -> RunVerdict:
     problems.extend(
         f"unexpected error reply, {times} times: {text}" for text, times in evidence.unexpected.items()
     )
-    silence_ns, _ = longest_outage_ns(evidence.history)
+    outage_ns, _ = longest_outage_ns(evidence.history)
     recovery_ns = slowest_recovery_ns(evidence.history, evidence.faults)
     return RunVerdict(
         report,
         account,
         evidence.digests,
-        silence_ns,
+        outage_ns,
         recovery_ns,
         tuple(problems),
         levels,

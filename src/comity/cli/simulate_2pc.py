@@ -36,7 +36,8 @@ def simulate_two_phase(
         torn, say = len(summary["torn"]), simulations.console.print
         say(f"{protocol}: {summary['transactions']:,} transactions with a one-second coordinator crash")
         say(
-            f"  {summary['committed']:,} committed, {summary['aborted']:,} aborted, {torn} partially committed"
+            f"  {summary['committed']:,} committed, {summary['aborted']:,} aborted, "
+            f"{torn} partially committed"
         )
         say(f"  keys blocked until the coordinator restarted: {summary['blocked']:,} times")
         say(f"  longest wait: {summary['longest_wait_ms']:.0f} ms")

@@ -449,7 +449,8 @@ class Simulations:
             ("virtual time", f"{summary.simulated_ms / 1000:,.0f} s in {summary.wall_ns / 1e9:,.1f} s"),
             (
                 "speed",
-                f"{summary.speed:.1f} virtual seconds per second per core ({pluralize(summary.cores, 'core')}; "
+                f"{summary.speed:.1f} virtual seconds per second per core "
+                f"({pluralize(summary.cores, 'core')}; "
                 f"{summary.simulated_ms * 1e6 / max(1, summary.cpu_ns):.1f} per CPU second)",
             ),
             ("operations", f"{_counts(summary.operations)} (fail: had no effect; info: outcome unknown)"),

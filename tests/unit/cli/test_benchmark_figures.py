@@ -14,7 +14,7 @@ import pytest
 ROOT = Path(__file__).parents[3]
 sys.path.insert(0, str(ROOT))
 
-from benchmarks import chart, clients, machine, observability, targets  # noqa: E402
+from benchmarks import chart, clients, machine, observability, security, targets  # noqa: E402
 from benchmarks.load import Load, go_duration_ms  # noqa: E402
 from benchmarks.throughput import ROWS, SYSTEMS, Cell  # noqa: E402
 
@@ -57,7 +57,7 @@ def judged(what: str, document: dict[str, Any]) -> targets.TargetResult:
 
 
 def test_target_is_met_only_at_or_above_its_ratio() -> None:
-    what = "SET, 64 clients, by etcd's puts"
+    what = "SET, 64 clients / etcd's puts"
     assert judged(what, figures(35_000, 10_000)).reached is True
     short = judged(what, figures(34_000, 10_000))
     assert short.reached is False
@@ -68,11 +68,11 @@ def test_unmeasured_target_is_neither_met_nor_missed() -> None:
     assert {one.reached for one in targets.evaluate({})} == {None}
     without_peer = figures(35_000, 10_000)
     del without_peer["throughput"]["set64"]["etcd"]
-    assert judged("SET, 64 clients, by etcd's puts", without_peer).reached is None
+    assert judged("SET, 64 clients / etcd's puts", without_peer).reached is None
 
 
 def test_every_target_reads_an_existing_measurement() -> None:
-    rows = {row.name: row for row in (*ROWS, *secured.ROWS)}
+    rows = {row.name: row for row in (*ROWS, *security.ROWS)}
     full = {
         "throughput": {
             name: {

@@ -162,10 +162,12 @@ class TargetRun(Run):
             history = recorder.history()
             self.counts = Counter(operation.outcome for operation in history.operations)
             self.anomalies = anomalies(history, final)
-            told = {name: f"{count:,} {ANOMALIES[name]}" for name, count in self.anomalies.items()}
+            summaries = {name: f"{count:,} {ANOMALIES[name]}" for name, count in self.anomalies.items()}
             faults = [(event.began_ns, event.healed_ns) for event in self.events]
             return check_run(
-                Evidence(history, final, crashes=nemesis.crashes, missed=missed, faults=faults, losses=told)
+                Evidence(
+                    history, final, crashes=nemesis.crashes, missed=missed, faults=faults, losses=summaries
+                )
             )
 
     def to_json(self, judgement: RunVerdict) -> dict[str, object]:
