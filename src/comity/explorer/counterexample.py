@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,9 +10,19 @@ from textwrap import wrap
 from comity.explorer.checker import INVOKED, Call
 from comity.explorer.reactions import CRASH, RECEIVE, REQUEST, SYNC, TIMEOUT, InputEvent
 from comity.explorer.space import DUPLICATES, Step
-from comity.svg import circle, document, path, text
+from comity.lanes import (
+    BLUE,
+    GREY,
+    RED,
+    VIOLATION_STYLE,
+    message_arrow,
+    step_number,
+    vertical_lane,
+    violation_text,
+)
+from comity.svg import circle, document, text
 
-GREY, BLUE, ORANGE, RED = "#868e96", "#1c7ed6", "#f08c00", "#e03131"
+ORANGE = "#f08c00"
 KINDS = {
     RECEIVE: ("receives from {}: {!r}", GREY),
     REQUEST: ("starts {}", BLUE),
@@ -70,23 +79,20 @@ def draw(title: str, nodes: int, lines: Sequence[Line], violation: str) -> str:
         heights.append(y + ROW - 4)
         if line.sender:
             start = across[line.sender], heights[line.sent_in]
-            right, down = across[line.node] - start[0], heights[-1] - start[1]
-            turned = f"translate({start[0]} {start[1]}) rotate({math.degrees(math.atan2(down, right)):.2f})"
-            arrow = f"M0 0H{math.hypot(right, down) - 6:.1f}m-7-3l7 3l-7 3"
-            parts.append(path(arrow, stroke=GREY, fill="none", transform=turned))
+            parts.append(message_arrow(start, (across[line.node], heights[-1]), stroke=GREY, fill="none"))
         colour = BLUE if line.facts and line.kind != CRASH else KINDS[line.kind][1]
         parts.append(circle(across[line.node], heights[-1], 5, line.words, fill=colour))
-        parts.append(text(left - 12, y + ROW, str(number), "small", "end"))
+        parts.append(step_number(left, y + ROW, number))
         for words, kind in ((line.words, ""), ("; ".join(line.facts), "fact")):
             for row in wrap(words, COLUMNS, max_lines=3):
                 y += ROW
                 parts.append(text(left, y, row, kind))
     for row in wrap(violation, COLUMNS - 10, max_lines=3):
         y += ROW
-        parts.append(text(left, y + 10, row, "flaw"))
+        parts.append(violation_text(left, y + 10, row))
     frame = [text(24, 36, title, "title")]
     for node in range(1, nodes + 1):
         frame.append(text(across[node], TOP - 10, f"node {node}", "head", "middle"))
-        frame.append(path(f"M{across[node]} {TOP}V{y + 10}", stroke="#ced4da"))
-    style = f".fact{{fill:{BLUE}}}.flaw{{fill:{RED};font-weight:600}}"
+        frame.append(vertical_lane(across[node], TOP, y + 10))
+    style = f".fact{{fill:{BLUE}}}{VIOLATION_STYLE}"
     return document(left + COLUMNS * LETTER, y + 34, title, [*frame, *parts], style)

@@ -10,6 +10,7 @@ from math import ceil, log10
 
 from comity import svg
 from comity.checkers import Operation, Outcome
+from comity.lanes import GREY, RED, vertical_lane
 from comity.workbench.messages import Message, NodeError, canonical, printable
 from comity.workbench.result import Result
 from comity.workbench.settings import FAULTS
@@ -19,7 +20,7 @@ WIDTH, LEFT, TOP, HEIGHT, ROW = 1100, 84, 60, 180, 19
 MAX_POINTS = 1500
 """Maximum number of points plotted per outcome."""
 MAX_MESSAGES = 20
-GREEN, RED, AMBER, BLUE, GREY = "#2f9e44", "#e03131", "#f08c00", "#4c6ef5", "#868e96"
+GREEN, AMBER, BLUE = "#2f9e44", "#f08c00", "#4c6ef5"
 OUTCOMES = {
     Outcome.OK: ("succeeded", GREEN),
     Outcome.FAIL: ("failed", BLUE),
@@ -93,7 +94,7 @@ def message_diagram(result: Result, operation: Operation | None) -> str:
     for name, x in lanes.items():
         parts += [
             svg.text(x, TOP - 4, name, "", "middle"),
-            svg.path(f"M{x} {TOP + 4}V{bottom}", stroke="#ced4da"),
+            vertical_lane(x, TOP + 4, bottom),
         ]
     for row, message in enumerate(shown, 1):
         y, begin, end = TOP + ROW * row, lanes[_lane(message.sender)], lanes[_lane(message.receiver)]

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-import math
 from textwrap import wrap
 
+from comity.lanes import (
+    BLUE,
+    GREY,
+    RED,
+    VIOLATION_STYLE,
+    message_arrow,
+    step_number,
+    vertical_lane,
+    violation_text,
+)
 from comity.learn.course.grading import Grade
 from comity.learn.course.run import Step, printable
 from comity.svg import Markup, circle, document, element, path, text
 
-GREY, BLUE, RED = "#868e96", "#1c7ed6", "#e03131"
 COLOURS = {"call": BLUE, "end": BLUE, "receive": GREY, "fault": RED}
 LANE, ROW, COLUMNS, LETTER, MOST = 66, 17, 115, 6.8, 90
-STYLE = f".flaw{{fill:{RED};font-weight:600}}"
 
 
 def _shown(grade: Grade) -> list[tuple[int, Step]]:
@@ -40,9 +47,7 @@ def _link(start: tuple[int, int], end: tuple[int, int], lasted: bool, colour: st
         return path(f"M{start[0]} {start[1]}v{down}", stroke=BLUE, stroke_width=10, opacity=0.35)
     if not right:
         return path(f"M{start[0]} {start[1]}q-30 {down / 2} 0 {down}", stroke=colour, fill="none")
-    turned = f"translate({start[0]} {start[1]}) rotate({math.degrees(math.atan2(down, right)):.2f})"
-    arrow = f"M0 0H{math.hypot(right, down) - 6:.1f}m-7-3l7 3l-7 3"
-    return path(arrow, stroke=colour, fill="none", transform=turned)
+    return message_arrow(start, end, stroke=colour, fill="none")
 
 
 def draw(sheet: str, grade: Grade) -> str:
@@ -52,12 +57,12 @@ def draw(sheet: str, grade: Grade) -> str:
     back, front = [text(24, 36, title, "title")], []
     for row in wrap(grade.why, COLUMNS):
         y += ROW
-        back.append(text(24, y, row, "flaw"))
+        back.append(violation_text(24, y, row))
     top = y = y + 36
     points: dict[int, tuple[int, int]] = {}
     for place, step in _shown(grade):
         y += 5
-        front.append(text(left - 12, y + ROW, str(place + 1), "small", "end"))
+        front.append(step_number(left, y + ROW, place + 1))
         if step.node is None:
             across = f"M24 {y + ROW - 4}H{left - 44}"
             front.append(path(across, stroke=COLOURS[step.kind], stroke_dasharray="4 4"))
@@ -79,5 +84,5 @@ def draw(sheet: str, grade: Grade) -> str:
             front.append(element("text", cause_words, after, x=left, y=y))
     for node in range(grade.task.nodes):
         back.append(text(50 + LANE * node, top - 6, f"{grade.task.kind.lane} {node}", "head", "middle"))
-        back.insert(0, path(f"M{50 + LANE * node} {top}V{y + 8}", stroke="#ced4da"))
-    return document(left + COLUMNS * LETTER, y + 28, title, [*back, *front], STYLE)
+        back.insert(0, vertical_lane(50 + LANE * node, top, y + 8))
+    return document(left + COLUMNS * LETTER, y + 28, title, [*back, *front], VIOLATION_STYLE)

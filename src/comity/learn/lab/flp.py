@@ -10,9 +10,10 @@ from typing import Any
 
 import msgspec
 
+from comity.lanes import BLUE, GREY, RED
 from comity.learn.lab.adversary import Bivalent, look
 from comity.learn.lab.cores import NODES, BenOr, ChandraToueg, Deterministic, FixedRaft, Raft, Rounds
-from comity.learn.lab.pictures import BLUE, GREY, RED, Arrow, Mark, Panel
+from comity.learn.lab.pictures import Arrow, Mark, Panel
 from comity.learn.lab.system import Event, Refuted, System
 from comity.replica import SeededRng
 from comity.replica.logged import MILLISECOND_NS

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from comity.lanes import GREY, horizontal_lane, message_arrow
 from comity.simulator.diagrams.space_time import STYLE
-from comity.svg import circle, document, path, text
+from comity.svg import circle, document, text
 
-GREY, BLUE, RED = "#868e96", "#1c7ed6", "#e03131"
 LEFT, LANE, PANEL = 140, 62, 215
 
 
@@ -51,13 +50,11 @@ def draw(title: str, panels: Sequence[Panel]) -> str:
         parts.append(text(24, top + 22, panel.heading, "head"))
         for lane, name in enumerate(panel.lanes, 1):
             y = top + lane * LANE
-            parts += [text(24, y + 4, name), path(f"M{LEFT - 40} {y}H{width - 24}", stroke="#ced4da")]
+            parts += [text(24, y + 4, name), horizontal_lane(y, LEFT - 40, width - 24)]
         for sent, sender, arrived, target, colour in panel.arrows:
-            across, down = (arrived - sent) * scale, (target - sender) * LANE
-            angle = math.degrees(math.atan2(down, across))
-            turned = f"translate({LEFT + sent * scale:.1f} {top + sender * LANE}) rotate({angle:.2f})"
-            line = f"M0 0H{math.hypot(across, down) - 5:.1f}m-7-3l7 3l-7 3"
-            parts.append(path(line, class_="m", stroke=colour, transform=turned))
+            start = LEFT + sent * scale, top + sender * LANE
+            end = LEFT + arrived * scale, top + target * LANE
+            parts.append(message_arrow(start, end, gap=5, class_="m", stroke=colour))
         for time, lane, words, colour in panel.marks:
             x, y = LEFT + time * scale, top + lane * LANE
             beside = y + 19 if lane == len(panel.lanes) else y - 10

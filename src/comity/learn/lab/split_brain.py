@@ -6,7 +6,8 @@ that its write arrives after the lease has expired.
 
 from __future__ import annotations
 
-from comity.learn.lab.pictures import BLUE, GREY, RED, Arrow, Mark, Panel
+from comity.lanes import BLUE, GREY, RED
+from comity.learn.lab.pictures import Arrow, Mark, Panel
 from comity.replica import SeededRng
 from comity.simulator.runtime.event_loop import EventLoop
 
