@@ -15,6 +15,7 @@ import msgspec
 
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.workloads.clients import encode
+from comity.simulator.workloads.connection import RespConnection
 
 OK = "ok"
 REFUSED = "refused"
@@ -48,16 +49,12 @@ class Sample(msgspec.Struct, kw_only=True):
         return self.ended_ns - self.sent_ns
 
 
-class ProbeConnection:
+class ProbeConnection(RespConnection):
     """A client connection to a co-located node, with one request in flight at a time."""
 
     def __init__(self, cluster: Cluster, node: int, level: str) -> None:
-        self.cluster = cluster
-        self.node = node
+        super().__init__(cluster, node)
         self.level = level
-        self.connection = 0
-        self.life = 0
-        self.reader = hiredis.Reader(encoding="utf-8", errors="surrogateescape")
         self.sample: Sample | None = None
         self._skip = 0
         self._done: Callable[[Sample], None] = _ignore
@@ -69,8 +66,7 @@ class ProbeConnection:
 
     def send(self, sample: Sample, command: bytes, done: Callable[[Sample], None]) -> None:
         """Send a request, connecting first if needed, and call `done` with its sample when it completes."""
-        process = self.cluster.processes[self.node]
-        if not process.listening or process.host is None:
+        if not self.node_is_listening:
             sample.ended_ns = self.cluster.world.now_ns
             sample.answer = "connection refused"
             sample.outcome = REFUSED
@@ -79,25 +75,19 @@ class ProbeConnection:
         self.sample = sample
         self._done = done
         greeting = b""
-        if not self.connection or self.life != process.life:
-            self.connection = self.cluster.new_connection(self)
-            self.life = process.life
-            self.reader = hiredis.Reader(encoding="utf-8", errors="surrogateescape")
-            process.stimulus(
-                process.life, process.host.client_input.connected, self.connection, f"probe{self.node}"
-            )
+        if not self.connection or self.life != self.cluster.processes[self.node].life:
+            self.open(f"probe{self.node}")
             self._skip = 0
             if self.level:
                 greeting = encode("COMITY.CONSISTENCY", self.level)
                 self._skip = 1
-        self.cluster.send_bytes(process, self.life, self.connection, greeting + command)
+        self.write(greeting + command)
 
     def received(self, connection: int, data: bytes) -> None:
         """Parse replies from the node, skipping the reply to the consistency level command."""
         if connection != self.connection:
             return
-        self.reader.feed(data)
-        while (reply := self.reader.gets()) is not False:
+        for reply in self.parse_replies(data):
             if self._skip:
                 self._skip -= 1
             else:

@@ -12,19 +12,20 @@ from comity.simulator.byzantine.charters import charter_of, secret_of
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Client
 from comity.simulator.workloads.clients import MILLISECOND_NS, TIMEOUT_NS, Request, SimulatedClient
+from comity.simulator.workloads.connection import RespConnection
 
 RETRY_NS = 300 * MILLISECOND_NS
 UNKNOWN = b"-INDETERMINATE too few replicas agree\r\n"
 
 
-class ReplicaConnection:
+class ReplicaConnection(RespConnection):
     """A BFT client's connection to one replica, with at most one request in flight."""
 
     def __init__(
         self, cluster: Cluster, node: int, on_reply: Callable[[ReplicaConnection, bytes], None]
     ) -> None:
-        self.cluster, self.node, self.on_reply = cluster, node, on_reply
-        self.connection = self.life = 0
+        super().__init__(cluster, node)
+        self.on_reply = on_reply
         self.last_sent = b""
         self.busy = False
 
@@ -34,15 +35,14 @@ class ReplicaConnection:
         if self.busy or order in (b"", self.last_sent) or process.host is None:
             return
         if not self.connection:
-            self.connection, self.life = self.cluster.new_connection(self), process.life
-            process.stimulus(self.life, process.host.client_input.connected, self.connection, "doubter")
+            self.open("doubter")
         self.last_sent, self.busy = order, True
-        self.cluster.send_bytes(process, self.life, self.connection, order)
+        self.write(order)
 
     def received(self, connection: int, data: bytes) -> None:
         """Pass signed replies to `on_reply`. After an error reply, allow the request to be resent."""
         self.busy = False
-        reader = hiredis.Reader()
+        reader = hiredis.Reader()  # Signed replies are binary, and `parse_replies` would decode them.
         reader.feed(data)
         while (reply := reader.gets()) is not False:
             if isinstance(reply, bytes):

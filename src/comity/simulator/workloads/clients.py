@@ -15,6 +15,7 @@ from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Client, Operation
 from comity.simulator.sim_profiles import NAME
 from comity.simulator.workloads import collections, transactions
+from comity.simulator.workloads.connection import RespConnection
 from comity.simulator.workloads.request_ids import OnceNumbering
 
 MILLISECOND_NS = 1_000_000
@@ -60,23 +61,19 @@ class Request:
         """The process ID under which it is recorded in a weaker level's history, or -1 if it is not."""
 
 
-class SimulatedClient:
+class SimulatedClient(RespConnection):
     """A client that sends its planned operations in order, one at a time unless they are pipelined."""
 
     def __init__(self, cluster: Cluster, plan: Client) -> None:
-        self.cluster = cluster
+        super().__init__(cluster, plan.node)
         self.world = cluster.world
         self.recorder: Recorder = cluster.recorder
         self.plan = plan
-        self.node = plan.node
         self.stream = SeededRng(cluster.case.seed, f"client {plan.number}")
         self.waiting: deque[Operation] = deque()
         self.sent: deque[Request] = deque()
         self.retries: dict[int, Request] = {}
         """Requests to be resent, by the `id` of their operation in `waiting`."""
-        self.connection = 0
-        self.life = 0
-        self.reader = hiredis.Reader(encoding="utf-8", errors="surrogateescape")
         self.attempts = 0
         self.once = OnceNumbering(cluster, plan.number)
         self.session: dict[str, int] = {}
@@ -97,17 +94,11 @@ class SimulatedClient:
 
     def connect(self) -> None:
         """Connect to the current node. If it is down or Byzantine, try the next one after a delay."""
-        process = self.cluster.processes[self.node]
-        if not process.listening or process.host is None or self.node in self.cluster.case.liars:
+        if not self.node_is_listening or self.node in self.cluster.case.liars:
             self._next_node()
             self.world.after(RECONNECT_NS, self._reconnect, self.attempts)
             return
-        self.connection = self.cluster.new_connection(self)
-        self.life = process.life
-        self.reader = hiredis.Reader(encoding="utf-8", errors="surrogateescape")
-        process.stimulus(
-            process.life, process.host.client_input.connected, self.connection, f"client{self.plan.number}"
-        )
+        self.open(f"client{self.plan.number}")
         hello = []
         if self.plan.protocol == 3:
             hello.append(encode("HELLO", 3))
@@ -163,7 +154,7 @@ class SimulatedClient:
         """Queue an operation and send it when possible, first switching to its node if it names one."""
         elsewhere = operation.node != self.node or not self.connection
         if operation.node in self.cluster.processes and elsewhere and not self.sent:
-            self._disconnect()
+            self.close()
             self.node = operation.node
             self.connect()
         self.waiting.append(operation)
@@ -264,13 +255,12 @@ class SimulatedClient:
     def send(self, request: Request) -> None:
         """Send a request, and disconnect if it times out."""
         self.sent.append(request)
-        process = self.cluster.processes[self.node]
-        self.cluster.send_bytes(process, self.life, self.connection, request.data)
+        self.write(request.data)
         self.world.after(TIMEOUT_NS, self._timed_out, self.connection, request)
 
     def _timed_out(self, connection: int, request: Request) -> None:
         if connection == self.connection and request in self.sent:
-            self._disconnect()
+            self.close()
 
     # -- replies
 
@@ -278,8 +268,7 @@ class SimulatedClient:
         """Parse replies from the node, and complete the requests that they answer."""
         if connection != self.connection:
             return
-        self.reader.feed(data)
-        while (reply := self.reader.gets()) is not False:
+        for reply in self.parse_replies(data):
             if not self.sent:
                 raise ViolationFound(
                     "order", f"client {self.plan.number} received a reply without a request: {reply!r}"
@@ -309,7 +298,7 @@ class SimulatedClient:
             for _ in range(self.stream.below(len(self.cluster.processes))):
                 self._next_node()
             self.token = token
-            self._disconnect()
+            self.close()
 
     def _on_complete(self, request: Request) -> None:
         if request.process < 0:
@@ -340,7 +329,7 @@ class SimulatedClient:
         else:
             self.end(request, "fail")
         if not self.sent:
-            self._disconnect()
+            self.close()
 
     def _errors(self, request: Request) -> list[str]:
         """Return the errors among a request's replies, including those nested in an EXEC reply.
@@ -365,16 +354,6 @@ class SimulatedClient:
             asked = f"{request.operation.kind} {request.operation.key}"
             raise ViolationFound("reply", f"client {self.plan.number}, {asked}: {unexpected[0]}")
         return errors
-
-    def _disconnect(self) -> None:
-        """Close the connection and fail over to the next node, as a client with a list of addresses does."""
-        connection = self.connection
-        if connection:
-            process = self.cluster.processes[self.node]
-            self.cluster.forget_connection(connection)
-            if process.host is not None:
-                process.stimulus(self.life, process.host.client_input.disconnected, connection)
-            self.disconnected()
 
     def continue_cas(self, request: Request) -> None:
         """Advance a compare-and-set: send MULTI/EXEC after the WATCH and GET, or record the result

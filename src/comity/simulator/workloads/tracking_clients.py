@@ -12,6 +12,7 @@ from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.process import Process
 from comity.simulator.workloads.clients import encode
+from comity.simulator.workloads.connection import RespConnection
 
 MILLISECOND_NS = 1_000_000
 TICK_NS = 40 * MILLISECOND_NS
@@ -21,14 +22,11 @@ KEYS = 4
 """Number of keys cached. Other clients write them constantly."""
 
 
-class TrackingClient:
+class TrackingClient(RespConnection):
     """A client that caches reads with CLIENT TRACKING and publishes to a channel that it subscribes to."""
 
     def __init__(self, cluster: Cluster, node: int) -> None:
-        self.cluster = cluster
-        self.node = node
-        self.connection = 0
-        self.life = 0
+        super().__init__(cluster, node)
         self.cache: dict[str, Any] = {}
         """Key -> the value read, until it is invalidated."""
         self.expected: deque[str] = deque()
@@ -37,27 +35,20 @@ class TrackingClient:
         """The last sequence number received from each publishing connection."""
         self.published = 0
         self._ticks_waiting = 0
-        self._reader = hiredis.Reader()
         cluster.world.after(TICK_NS, self._tick)
 
     def _connect(self) -> None:
-        process = self.cluster.processes[self.node]
-        if not process.listening or process.host is None:
+        if not self.node_is_listening:
             return
-        self.connection = self.cluster.new_connection(self)
-        self.life = process.life
-        self._reader = hiredis.Reader(encoding="utf-8", errors="surrogateescape")
-        process.stimulus(
-            process.life, process.host.client_input.connected, self.connection, f"listener{self.node}"
-        )
+        self.open(f"listener{self.node}")
         self.last_sequence.clear()
-        self._send(process, "HELLO", 3)
-        self._send(process, "CLIENT", "TRACKING", "ON")
-        self.cluster.send_bytes(process, self.life, self.connection, encode("SUBSCRIBE", CHANNEL))
+        self._send("HELLO", 3)
+        self._send("CLIENT", "TRACKING", "ON")
+        self.write(encode("SUBSCRIBE", CHANNEL))
 
-    def _send(self, process: Process, *words: str | int, key: str = "") -> None:
+    def _send(self, *words: str | int, key: str = "") -> None:
         self.expected.append(key)
-        self.cluster.send_bytes(process, self.life, self.connection, encode(*words))
+        self.write(encode(*words))
 
     def _tick(self) -> None:
         """Publish a message, and read the next key if it is not cached."""
@@ -67,20 +58,20 @@ class TrackingClient:
         if not self.connection:
             self._connect()
             return
-        process = self.cluster.processes[self.node]
         self._ticks_waiting = self._ticks_waiting + 1 if self.expected else 0
         if self._ticks_waiting > TIMEOUT_TICKS:
-            self._disconnect()
+            self.close()
         elif not self.expected:
-            self._abandon_blocking_pop(process)
+            self._abandon_blocking_pop()
             self.published += 1
-            self._send(process, "PUBLISH", CHANNEL, f"{self.connection} {self.published}")
+            self._send("PUBLISH", CHANNEL, f"{self.connection} {self.published}")
             key = f"{self.cluster.trial.prefix}register{self.published % KEYS}"
             if key not in self.cache:
-                self._send(process, "GET", key, key=key)
+                self._send("GET", key, key=key)
 
-    def _abandon_blocking_pop(self, process: Process) -> None:
+    def _abandon_blocking_pop(self) -> None:
         """Start a BLPOP that never completes on a new connection, and disconnect soon after."""
+        process = self.cluster.processes[self.node]
         if process.host is None:
             return
         visitor = self.cluster.new_connection(self)
@@ -93,13 +84,6 @@ class TrackingClient:
         if process.host is not None:
             process.stimulus(life, process.host.client_input.disconnected, visitor)
 
-    def _disconnect(self) -> None:
-        process = self.cluster.processes[self.node]
-        self.cluster.forget_connection(self.connection)
-        if process.host is not None:
-            process.stimulus(self.life, process.host.client_input.disconnected, self.connection)
-        self.disconnected()
-
     def disconnected(self) -> None:
         """Clear the cache, because invalidations stop with the connection."""
         self.connection = self._ticks_waiting = 0
@@ -110,13 +94,12 @@ class TrackingClient:
         """Handle push messages, and cache the replies to reads."""
         if connection != self.connection:
             return
-        self._reader.feed(data)
-        while (reply := self._reader.gets()) is not False:
+        for reply in self.parse_replies(data):
             if isinstance(reply, hiredis.PushNotification):
                 self._on_push(list(reply))
             # SUBSCRIBE failed, because the cluster format does not support Pub/Sub yet.
             elif not self.expected:
-                self._disconnect()
+                self.close()
                 return
             elif (key := self.expected.popleft()) and not isinstance(reply, Exception):
                 self.cache[key] = reply

@@ -1,0 +1,71 @@
+"""The RESP connection on which all simulated clients are built."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from typing import Any
+
+import hiredis
+
+from comity.simulator.runtime.cluster import Cluster
+
+
+class RespConnection(ABC):
+    """The client end of a simulated connection to a node. It can be reopened after it is closed or lost."""
+
+    def __init__(self, cluster: Cluster, node: int) -> None:
+        self.cluster = cluster
+        self.node = node
+        self.connection = 0
+        """The connection's ID, or 0 while disconnected."""
+        self.life = 0
+        """The generation of the node's process at connect time. A restarted node ignores older ones."""
+        self._reader = _new_reader()
+
+    @property
+    def node_is_listening(self) -> bool:
+        """Whether the node is running and accepts connections."""
+        process = self.cluster.processes[self.node]
+        return process.listening and process.host is not None
+
+    def open(self, client_address: str) -> None:
+        """Connect to the node, which must be running, and discard any partly received reply."""
+        process = self.cluster.processes[self.node]
+        assert process.host is not None
+        self.connection = self.cluster.new_connection(self)
+        self.life = process.life
+        self._reader = _new_reader()
+        process.stimulus(self.life, process.host.client_input.connected, self.connection, client_address)
+
+    def write(self, data: bytes) -> None:
+        """Send encoded commands to the node."""
+        self.cluster.send_bytes(self.cluster.processes[self.node], self.life, self.connection, data)
+
+    def parse_replies(self, data: bytes) -> Iterator[Any]:
+        """Yield the replies that `data` completes, with strings decoded."""
+        self._reader.feed(data)
+        while (reply := self._reader.gets()) is not False:
+            yield reply
+
+    def close(self) -> None:
+        """Close the connection, if it is open, and call `disconnected`."""
+        if not self.connection:
+            return
+        process = self.cluster.processes[self.node]
+        self.cluster.forget_connection(self.connection)
+        if process.host is not None:
+            process.stimulus(self.life, process.host.client_input.disconnected, self.connection)
+        self.disconnected()
+
+    @abstractmethod
+    def received(self, connection: int, data: bytes) -> None:
+        """Handle bytes from the node. They may belong to an earlier connection than the current one."""
+
+    @abstractmethod
+    def disconnected(self) -> None:
+        """Handle the end of the connection, and reset `connection` to 0."""
+
+
+def _new_reader() -> hiredis.Reader:
+    return hiredis.Reader(encoding="utf-8", errors="surrogateescape")
