@@ -12,7 +12,7 @@ from tests.attacks.fuzz.trial import trial
 
 
 def main() -> int:
-    """One attacker after the other, each against a cluster of its own: 1 where something was wrong."""
+    """Run each attacker against a fresh cluster, and return 1 if any problem was found."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.attacks.fuzz", description="Attack the ports of a cluster under load."
     )

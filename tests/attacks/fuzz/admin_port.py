@@ -1,5 +1,4 @@
-"""What is sent to the admin port: requests as its own clients send them, and then something is wrong with
-them."""
+"""Fuzzer input for the admin port: valid HTTP requests, randomly mutated."""
 
 from __future__ import annotations
 
@@ -28,7 +27,7 @@ ORDERS: tuple[dict[str, Any], ...] = (
 
 
 def is_followed(body: bytes) -> bool:
-    """Whether the cluster would do what this order says to one of its members: operators may do that."""
+    """Return whether the request is a valid change of the real membership, which the fuzzer must not send."""
     try:
         operation = _operation(msgspec.json.decode(body, type=dict[str, Any]))
     except (msgspec.DecodeError, UnicodeDecodeError, KeyError, ValueError, TypeError):
@@ -41,7 +40,7 @@ def is_followed(body: bytes) -> bool:
 
 
 def conversations(seed: int) -> Iterator[list[bytes]]:
-    """Each is what one connection sends, piece by piece."""
+    """Yield, for one connection at a time, the chunks to send."""
     stream = SeededRng(seed, "admin port")
     changes = Changes(stream)
     while True:

@@ -1,4 +1,4 @@
-"""Who attacks: one thread a port, and one more that has the cluster's key."""
+"""The attacker threads: one per port, plus a malicious member that has the cluster key."""
 
 from __future__ import annotations
 
@@ -18,15 +18,17 @@ from comity.formats.versions import SUPPORTED
 from comity.replica import SeededRng
 
 PORTS = {"redis": ("redis",), "peer": ("stranger", "member"), "admin": ("admin",)}
-"""Who attacks each port."""
+"""The kinds of attacker for each port."""
 ANSWER_S = 0.05
-"""How long an attacker listens: then it goes, whether the answer was complete or not."""
+"""How long an attacker waits for a response before it disconnects."""
 NUMBERS_S = 0.5
 PAUSE_S = 0.002
 
 
 class Attacker(threading.Thread):
-    """Has one conversation after the other, with one node after the other, until `over`."""
+    """A thread that sends one fuzzed conversation per connection to each node in turn, until `over`
+    is set.
+    """
 
     def __init__(
         self,
@@ -47,7 +49,7 @@ class Attacker(threading.Thread):
             self.count += 1
 
     def attack(self, node: NodeProcess) -> None:
-        """Say what comes next, hear a little, go."""
+        """Send the next conversation to the node, read any response briefly, and disconnect."""
         pieces = next(self.conversations)
         with suppress(OSError), socket.create_connection(("127.0.0.1", self.port(node)), 5) as link:
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -60,7 +62,7 @@ class Attacker(threading.Thread):
 
 
 class Member(Attacker):
-    """Has the key, and speaks in the name of the last node, which runs, to the others."""
+    """An attacker that has the cluster key and impersonates the last node, which keeps running."""
 
     def __init__(
         self, seed: int, nodes: Sequence[NodeProcess], keyspaces: Sequence[tuple[str, int, str]]
@@ -73,7 +75,7 @@ class Member(Attacker):
         self.numbers_due_s = 0.0
 
     def attack(self, node: NodeProcess) -> None:
-        """Some frames on one link, which is made again where it was refused."""
+        """Send a batch of fuzzed frames to the node, reconnecting if the previous connection was closed."""
         if time.monotonic() >= self.numbers_due_s:
             if status := node.status():
                 self.numbers = peer_port.numbers_of(status)
@@ -92,7 +94,7 @@ class Member(Attacker):
 
 
 def hello_of(node: NodeProcess) -> Hello:
-    """What a node that runs says of itself."""
+    """Return a handshake that matches the identity of the running node."""
     status = node.status() or {"incarnation": 0}
     return Hello(
         cluster="comity",
@@ -107,14 +109,14 @@ def hello_of(node: NodeProcess) -> Hello:
 
 
 def key_of(node: NodeProcess) -> bytes:
-    """The cluster's, as that node keeps it."""
+    """Return the cluster key from the node's data directory."""
     return (node.data / "cluster.key").read_bytes().strip()
 
 
 def attackers(
     kinds: Sequence[str], seed: int, nodes: Sequence[NodeProcess], keyspaces: Sequence[tuple[str, int, str]]
 ) -> Mapping[str, Attacker]:
-    """Those asked for, not started."""
+    """Return an unstarted attacker for each of `kinds`."""
     found = {
         "redis": Attacker(lambda node: node.port, redis_port.conversations(seed), nodes),
         "stranger": Attacker(lambda node: node.peer, peer_port.strangers(seed, len(nodes)), nodes),

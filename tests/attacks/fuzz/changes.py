@@ -1,4 +1,4 @@
-"""What can go wrong with something real: bytes are damaged, and one field of a value becomes another."""
+"""Seeded mutations of valid input, at the byte level or in one field of a decoded value."""
 
 from __future__ import annotations
 
@@ -11,27 +11,29 @@ from comity.replica import SeededRng
 
 ENDS = (0, 1 << 7, 1 << 16, 1 << 31, 1 << 32, 1 << 62, 1 << 63)
 EDGES = (-(1 << 63), *(end + step for end in ENDS for step in (-1, 0, 1)), (1 << 64) - 1)
-"""Where numbers end, as far as msgpack has them."""
+"""Integers around common type boundaries, within the range of msgpack."""
 MANY = 1000
 SHORT = 200
-"""In characters: only what is so short is repeated so often."""
+"""Only items whose repr is shorter than this are repeated `MANY` times."""
 
 
 class Changes:
-    """Changes drawn from a stream: the same for the same seed."""
+    """A source of random mutations, reproducible from its seed."""
 
     def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
         self.numbers: Sequence[int] = EDGES
-        """What a number may become."""
+        """The values that may replace an integer."""
 
     def noise(self, most: int) -> bytes:
-        """So many random bytes, or fewer."""
+        """Return up to `most` random bytes."""
         words = [self.stream.word().to_bytes(8, "big") for _ in range(most // 8 + 1)]
         return b"".join(words)[: self.stream.below(most + 1)]
 
     def damaged(self, data: bytes) -> bytes:
-        """The same bytes cut, with a part twice or left out, with a byte changed or noise between."""
+        """Return `data` truncated, or with a span duplicated or deleted, noise inserted, or one byte
+        replaced.
+        """
         stream = self.stream
         start = stream.below(len(data) + 1)
         end = min(len(data), start + stream.below(32))
@@ -48,7 +50,7 @@ class Changes:
                 return data[:start] + bytes([stream.below(256)]) + data[start + 1 :]
 
     def changed(self, value: Any) -> Any:
-        """The same value with one of its fields changed, at any depth."""
+        """Return `value` with one field changed, at any depth."""
         if isinstance(value, list | tuple) and value and not self.stream.chance(0.1):
             place = self.stream.below(len(value))
             return [*value[:place], self.changed(value[place]), *value[place + 1 :]]
@@ -77,7 +79,7 @@ class Changes:
         return stream.pick(tuple(self.numbers))
 
     def _inside(self, data: bytes) -> bytes:
-        """Bytes often are a value of their own."""
+        """Mutate bytes as a nested msgpack value if they decode, or else at the byte level."""
         if data and self.stream.chance(0.7):
             try:
                 return msgspec.msgpack.encode(self.changed(msgspec.msgpack.decode(data)))
@@ -86,7 +88,7 @@ class Changes:
         return self.damaged(data)
 
     def pieces(self, data: bytes) -> list[bytes]:
-        """The same bytes as a network may deliver them."""
+        """Split `data` into chunks at random, as a network might."""
         if self.stream.chance(0.7):
             return [data]
         cuts = sorted(self.stream.below(len(data) + 1) for _ in range(self.stream.below(4)))

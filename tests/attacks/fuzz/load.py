@@ -1,4 +1,4 @@
-"""Clients of an attacked cluster: they write all the time, and remember what was acknowledged."""
+"""Background writers for a cluster under attack, which track acknowledged writes."""
 
 from __future__ import annotations
 
@@ -13,16 +13,19 @@ from tests.support.waiting import until
 KEYSPACES = {
     f"kept-{protocol}": protocol for protocol in ("paxos", "primary-backup", "chain", "quorum", "gossip")
 }
-"""Beside `default`, by names that no attacker thinks of: whoever may write may drop a keyspace."""
+"""The keyspaces besides `default`. The fuzzer never generates these names as arguments, because any writer
+may drop a keyspace.
+"""
 NO_COUNTERS = frozenset({"kept-quorum"})
 KEYS = 50
 PAUSE_S = 0.005
 
 
 class Writer(threading.Thread):
-    """Sets keys of its own to rising numbers, and counts, in one keyspace at one node.
+    """A thread that sets its own keys to increasing numbers and increments a counter, in one keyspace through
+    one node.
 
-    slowest_s: the longest that a write took. acknowledged: how many were.
+    `slowest_s` is the highest write latency, and `acknowledged` counts successful writes.
     """
 
     def __init__(self, node: NodeProcess, keyspace: str) -> None:
@@ -35,10 +38,10 @@ class Writer(threading.Thread):
         self.slowest_s = 0.0
         self.acknowledged = 0
         self.possible: dict[str, set[int]] = {}
-        """Key -> what it may hold now."""
+        """The values that each key may hold now, given writes with unknown outcomes."""
 
     def run(self) -> None:
-        """Until `over`."""
+        """Write until `over` is set."""
         number = 0
         talk: RespConnection | None = None
         while not self.over.wait(PAUSE_S):
@@ -70,7 +73,7 @@ class Writer(threading.Thread):
             self.possible[key] = {count} & possible
 
     def lost(self, nodes: list[NodeProcess]) -> Iterator[str]:
-        """Of each node, the first that it does not have though it was acknowledged, in words."""
+        """Yield a description of the first lost acknowledged write on each node."""
         for node in nodes:
             talk = node.talk()
             for key, possible in self.possible.items():

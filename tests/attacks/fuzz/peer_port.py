@@ -1,8 +1,7 @@
-"""What peers send: messages of every protocol, taken from a simulated cluster, and then something is wrong
-with them.
+"""Fuzzer input for the peer port: messages of every protocol, recorded in a simulation and then mutated.
 
-A stranger has no key, and does not get beyond the handshake. A member has it, and speaks in the name of nodes
-that run: what it says reaches every protocol.
+A "stranger" has no cluster key and never gets past the handshake. A "member" has the key and impersonates a
+running node, so its messages reach every protocol.
 """
 
 from __future__ import annotations
@@ -40,21 +39,23 @@ from comity.simulator.generate import case_of
 from comity.simulator.simulation import Simulation
 
 SAMPLES = 20
-"""Of each type of message."""
+"""The number of samples kept per message type."""
 SIMULATED_MS = 1_500
 FEW_BYTES = 10_000
-"""What is longer is not repeated: the attacker would only be busy with itself."""
+"""Larger batches are not repeated, because encoding them would slow the attacker down."""
 
 KEYSPACE_OF = {"raft": "raft-keyspace"}
-"""What is simulated of a protocol, where that is not called like it: there the nodes report, too."""
+"""The simulation profile of a protocol, where its name differs. This profile also includes the nodes'
+reports.
+"""
 
 Numbers = Mapping[str, Mapping[str, int]]
-"""Keyspace -> what the numbers of its replicas are now, by name."""
+"""The current numeric replica state (term, commit index, ...) of each keyspace, by field name."""
 
 
 @cache
 def recorded(protocol: str) -> tuple[tuple[int, bytes], ...]:
-    """(kind, body) of messages about a keyspace of this protocol, of every type that replicas send."""
+    """Simulate a keyspace of the protocol, and return (kind, body) samples of every message type sent."""
     found: dict[object, list[tuple[int, bytes]]] = defaultdict(list)
     codec = load()[protocol].codec
 
@@ -73,7 +74,7 @@ def recorded(protocol: str) -> tuple[tuple[int, bytes], ...]:
 
 
 class Lies:
-    """Frames of a member. keyspaces: (name, number, protocol)."""
+    """A generator of forged frames for keyspaces given as (name, group ID, protocol)."""
 
     def __init__(self, stream: SeededRng, keyspaces: Sequence[tuple[str, int, str]]) -> None:
         self.stream = stream
@@ -83,7 +84,9 @@ class Lies:
         self.recorded = {protocol: recorded(protocol) for _, _, protocol in keyspaces}
 
     def message(self, now: Numbers) -> Message:
-        """A real message with the numbers of now, mostly with one more field changed."""
+        """Return a recorded message updated with the current replica state, usually with one field
+        mutated.
+        """
         stream = self.stream
         name, group, protocol = stream.pick(tuple(self.keyspaces))
         kind, body = stream.pick(self.recorded[protocol])
@@ -96,14 +99,14 @@ class Lies:
         if stream.chance(0.7):
             try:
                 body = msgspec.msgpack.encode(self.changes.changed(msgspec.msgpack.decode(body)))
-            except (TypeError, OverflowError, msgspec.DecodeError):  # Some have no body.
+            except (TypeError, OverflowError, msgspec.DecodeError):  # Some messages have no body.
                 body = self.changes.damaged(body)
         elif stream.chance(0.1):
             body = self.changes.damaged(body)
         return group, kind, body
 
     def frames(self, now: Numbers) -> bytes:
-        """Some frames, sound ones mostly: a link ends at the first that is not."""
+        """Return encoded frames. Most are well-formed, because a malformed frame closes the connection."""
         stream = self.stream
         messages = [self.message(now) for _ in range(1 + stream.below(6))]
         if stream.chance(0.1) and sum(len(body) for _, _, body in messages) < FEW_BYTES:
@@ -117,7 +120,9 @@ class Lies:
 
 
 def strangers(seed: int, nodes: int) -> Iterator[list[bytes]]:
-    """What somebody without the key says, piece by piece: a handshake that goes wrong, then frames."""
+    """Yield the chunks of one unauthenticated connection at a time: a failing handshake followed by
+    frames.
+    """
     stream = SeededRng(seed, "strangers")
     changes = Changes(stream)
     lies = Lies(stream, [("default", 0, "raft")])
@@ -154,7 +159,7 @@ def strangers(seed: int, nodes: int) -> Iterator[list[bytes]]:
 
 
 def introduce(port: int, hello: Hello, key: bytes) -> socket.socket:
-    """A link on which frames may be sent. Raises `FrameError` where it is refused."""
+    """Return an authenticated peer connection. Raise `FrameError` if the handshake is rejected."""
     link = socket.create_connection(("127.0.0.1", port), 10)
     parser = FrameParser(HANDSHAKE_BYTES)
 
@@ -174,7 +179,7 @@ def introduce(port: int, hello: Hello, key: bytes) -> socket.socket:
 
 
 def numbers_of(status: Mapping[str, Any]) -> Numbers:
-    """What a node's status tells of each keyspace, by the names that messages have for it."""
+    """Extract each keyspace's numeric state from a node's status, under the field names that messages use."""
     found = {}
     for name, group in status["groups"].items():
         numbers = {field: value for field, value in group.items() if type(value) is int}

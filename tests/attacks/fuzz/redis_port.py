@@ -1,5 +1,6 @@
-"""What clients send: every command of the table with arguments of its own syntax, and then something is
-wrong with it."""
+"""Fuzzer input for the Redis port: every command, with arguments generated from its syntax and then
+mutated.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from comity.store.command_table import TABLE
 from comity.store.syntax import Argument, parse
 
 EMPTIES = frozenset({b"FLUSHALL", b"FLUSHDB"})
-"""Whoever may write may do this, too: it is no attack."""
+"""Commands that are excluded because they legitimately delete the writers' data."""
 KEYS = ("a", "b", "c:d", "", "new:a", "new2:a", *(f"{name}:a" for name in KEYSPACES))
 WORDS = (
     "new",
@@ -33,7 +34,7 @@ WORDS = (
 
 
 class Commands:
-    """Commands as the reference has them."""
+    """A generator of random commands that follow the documented syntax."""
 
     def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
@@ -45,7 +46,7 @@ class Commands:
         ]
 
     def one(self) -> list[bytes]:
-        """One command; what it takes is mostly of the right kind."""
+        """Return a random command whose arguments mostly have the right types."""
         name, arguments = self.stream.pick(self.all)
         words = [*name, *(word for argument in arguments for word in self._words(argument))]
         return [word.encode() for word in words]
@@ -75,12 +76,12 @@ class Commands:
 
 
 def encoded(words: list[bytes]) -> bytes:
-    """As an array."""
+    """Encode a command as a RESP array."""
     return b"*%d\r\n%b" % (len(words), b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
 
 
 def conversations(seed: int) -> Iterator[list[bytes]]:
-    """Each is what one connection sends, piece by piece."""
+    """Yield, for one connection at a time, the chunks to send."""
     stream = SeededRng(seed, "redis port")
     changes, commands = Changes(stream), Commands(stream)
     while True:

@@ -1,4 +1,4 @@
-"""A cluster under load, attacked for a while, and judged."""
+"""One fuzzing run: attack a cluster under load, then check its health and data."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.waiting import until
 from comity.keyspaces.catalogue import FIRST_GROUP_ID
 
 DIVERGES = frozenset({"kept-paxos"})
-"""A replica of it need not hold what the others have agreed on."""
+"""Keyspaces whose digests are not compared, because a replica may legitimately lack committed values."""
 MOST_MB = 700
 STALL_S = 1.0
 TELL_EVERY_S = 5.0
@@ -26,7 +26,7 @@ EXIT_S = 3.0
 
 
 class Trial:
-    """Three nodes with these keyspaces, by name, of these protocols."""
+    """A three-node cluster with extra keyspaces, given as a mapping from name to protocol."""
 
     def __init__(self, nodes: Nodes, keyspaces: Mapping[str, str]) -> None:
         self.nodes = nodes
@@ -37,7 +37,7 @@ class Trial:
         self.serves(nodes.all)
 
     def serves(self, nodes: Sequence[NodeProcess]) -> None:
-        """Each of them takes a write for every keyspace."""
+        """Wait until each node accepts a write in every keyspace."""
         for name, _, _ in self.keyspaces:
             key = "k" if name == "default" else f"{name}:k"
             for node in nodes:
@@ -46,7 +46,7 @@ class Trial:
     def attacked(
         self, kinds: Sequence[str], seconds: float, seed: int, tell: Callable[[str], None]
     ) -> list[str]:
-        """What went wrong, in words."""
+        """Run the attackers for `seconds` and return descriptions of the problems found."""
         nodes = self.nodes.all
         writers = [Writer(node, "default") for node in nodes[1:]]
         writers += [Writer(nodes[number % 3], name) for number, (name, _, _) in enumerate(self.keyspaces)]
@@ -96,13 +96,13 @@ class Trial:
             if (size_mb := watch.node.most_mb()) >= MOST_MB:
                 yield f"node {watch.node.number} took {size_mb} MB"
         try:
-            # What a member says of itself is believed: its own clients may find that it has written already.
+            # Forged batches can make the impersonated node's writes look like duplicates, so skip that node.
             self.serves(self.nodes.all[:-1] if "member" in kinds else self.nodes.all)
         except AssertionError as error:
             yield str(error)
             return
         if "member" in kinds:
-            return  # And whoever may replicate can write what it likes.
+            return  # A member can forge any write, so the data cannot be checked.
         for writer in writers:
             yield from writer.lost(self.nodes.all)
         for name, _, _ in self.keyspaces:
@@ -128,7 +128,7 @@ def _stopped_by_contradiction(node: NodeProcess) -> bool:
 
 
 def describe(writers: Sequence[Writer], watches: Sequence[Watch]) -> str:
-    """The figures so far."""
+    """Return a one-line summary of the statistics so far."""
     return (
         f"{sum(writer.acknowledged for writer in writers):,} writes acknowledged, "
         f"the slowest in {max(writer.slowest_s for writer in writers):.2f} s; "
@@ -139,6 +139,6 @@ def describe(writers: Sequence[Writer], watches: Sequence[Watch]) -> str:
 
 @contextmanager
 def trial(directory: Path, keyspaces: Mapping[str, str] = KEYSPACES) -> Iterator[Trial]:
-    """One on free ports."""
+    """Start a cluster on free ports and yield a fuzzing run for it."""
     with running_cluster(directory, 3) as nodes:
         yield Trial(nodes, keyspaces)

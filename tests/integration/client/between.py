@@ -1,4 +1,4 @@
-"""Between a test and its node: a relay that loses answers, and asyncio that looks like threads."""
+"""A fault-injecting TCP proxy, and a blocking wrapper that lets the same tests drive the asyncio client."""
 
 from __future__ import annotations
 
@@ -14,22 +14,24 @@ from typing import Any
 from redis.asyncio.client import Pipeline, PubSub
 
 Connect = Callable[..., Any]
-"""Gives a client with these options, which reaches its node through the relay."""
+"""A factory that creates a client with the given options, connected through the proxy."""
 
 
 class Relay:
-    """Passes bytes to a node and back, and puts its own port where the node tells clients its."""
+    """A TCP proxy to a node that rewrites the node's advertised port to `advertised_port`."""
 
     def __init__(self, node_port: int) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.node_port, self.port = node_port, self._listener.getsockname()[1]
         self.told_port = self.port
         self.lose = b""
-        """The next request with these bytes is carried out, and its connection closed without an answer."""
+        """The next request containing these bytes is executed, but its connection is closed without
+        a reply.
+        """
         self.refuse: tuple[bytes, bytes] | None = None
-        """The next request with the first bytes gets the second as its answer, and never reaches the node."""
+        """A (pattern, reply) pair: the next matching request gets this reply and never reaches the node."""
         self.silent = False
-        """Whether nothing is passed on."""
+        """Whether all traffic is dropped."""
         self.connections = 0
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -71,7 +73,9 @@ def _bulk(port: int) -> bytes:
 
 
 class Awaited:
-    """An asyncio client, pipeline or subscription whose methods return when another thread has run them."""
+    """A blocking wrapper that runs the methods of an asyncio client, pipeline or subscription on another
+    thread's loop.
+    """
 
     def __init__(self, inner: Any, loop: asyncio.AbstractEventLoop) -> None:
         vars(self).update(inner=inner, loop=loop)

@@ -1,4 +1,4 @@
-"""One node for all these tests, and each of them for both clients."""
+"""Fixtures that share one node per module and run each test with both the sync and the asyncio client."""
 
 from __future__ import annotations
 

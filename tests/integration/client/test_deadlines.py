@@ -1,4 +1,4 @@
-"""No call hangs: it ends by its deadline, goes to another node, or is cancelled cleanly."""
+"""No client call hangs: it meets its deadline, fails over, or is cancelled cleanly."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import comity
 from comity.chaos.cluster import Cluster
 
 
-def test_a_call_to_a_silent_node_ends_by_its_deadline(connect: Connect, relay: Relay) -> None:
+def test_call_to_unresponsive_node_fails_by_deadline(connect: Connect, relay: Relay) -> None:
     client = connect(call_s=0.2)
     until("an answer", lambda: answers(client))
     relay.silent = True
@@ -40,13 +40,13 @@ def test_a_blocking_command_may_wait_beyond_the_deadline(connect: Connect) -> No
     assert client.blpop(["nothing"], timeout=0.3) is None
 
 
-def test_a_wrong_password_is_not_tried_again_and_again(connect: Connect, relay: Relay) -> None:
+def test_wrong_password_is_not_retried_indefinitely(connect: Connect, relay: Relay) -> None:
     with pytest.raises(redis.AuthenticationError):
         connect(username="nobody", password="wrong").get("a")
     assert relay.connections < 8
 
 
-def test_the_given_address_serves_where_the_one_that_a_node_tells_does_not(
+def test_seed_address_is_used_when_advertised_address_is_unreachable(
     connect: Connect, relay: Relay
 ) -> None:
     relay.told_port = 1
@@ -54,7 +54,7 @@ def test_the_given_address_serves_where_the_one_that_a_node_tells_does_not(
 
 
 @pytest.mark.slow
-def test_both_clients_leave_a_leader_that_stands_still_also_with_tls() -> None:
+def test_both_clients_fail_over_from_paused_leader_with_tls() -> None:
     async def run(cluster: Cluster) -> None:
         url = "rediss://" + ",".join(each.redis_address for each in cluster.endpoints)
         options = {"call_s": 20, "level": "session", "near_cache": 10, **cluster.login.for_redis}
@@ -73,7 +73,7 @@ def test_both_clients_leave_a_leader_that_stands_still_also_with_tls() -> None:
 
 
 @pytest.mark.parametrize("near_cache", [0, 1])
-def test_a_cancelled_call_leaves_its_answer_to_no_other_and_its_connection_free(
+def test_cancelled_call_frees_connection_and_leaks_no_reply(
     relay: Relay, near_cache: int
 ) -> None:
     async def run() -> None:

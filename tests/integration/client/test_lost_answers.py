@@ -1,4 +1,4 @@
-"""A write whose answer is lost is done once, or the error says that nobody knows."""
+"""A write whose reply is lost is applied exactly once, or raises `UnknownOutcomeError`."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from comity.store.client_sessions import TOO_MANY_FORGOTTEN, UNKNOWN_CLIENT
 
 
 @pytest.mark.parametrize("single", [False, True])
-def test_a_command_is_done_once(connect: Connect, relay: Relay, single: bool) -> None:
+def test_command_with_lost_reply_applies_once(connect: Connect, relay: Relay, single: bool) -> None:
     relay.lose = b"INCR"
     assert connect(single_connection_client=single).incr("count") == 1
     assert not relay.lose
 
 
 @pytest.mark.parametrize("transaction", [False, True])
-def test_a_pipeline_is_done_once(connect: Connect, relay: Relay, transaction: bool) -> None:
+def test_pipeline_with_lost_reply_applies_once(connect: Connect, relay: Relay, transaction: bool) -> None:
     relay.lose = b"INCR"
     assert connect().pipeline(transaction).incr("count").incr("count").mget([]).execute() == [1, 2, []]
 
 
-def test_a_watched_transaction_that_was_done_is_not_called_a_conflict(connect: Connect, relay: Relay) -> None:
+def test_lost_exec_reply_is_unknown_outcome_not_watch_error(connect: Connect, relay: Relay) -> None:
     client = connect()
     pipe = client.pipeline()
     pipe.watch("count")
@@ -37,7 +37,7 @@ def test_a_watched_transaction_that_was_done_is_not_called_a_conflict(connect: C
     assert client.get("count") == b"1"
 
 
-def test_a_watch_that_is_lost_before_the_transaction_is_a_conflict(connect: Connect, relay: Relay) -> None:
+def test_connection_lost_after_watch_is_watch_error(connect: Connect, relay: Relay) -> None:
     pipe = connect().pipeline()
     pipe.watch("count")
     relay.lose = b"GET"
@@ -45,20 +45,20 @@ def test_a_watch_that_is_lost_before_the_transaction_is_a_conflict(connect: Conn
         pipe.get("count")
 
 
-def test_a_read_in_a_pipeline_never_sees_a_write_behind_it(connect: Connect, relay: Relay) -> None:
+def test_pipeline_is_not_retried_if_read_could_see_later_write(connect: Connect, relay: Relay) -> None:
     relay.lose = b"INCR"
     with pytest.raises(comity.UnknownOutcomeError):
         connect().pipeline(False).get("count").incr("count").execute()
 
 
-def test_a_script_is_not_sent_again(connect: Connect, relay: Relay, stock: redis.Redis) -> None:
+def test_script_is_not_retried(connect: Connect, relay: Relay, stock: redis.Redis) -> None:
     relay.lose = b"INCR"
     with pytest.raises(comity.UnknownOutcomeError):
         connect().eval("return redis.call('INCR', KEYS[1])", 1, "count")
     assert stock.get("count") == b"1"
 
 
-def test_a_refused_second_attempt_does_not_hide_that_the_first_was_done(
+def test_rejected_retry_does_not_hide_applied_first_attempt(
     connect: Connect, relay: Relay
 ) -> None:
     relay.lose, relay.refuse = b"INCR", (b"INCR", b"-MISCONF the disk is full\r\n")
@@ -70,24 +70,24 @@ def test_a_refused_second_attempt_does_not_hide_that_the_first_was_done(
     [UNKNOWN_CLIENT, TOO_MANY_FORGOTTEN, b"CLUSTERDOWN no quorum", b"LOADING now"],
     ids=["forgotten", "full", "down", "loading"],
 )
-def test_a_pipeline_that_was_refused_is_sent_again(connect: Connect, relay: Relay, error: bytes) -> None:
+def test_rejected_pipeline_is_retried(connect: Connect, relay: Relay, error: bytes) -> None:
     relay.refuse = b"INCR", b"-%b\r\n" % error * 2
     assert connect().pipeline(False).incr("count").incr("count").execute() == [1, 2]
 
 
-def test_a_refused_write_is_not_done_behind_a_later_one(connect: Connect, relay: Relay) -> None:
+def test_rejected_write_is_not_retried_after_later_write(connect: Connect, relay: Relay) -> None:
     relay.refuse = b"first", b"-TRYAGAIN soon\r\n+OK\r\n"
     with pytest.raises(redis.exceptions.TryAgainError):
         connect().pipeline(False).set("a", "first").set("a", "second").execute()
 
 
-def test_transactions_that_cannot_have_a_number_go_without(connect: Connect) -> None:
+def test_transaction_that_cannot_be_deduplicated_still_runs(connect: Connect) -> None:
     client = connect()
     assert client.pipeline().incr("count").eval("return 7", 0).execute() == [1, 7]
     assert client.pipeline().incr("count").delete(*(f"many:{at}" for at in range(9))).execute() == [2, 0]
 
 
-def test_a_connection_that_was_closed_while_idle_leaves_no_doubt(
+def test_connection_closed_while_idle_causes_no_unknown_outcome(
     connect: Connect, relay: Relay, stock: redis.Redis
 ) -> None:
     client = connect(port=relay.node_port)
@@ -96,12 +96,12 @@ def test_a_connection_that_was_closed_while_idle_leaves_no_doubt(
     assert client.eval("return 7", 0) == 7
 
 
-def test_a_lease_whose_release_is_sent_twice_was_held(relay: Relay) -> None:
+def test_retried_lease_release_succeeds(relay: Relay) -> None:
     with comity.Client(port=relay.port) as client, leases.Lease(client, "jobs"):
         relay.lose = b"DEL"
 
 
-def test_an_earlier_holder_cannot_write_what_a_later_one_has_read(stock: redis.Redis) -> None:
+def test_fenced_read_blocks_writes_with_older_token(stock: redis.Redis) -> None:
     assert leases.write(stock, "a", "one", 1)
     assert leases.read(stock, "a", 2) == b"one"
     assert not leases.write(stock, "a", "late", 1)
@@ -109,6 +109,6 @@ def test_an_earlier_holder_cannot_write_what_a_later_one_has_read(stock: redis.R
 
 
 @pytest.mark.parametrize("more", ["", "+client|once"])
-def test_a_user_writes_with_or_without_the_right_to_numbers(connect: Connect, stock: Any, more: str) -> None:
+def test_user_can_write_with_or_without_client_once_permission(connect: Connect, stock: Any, more: str) -> None:
     stock.execute_command(f"ACL SETUSER app reset on >secret ~* +incrby +command +comity.routes {more}")
     assert connect(username="app", password="secret").incr("count") == 1

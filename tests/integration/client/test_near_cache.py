@@ -1,4 +1,4 @@
-"""The near cache and the session give no answer older than the client knows, and stay within bounds."""
+"""The near cache never returns data older than the client's session, and respects its size limits."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ NEAR: dict[str, Any] = {"level": "session", "near_cache": 5000}
 
 
 def keep(client: Any, key: str) -> None:
-    """Read a key until it comes from memory."""
+    """Read the key until it is served from the near cache."""
     hits = client.near.hits
     until("a hit", lambda: (client.get(key), client.near.hits > hits)[1])
 
 
-def test_a_change_of_any_key_of_a_read_is_seen(connect: Connect, stock: redis.Redis) -> None:
+def test_change_of_any_key_invalidates_multi_key_read(connect: Connect, stock: redis.Redis) -> None:
     client = connect(**NEAR)
     assert client.exists("a", "b") == 0
     stock.set("b", 1)
     until("the change", lambda: client.exists("a", "b"), 5)
 
 
-def test_a_keyspace_whose_changes_nobody_tells_is_not_kept(connect: Connect, stock: redis.Redis) -> None:
+def test_keyspace_without_invalidations_is_not_cached(connect: Connect, stock: redis.Redis) -> None:
     client = connect(near_cache=10)
     for value in (b"old", b"new"):
         stock.set("carts:1", value)
         assert client.get("carts:1") == value
 
 
-def test_news_of_many_keys_at_once_are_all_heard(connect: Connect, stock: redis.Redis) -> None:
+def test_bulk_invalidation_reaches_every_key(connect: Connect, stock: redis.Redis) -> None:
     client, keys = connect(**NEAR), [f"key-{at}" for at in range(1100)]
     stock.delete(*keys)
     for key in keys:
@@ -50,7 +50,7 @@ def test_news_of_many_keys_at_once_are_all_heard(connect: Connect, stock: redis.
     until("the change", lambda: client.get(keys[-1]))
 
 
-def test_keys_that_are_equal_only_in_python_are_kept_apart(connect: Connect) -> None:
+def test_keys_equal_only_in_python_are_cached_separately(connect: Connect) -> None:
     client = connect(**NEAR, decode_responses=True)
     unhashable = bytearray(b"1") if adapter.version() >= (8, 0) else memoryview(bytearray(b"1"))
     for value in ("old", "new"):
@@ -63,7 +63,7 @@ def test_keys_that_are_equal_only_in_python_are_kept_apart(connect: Connect) -> 
         ]
 
 
-def test_it_holds_no_more_bytes_than_allowed(connect: Connect, stock: redis.Redis) -> None:
+def test_cache_respects_byte_limit(connect: Connect, stock: redis.Redis) -> None:
     client = connect(**NEAR, near_cache_bytes=25_000)
     values = {f"large-{at}": bytes(size) for at, size in enumerate([10_000] * 5 + [30_000])}
     stock.mset(values)
@@ -71,7 +71,7 @@ def test_it_holds_no_more_bytes_than_allowed(connect: Connect, stock: redis.Redi
     assert len(client.near) == 2
 
 
-def test_nothing_is_kept_once_the_keyspace_is_linearizable(connect: Connect, stock: Any) -> None:
+def test_cache_empties_when_keyspace_becomes_linearizable(connect: Connect, stock: Any) -> None:
     stock.execute_command("KEYSPACE ALTER weak CONSISTENCY session")
     client = connect(near_cache=10)
     keep(client, "weak:1")
@@ -79,7 +79,7 @@ def test_nothing_is_kept_once_the_keyspace_is_linearizable(connect: Connect, sto
     until("an empty cache", lambda: (client.get("weak:1"), len(client.near) == 0)[1], 5)
 
 
-def test_what_a_silent_node_has_said_is_not_given_for_ever(relay: Relay) -> None:
+def test_cache_stops_serving_when_node_is_unresponsive(relay: Relay) -> None:
     with comity.Client(port=relay.port, socket_timeout=0.5, retry=Retry(NoBackoff(), 0), **NEAR) as client:
         keep(client, "a")
         relay.silent = True
@@ -87,7 +87,7 @@ def test_what_a_silent_node_has_said_is_not_given_for_ever(relay: Relay) -> None
             until("an error", lambda: client.get("a"), 5)
 
 
-def test_many_threads_each_read_what_they_have_written(connect: Connect) -> None:
+def test_concurrent_threads_read_their_own_writes(connect: Connect) -> None:
     client = connect(**NEAR)
 
     def work(thread: int) -> None:
@@ -99,7 +99,7 @@ def test_many_threads_each_read_what_they_have_written(connect: Connect) -> None
         list(threads.map(work, range(8)))
 
 
-def test_a_forked_process_takes_no_news_from_its_parent(relay: Relay, stock: redis.Redis) -> None:
+def test_forked_child_does_not_share_cache_or_invalidations(relay: Relay, stock: redis.Redis) -> None:
     with comity.Client(port=relay.node_port, **NEAR) as client:
         keep(client, "a")
         stock.set("a", "new")
@@ -112,7 +112,7 @@ def test_a_forked_process_takes_no_news_from_its_parent(relay: Relay, stock: red
         until("the change", lambda: client.get("a"), 5)
 
 
-def test_a_false_token_fails_one_call_and_that_is_not_done(connect: Connect) -> None:
+def test_invalid_session_token_fails_one_call_without_applying_it(connect: Connect) -> None:
     client = connect(level="session")
     client.session = "no token"
     with pytest.raises(redis.ResponseError, match="invalid session token"):
@@ -122,7 +122,7 @@ def test_a_false_token_fails_one_call_and_that_is_not_done(connect: Connect) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("connect", ["threads"], indirect=True)
-def test_no_way_to_learn_of_a_newer_state_leaves_older_answers(connect: Connect) -> None:
+def test_cache_is_never_older_than_state_the_session_has_seen(connect: Connect) -> None:
     with Cluster(3) as cluster:
         cluster.start()
         port = cluster.node(1).endpoint.redis_port

@@ -1,4 +1,4 @@
-"""Real engines, and a cluster with a keyspace in each."""
+"""Fixtures for real etcd and PostgreSQL servers and a three-node cluster."""
 
 from __future__ import annotations
 

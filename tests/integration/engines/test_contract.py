@@ -1,4 +1,6 @@
-"""What every engine has to do. For a new one: COMITY_ENGINE=its://url pytest THIS_FILE -k given."""
+"""The contract of an external backend driver. To test a new one: `COMITY_ENGINE=URL pytest THIS_FILE -k
+given`.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +56,7 @@ def everything(engine: Engine, space: Space) -> list[Row]:
     return found
 
 
-def test_a_row_is_written_only_at_the_version_named(engine: Engine, space: Space) -> None:
+def test_write_applies_only_at_expected_version(engine: Engine, space: Space) -> None:
     assert engine.write(space, [Row(b"k1", b"", ABSENT)]) == [True]
     first, absent = engine.read(space, [b"k1", b"k0"])
     assert (first.value, absent) == (b"", Row(b"k0", None, ABSENT))
@@ -68,7 +70,7 @@ def test_a_row_is_written_only_at_the_version_named(engine: Engine, space: Space
     assert everything(engine, space) == []
 
 
-def test_nothing_passes_a_higher_fence_and_that_is_never_lowered(engine: Engine, space: Space) -> None:
+def test_higher_fence_blocks_older_access_and_is_never_lowered(engine: Engine, space: Space) -> None:
     newer = Space(space.name, 10)
     engine.fence(newer)
     engine.fence(space)
@@ -82,7 +84,7 @@ def test_nothing_passes_a_higher_fence_and_that_is_never_lowered(engine: Engine,
     assert everything(engine, newer) == []
 
 
-def test_no_update_is_lost_and_none_comes_after_the_fence(engine: Engine, space: Space) -> None:
+def test_concurrent_updates_are_not_lost_and_stop_at_fence(engine: Engine, space: Space) -> None:
     if isinstance(engine, SimulatedEngine):
         pytest.skip("a simulation has one thread")
     newer = Space(space.name, 10)
@@ -102,7 +104,7 @@ def test_no_update_is_lost_and_none_comes_after_the_fence(engine: Engine, space:
         assert len(engine.read(newer, [b"k"])[0].value or b"") == own + sum(others)
 
 
-def test_what_it_declares_it_takes_and_answers_are_bounded(engine: Engine, space: Space) -> None:
+def test_declared_limits_are_accepted_and_responses_are_bounded(engine: Engine, space: Space) -> None:
     can = engine.abilities
     many = [Row(b"k%b" % number.to_bytes(2, "little"), b"v", ABSENT) for number in range(can.keys_at_once)]
     assert all(engine.write(space, many))
@@ -116,7 +118,7 @@ def test_what_it_declares_it_takes_and_answers_are_bounded(engine: Engine, space
     assert everything(engine, space) == []
 
 
-def test_an_engine_that_lacks_what_is_needed_is_refused_by_name() -> None:
+def test_backend_without_required_capabilities_is_rejected() -> None:
     with pytest.raises(Rejected, match="does not support compare-and-set and two-key transactions"):
         SimulatedEngine.abilities._replace(compare_and_set=False, keys_at_once=1).check()
 
@@ -137,7 +139,7 @@ def test_an_engine_that_lacks_what_is_needed_is_refused_by_name() -> None:
         ({"fsync": "off"}, True, "power"),
     ],
 )
-def test_the_settings_of_postgresql_are_told_for_what_they_mean(
+def test_postgresql_settings_map_to_data_loss_description(
     changed: dict[str, str], loses: bool, words: str
 ) -> None:
     usual = dict.fromkeys(("fsync", "full_page_writes", "synchronous_commit"), "on")
@@ -149,7 +151,7 @@ def test_the_settings_of_postgresql_are_told_for_what_they_mean(
 
 
 @pytest.mark.parametrize(("state", "meaning"), [("40001", Unavailable), ("40003", EngineError)])
-def test_postgresql_has_done_nothing_only_where_it_says_so(
+def test_postgresql_error_is_definite_only_if_sqlstate_says_so(
     urls: dict[str, str], state: str, meaning: type[EngineError]
 ) -> None:
     with closing(PostgreSQL(urls["postgresql"])) as engine, pytest.raises(EngineError) as raised:

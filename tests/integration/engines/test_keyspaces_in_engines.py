@@ -45,11 +45,11 @@ STORIES = {
         EXPIREAT @ 9000000000 > 1; EXPIRETIME @ > 9000000000; GETEX @ PXAT 9000000000001 > v;
         PEXPIRETIME @ > 9000000000001; PEXPIREAT @ 1 > 1; PTTL @ > -2; GET @ > None""",
 }
-"""Commands on the key @, each with its reply."""
+"""Scripts of "command > expected reply" steps, in which @ stands for the key."""
 
 
 def ask(node: Node, *commands: str) -> list[str]:
-    """Pipelined; the replies as words."""
+    """Pipeline the commands and return each reply as a string."""
 
     def words(reply: Any) -> str:
         return " ".join(map(words, reply)) if isinstance(reply, list) else str(reply)
@@ -89,7 +89,7 @@ def name(request: pytest.FixtureRequest, cluster: Cluster, urls: dict[str, str])
     return str(request.param)
 
 
-def test_the_guide_names_the_commands_that_are_tried_and_they_are_more_than_sixty() -> None:
+def test_docs_list_every_tested_command() -> None:
     tried = {step.split()[0] for story in STORIES.values() for step in story.split(";")}
     guide = (Path(__file__).parents[3] / "docs/operating/external-backends.md").read_text()
     assert len(tried) > 60
@@ -97,7 +97,7 @@ def test_the_guide_names_the_commands_that_are_tried_and_they_are_more_than_sixt
 
 
 @pytest.mark.parametrize("kind", STORIES)
-def test_commands_mean_the_same_from_node_to_node_and_in_one_pipeline(
+def test_commands_reply_the_same_across_nodes_and_in_a_pipeline(
     cluster: Cluster, name: str, kind: str
 ) -> None:
     story = STORIES[kind].replace("@", f"{name}:{kind[:3]}")
@@ -115,7 +115,7 @@ def test_keys_are_listed_and_expire(cluster: Cluster, name: str) -> None:
     assert ask(node, f"GET {name}:listed:brief") == ["None"]
 
 
-def test_what_an_engine_cannot_honour_is_refused_by_name(cluster: Cluster, name: str) -> None:
+def test_unsupported_command_and_oversized_value_are_rejected(cluster: Cluster, name: str) -> None:
     renamed, large, absent = ask(
         cluster.node(1), f"RENAME {name}:a {name}:b", f"SETRANGE {name}:a 9000000 x", f"EXISTS {name}:a"
     )
@@ -136,7 +136,7 @@ def test_what_an_engine_cannot_honour_is_refused_by_name(cluster: Cluster, name:
         ("URL postgresql://host/x?sslkeylogfile=/tmp/any", "sslkeylogfile"),
     ],
 )
-def test_no_keyspace_is_made_in_an_engine_that_cannot_be_used(
+def test_create_with_unusable_backend_url_is_rejected(
     cluster: Cluster, words: str, said: str
 ) -> None:
     refusal, listed = ask(
@@ -146,7 +146,7 @@ def test_no_keyspace_is_made_in_an_engine_that_cannot_be_used(
     assert "never" not in listed
 
 
-def test_a_cache_hears_of_a_write_at_another_node(cluster: Cluster, name: str) -> None:
+def test_client_side_cache_is_invalidated_by_write_on_another_node(cluster: Cluster, name: str) -> None:
     place, key, heard = cluster.node(1).endpoint, f"{name}:cached", list[Any]()
     line = Connection(place.host, place.redis_port, protocol=3)
     line.connect()
@@ -167,14 +167,15 @@ def test_a_cache_hears_of_a_write_at_another_node(cluster: Cluster, name: str) -
         wait_until(lambda: void_after("PING"), 10, "the news")
         assert heard == [[b"invalidate", [key.encode()]]]
         ask(cluster.node(2), f"EXPIRE {key} 1000")
-        for _ in range(3):  # Nobody would tell when it expires.
+        # The backend sends no event on expiry, so a key with a TTL is invalidated at once.
+        for _ in range(3):
             if not void_after("GET", key):
                 wait_until(lambda: void_after("PING"), 10, "what can expire to be void")
     line.disconnect()
 
 
 @pytest.mark.soak
-def test_an_etcd_that_is_full_takes_nothing_more_and_can_be_left(cluster: Cluster) -> None:
+def test_full_etcd_rejects_writes_but_allows_migration_away(cluster: Cluster) -> None:
     with Etcd(1) as etcd:
         (member,), node = etcd.nodes, cluster.node(1)
         member.kill()
@@ -189,7 +190,7 @@ def test_an_etcd_that_is_full_takes_nothing_more_and_can_be_left(cluster: Cluste
     assert int(ask(node, "STRLEN full:a")[0]) > 900_000
 
 
-def test_explain_finds_the_asynchronous_standby(urls: dict[str, str]) -> None:
+def test_explain_reports_loss_with_asynchronous_standby(urls: dict[str, str]) -> None:
     with PostgreSQL(2, replication="asynchronous") as target:
         words = ["explain", "--replication", "engine", "--option", f"url={target.url}", "--json"]
         loss = json.loads(subprocess.check_output([sys.executable, "-m", "comity", *words]))["loss"]
@@ -197,7 +198,7 @@ def test_explain_finds_the_asynchronous_standby(urls: dict[str, str]) -> None:
     assert "when an asynchronous standby is promoted" in loss["text"]
 
 
-def test_explain_of_a_keyspace_asks_its_engine(cluster: Cluster, name: str) -> None:
+def test_explain_reports_backend_version(cluster: Cluster, name: str) -> None:
     text, data = ask(cluster.node(3), f"KEYSPACE EXPLAIN {name}", f"KEYSPACE EXPLAIN {name} JSON")
     version = json.loads(data)["engine"]["version"]
     assert version.lower().startswith(name)
@@ -229,7 +230,7 @@ def load(node: Node, number: int, recorder: Recorder, ended: threading.Event) ->
 
 
 @pytest.mark.parametrize(("keys", "clients"), [(300, 6), pytest.param(20_000, 24, marks=pytest.mark.soak)])
-def test_a_keyspace_goes_through_both_engines_under_load_with_a_node_paused_over_each_switch(
+def test_migration_through_both_backends_with_paused_nodes_stays_linearizable(
     cluster: Cluster, urls: dict[str, str], keys: int, clients: int
 ) -> None:
     first, recorder, ended = cluster.node(1), Recorder(), threading.Event()
@@ -269,7 +270,9 @@ def test_a_keyspace_goes_through_both_engines_under_load_with_a_node_paused_over
 
 
 def switch(paused: Node, other: Node, url: str) -> None:
-    """The node sleeps with its clients' commands under way, and hears of nothing until the keys have left."""
+    """Migrate the keyspace while one node is paused with commands in flight, and resume that node after the
+    switch.
+    """
     paused.pause()
     began_s, command = (
         time.monotonic(),
