@@ -16,22 +16,22 @@ OK = frozenset({b"OK", "OK"})
 Damage = Callable[[Path], object]
 
 
-def refused(node: NodeProcess, *texts: str) -> str:
+def assert_start_fails(node: NodeProcess, *texts: str) -> str:
     """Start the node, assert that it exits with one error line containing `texts`, and return that line."""
-    code, said = node.start().ended()
-    errors = [line for line in said.splitlines() if line.startswith("comity: ")]
-    assert (code, len(errors)) == (1, 1), said
-    assert "Traceback" not in said
+    code, output = node.start().wait_exit()
+    errors = [line for line in output.splitlines() if line.startswith("comity: ")]
+    assert (code, len(errors)) == (1, 1), output
+    assert "Traceback" not in output
     for text in texts:
         assert text in errors[0], errors[0]
     return errors[0]
 
 
 def write_some(node: NodeProcess, size: int = 5) -> None:
-    talk = node.talk()
+    connection = node.connect()
     for number in range(20):
-        assert talk("SET", f"key{number}", "v" * size) in OK
-    talk.close()
+        assert connection("SET", f"key{number}", "v" * size) in OK
+    connection.close()
 
 
 def segment_of(data: Path) -> Path:
@@ -68,8 +68,8 @@ def test_wal_missing_durable_frames_is_rejected_until_operator_overrides(
             shutil.rmtree(node.data)
             shutil.copytree(tmp_path / "whole", node.data)
             cut(node.data)
-            said = refused(node, "it ends with frame ", " were durable", "comity rebuild")
-        Path(said.partition("single-node cluster, remove ")[2].partition(" and restart")[0]).unlink()
+            output = assert_start_fails(node, "it ends with frame ", " were durable", "comity rebuild")
+        Path(output.partition("single-node cluster, remove ")[2].partition(" and restart")[0]).unlink()
         node.start().ready()
         assert node.call("GET", "key18") == b"vvvvv"
         assert node.call("SET", "after", "1") in OK
@@ -94,7 +94,7 @@ def test_member_with_damaged_disk_fails_to_start_and_can_be_replaced(tmp_path: P
         assert lost.stop() == 0
         write_some(nodes.leader())
         damage(lost.data)
-        refused(lost, "comity rebuild")
+        assert_start_fails(lost, "comity rebuild")
         replace(nodes, lost, tmp_path)
 
 
@@ -106,7 +106,7 @@ def replace(nodes: Nodes, lost: NodeProcess, directory: Path) -> None:
     successor = NodeProcess(directory, 4, (redis, peer, admin), members=nodes.members, joining=True)
     try:
         successor.start()
-        until("it waits", successor.status)
+        until("the new node responds", successor.status)
         assert (
             member(leader, "add", "4", f"127.0.0.1:{peer}", f"127.0.0.1:{redis}")
             == "node 4 was added as a learner\n"

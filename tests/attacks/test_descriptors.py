@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from pathlib import Path
 
-from tests.attacks.watch import computed_s
+from tests.attacks.latency_monitor import cpu_time_s
 from tests.support.real_nodes import running_node
 from tests.support.waiting import until
 
@@ -22,23 +22,23 @@ def test_idle_clients_cannot_exhaust_file_descriptors_needed_for_storage(tmp_pat
         }
         node.start().ready()
         assert "fewer clients are taken than bounds.connections says" in node.err.read_text()
-        talk = node.talk()
-        assert talk("SET", "k", "0") == b"OK"
+        connection = node.connect()
+        assert connection("SET", "k", "0") == b"OK"
         idle = []
         for _ in range(400):
             client = socket.create_connection(("127.0.0.1", node.port), 10)
             idle.append(client)
         for number in range(100):
-            assert talk("SET", f"k{number}", b"x" * 50_000) == b"OK"
+            assert connection("SET", f"k{number}", b"x" * 50_000) == b"OK"
 
         def durable() -> bool:
             status = node.status()
             return status is not None and status["groups"]["default"]["durable"] > 50
 
         until("the state engine has written", durable)
-        before = computed_s(node)
-        until("nothing waits", lambda: talk("PING") == b"PONG")
-        assert computed_s(node) - before < 0.5
+        before = cpu_time_s(node)
+        until("the node answers PING", lambda: connection("PING") == b"PONG")
+        assert cpu_time_s(node) - before < 0.5
         for client in idle:
             client.close()
         until("new clients", lambda: node.call("GET", "k") == b"0")

@@ -58,19 +58,19 @@ def fill(disk: Path) -> None:
                 continue
 
 
-def running(nodes: Nodes) -> None:
+def assert_running(nodes: Nodes) -> None:
     for node in nodes.all:
         assert node.process is not None
         assert node.process.poll() is None, node.err.read_text()[-3000:]
 
 
-def write_until_refused(node: NodeProcess, start: int) -> list[int]:
+def write_until_rejected(node: NodeProcess, start: int) -> list[int]:
     """Write until the node reports a full disk, and return the numbers of the acknowledged keys."""
-    talk = node.talk()
+    connection = node.connect()
     acknowledged = []
     answer: Any = None
     for number in range(start, start + 3000):
-        answer = talk("SET", f"key{number}", VALUE)
+        answer = connection("SET", f"key{number}", VALUE)
         if answer in OK:
             acknowledged.append(number)
         elif str(answer).startswith("MISCONF this node cannot write to its disk"):
@@ -78,15 +78,15 @@ def write_until_refused(node: NodeProcess, start: int) -> list[int]:
         else:
             assert str(answer).startswith(("INDETERMINATE", "TRYAGAIN", "CLUSTERDOWN")), answer
     assert str(answer).startswith("MISCONF"), answer
-    talk.close()
+    connection.close()
     return acknowledged
 
 
-def holds(node: NodeProcess, numbers: list[int]) -> None:
-    talk = node.talk()
+def assert_has_keys(node: NodeProcess, numbers: list[int]) -> None:
+    connection = node.connect()
     for number in numbers:
-        assert until(f"key{number}", lambda: talk("STRLEN", f"key{number}")) == len(VALUE)  # noqa: B023
-    talk.close()
+        assert until(f"key{number}", lambda: connection("STRLEN", f"key{number}")) == len(VALUE)  # noqa: B023
+    connection.close()
 
 
 @pytest.mark.soak
@@ -97,18 +97,18 @@ def test_node_on_full_disk_serves_reads_and_resumes_writes_when_space_is_freed(
     with running_node(tmp_path, data=disk / "node") as node:
         node.environment = SMALL_BOUNDS
         node.start().ready()
-        acknowledged = fill_under(node, disk, range(50))
+        acknowledged = write_and_fill_disk(node, disk, range(50))
         node.kill()
         node.start().ready()
-        holds(node, [0, 49])
+        assert_has_keys(node, [0, 49])
         (disk / "ballast").unlink()
         until("writes again", lambda: node.call("SET", "after", "1") in OK)
         node.kill()
         node.start().ready()
-        holds(node, acknowledged)
+        assert_has_keys(node, acknowledged)
 
 
-def fill_under(node: NodeProcess, disk: Path, first: range) -> list[int]:
+def write_and_fill_disk(node: NodeProcess, disk: Path, first: range) -> list[int]:
     """Write some keys, fill the disk, write until rejected, and return the numbers of the
     acknowledged keys.
     """
@@ -116,8 +116,8 @@ def fill_under(node: NodeProcess, disk: Path, first: range) -> list[int]:
     for number in first:
         assert node.call("SET", f"key{number}", VALUE) in OK
     fill(disk)
-    acknowledged = [*first, *write_until_refused(node, 1000)]
-    holds(node, [first[0], first[-1]])
+    acknowledged = [*first, *write_until_rejected(node, 1000)]
+    assert_has_keys(node, [first[0], first[-1]])
     return acknowledged
 
 
@@ -141,27 +141,27 @@ def test_cluster_on_full_disks_serves_reads_and_resumes_writes_when_space_is_fre
             fill(disk)
         acknowledged = [*range(100)]
         for number, node in enumerate(nodes.all, 1):
-            acknowledged += write_until_refused(node, 10_000 * number)
-        running(nodes)
+            acknowledged += write_until_rejected(node, 10_000 * number)
+        assert_running(nodes)
         assert all("state engine cannot write" in node.err.read_text() for node in nodes.all)
         for node in nodes.all:
-            holds(node, [0, 99])
+            assert_has_keys(node, [0, 99])
         restarted = nodes.follower()
         restarted.kill()
         restarted.start().ready()
-        holds(restarted, [0, 99])
+        assert_has_keys(restarted, [0, 99])
         for disk in disks:
             (disk / "ballast").unlink()
         for node in nodes.all:
             until("writes again", lambda: node.call("SET", "after", "1") in OK)  # noqa: B023
-        running(nodes)
+        assert_running(nodes)
         for node in nodes.all:
             node.kill()
         for node in nodes.all:
             node.start()
         for node in nodes.all:
             node.ready()
-            holds(node, acknowledged)
+            assert_has_keys(node, acknowledged)
     finally:
         for node in nodes.all:
             node.kill()
@@ -170,10 +170,10 @@ def test_cluster_on_full_disks_serves_reads_and_resumes_writes_when_space_is_fre
 def test_wal_does_not_fill_small_disk_when_state_is_small(tmp_path: Path, mount: Mount) -> None:
     with running_node(tmp_path, data=mount("disk", 40) / "node") as node:
         node.start().ready()
-        talk = node.talk()
+        connection = node.connect()
         for number in range(900):  # Ninety megabytes of WAL for one key.
-            assert talk("SET", "key", f"{number} {VALUE}") in OK
-        assert talk("STRLEN", "key") == len(f"899 {VALUE}")
+            assert connection("SET", "key", f"{number} {VALUE}") in OK
+        assert connection("STRLEN", "key") == len(f"899 {VALUE}")
 
 
 @pytest.mark.soak
@@ -181,14 +181,14 @@ def test_deleting_keys_on_full_disk_lets_writes_resume(tmp_path: Path, mount: Mo
     disk = mount("disk", 100)
     with running_node(tmp_path, data=disk / "node") as node:
         node.start().ready()
-        talk = node.talk()
+        connection = node.connect()
         count = 0
 
         def fill_with_data() -> None:
             nonlocal count
             since = time.monotonic()
             while time.monotonic() - since < 6:  # Shortening the log frees some space at first.
-                answer = talk("SET", f"key{count}", os.urandom(100_000))
+                answer = connection("SET", f"key{count}", os.urandom(100_000))
                 if answer in OK:
                     count, since = count + 1, time.monotonic()
                 else:
@@ -199,11 +199,11 @@ def test_deleting_keys_on_full_disk_lets_writes_resume(tmp_path: Path, mount: Mo
         assert count > 500, "more than half of the disk is usable"
         free = shutil.disk_usage(disk).free
         for number in range(0, count, 4):
-            assert talk("DEL", f"key{number}") == 1
+            assert connection("DEL", f"key{number}") == 1
         until("space", lambda: shutil.disk_usage(disk).free > free + count // 5 * 100_000)
-        until("writes again", lambda: talk("SET", "after", "1") in OK)
-        assert all(talk("STRLEN", f"key{number}") == 100_000 for number in range(1, count, 4))
+        until("writes again", lambda: connection("SET", "after", "1") in OK)
+        assert all(connection("STRLEN", f"key{number}") == 100_000 for number in range(1, count, 4))
         fill_with_data()
-        assert talk("FLUSHALL") in OK
+        assert connection("FLUSHALL") in OK
         until("space", lambda: shutil.disk_usage(disk).used < 20 << 20)
-        until("writes again", lambda: talk("SET", "after", "1") in OK)
+        until("writes again", lambda: connection("SET", "after", "1") in OK)

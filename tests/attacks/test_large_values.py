@@ -16,8 +16,8 @@ pytestmark = pytest.mark.soak
 END = b"the end"
 LENGTH = 100_000_000
 LONGEST_REQUEST = (16 << 20) - 100
-MOST_MB = 700
-PATIENCE_S = 120
+MAX_MEMORY_MB = 700
+REQUEST_TIMEOUT_S = 120
 
 
 def has(node: NodeProcess, key: str, end: bytes = END, length: int = LENGTH) -> bool:
@@ -38,16 +38,24 @@ def test_lagging_node_catches_up_on_value_larger_than_a_frame(
         assert leader.call("SETRANGE", "large", str(LENGTH - len(END)), END) == LENGTH
         for number in range(8):
             more = f"more:{number}"
-            until(f"{more} written", lambda: leader.call("SET", more, b"x" * 1_000_000) == b"OK", PATIENCE_S)  # noqa: B023
+            until(
+                f"{more} written",
+                lambda: leader.call("SET", more, b"x" * 1_000_000) == b"OK",
+                REQUEST_TIMEOUT_S,
+            )
 
         def compacted() -> bool:
             status = leader.status()
             return status is not None and status["groups"]["default"]["base"] > 2
 
-        until("the log no longer has it", compacted, PATIENCE_S)
+        until("the log is compacted", compacted, REQUEST_TIMEOUT_S)
         late.start()
-        until("the value at the node that was away", lambda: late.status() and has(late, "large"), PATIENCE_S)
-        assert late.most_mb() < MOST_MB
+        until(
+            "the value at the node that was away",
+            lambda: late.status() and has(late, "large"),
+            REQUEST_TIMEOUT_S,
+        )
+        assert late.peak_memory_mb() < MAX_MEMORY_MB
         assert "the storage engine failed" not in late.err.read_text()
 
 
@@ -56,11 +64,11 @@ def test_largest_request_replicates_from_every_node(tmp_path: Path) -> None:
         for node in nodes.all:
             key = f"from:{node.number}"
             value = b"x" * (LONGEST_REQUEST - len(END)) + END
-            until(f"{key} written", lambda: node.call("SET", key, value) == b"OK", PATIENCE_S)  # noqa: B023
+            until(f"{key} written", lambda: node.call("SET", key, value) == b"OK", REQUEST_TIMEOUT_S)  # noqa: B023
             for other in nodes.all:
                 until(
                     f"{key} at node {other.number}",
                     lambda: has(other, key, length=LONGEST_REQUEST),  # noqa: B023
-                    PATIENCE_S,
+                    REQUEST_TIMEOUT_S,
                 )
-        assert all(node.most_mb() < MOST_MB for node in nodes.all)
+        assert all(node.peak_memory_mb() < MAX_MEMORY_MB for node in nodes.all)

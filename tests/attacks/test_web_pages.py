@@ -11,11 +11,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.attacks.watch import unharmed
+from tests.attacks.latency_monitor import assert_unharmed
 from tests.support.real_nodes import NodeProcess, Nodes, running_cluster
 
-MOST_MB = 400
-ORDER = json.dumps({"action": "add", "node": 9, "peer": "127.0.0.1:1"}).encode()
+MAX_MEMORY_MB = 400
+MEMBERSHIP_REQUEST = json.dumps({"action": "add", "node": 9, "peer": "127.0.0.1:1"}).encode()
 
 
 @pytest.fixture(scope="module")
@@ -28,11 +28,11 @@ def answer(port: int, data: bytes) -> bytes:
     """Send `data` and return everything received until the connection closes."""
     with socket.create_connection(("127.0.0.1", port), 10) as link:
         link.sendall(data)
-        said = b""
+        output = b""
         with suppress(ConnectionResetError):
             while part := link.recv(1 << 16):
-                said += part
-        return said
+                output += part
+        return output
 
 
 def post(node: NodeProcess, body: bytes, *headers: str, host: str = "127.0.0.1") -> bytes:
@@ -44,8 +44,8 @@ def post(node: NodeProcess, body: bytes, *headers: str, host: str = "127.0.0.1")
 def test_http_body_on_redis_port_is_not_executed(nodes: Nodes) -> None:
     node = nodes.all[0]
     for body in (b"SET stolen 1\r\n", b"*3\r\n$3\r\nSET\r\n$6\r\nstolen\r\n$1\r\n1\r\n"):
-        said = answer(node.port, post(node, body, "Content-Type: text/plain"))
-        assert said == b"-ERR Protocol error: the request is HTTP, and this is a Redis port\r\n"
+        output = answer(node.port, post(node, body, "Content-Type: text/plain"))
+        assert output == b"-ERR Protocol error: the request is HTTP, and this is a Redis port\r\n"
     assert node.call("GET", "stolen") is None
     assert "the request is HTTP" in node.err.read_text()
 
@@ -57,8 +57,10 @@ def test_cross_site_request_cannot_change_membership(nodes: Nodes) -> None:
         ("Content-Type: text/plain", "Origin: http://evil.example"),
         ("Content-Type: application/json", "Origin: http://evil.example"),
     ):
-        assert answer(node.admin, post(node, ORDER, *headers)).startswith(b"HTTP/1.1 4")
-    rebound = post(node, ORDER, "Content-Type: application/json", host=f"evil.example:{node.admin}")
+        assert answer(node.admin, post(node, MEMBERSHIP_REQUEST, *headers)).startswith(b"HTTP/1.1 4")
+    rebound = post(
+        node, MEMBERSHIP_REQUEST, "Content-Type: application/json", host=f"evil.example:{node.admin}"
+    )
     assert answer(node.admin, rebound).startswith(b"HTTP/1.1 421 ")
     status = node.status()
     assert status is not None
@@ -67,7 +69,10 @@ def test_cross_site_request_cannot_change_membership(nodes: Nodes) -> None:
 
 def test_huge_admin_request_body_is_not_buffered(nodes: Nodes) -> None:
     node = nodes.all[0]
-    with unharmed(nodes, MOST_MB), socket.create_connection(("127.0.0.1", node.admin), 30) as link:
+    with (
+        assert_unharmed(nodes, MAX_MEMORY_MB),
+        socket.create_connection(("127.0.0.1", node.admin), 30) as link,
+    ):
         link.sendall(
             b"POST /members HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
             b"Transfer-Encoding: chunked\r\n\r\n"

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 import redis
-from tests.support.faulty_nodes import OneWrong
-from tests.support.webhook_server import posts
+from tests.support.faulty_nodes import PatchedNodes
+from tests.support.webhook_server import webhook_server
 
 from comity.chaos.cluster import Cluster
 from comity.server import pki_dir
@@ -33,8 +33,8 @@ def write_late(file):
 
 os.fdatasync = write_late
 """
-LOSES = """
-from comity.server.peers import PeerPort
+DROP_MESSAGES = """
+from comity.server.peer_server import PeerPort
 
 send, count = PeerPort.send, [0]
 
@@ -82,35 +82,35 @@ class Load:
 @pytest.fixture
 def hook() -> Iterator[tuple[str, list[dict[str, Any]]]]:
     """Yield a webhook URL and the list of alerts that it receives."""
-    with posts() as found:
+    with webhook_server() as found:
         yield found
 
 
-def after(
+def fired_alerts(
     cluster: Cluster, hook: tuple[str, list[dict[str, Any]]], load: Load, seconds: float
 ) -> list[tuple[str, str]]:
     """Send alerts to the webhook for `seconds`, stop the load, and return (alert, subject) of those that
     fired.
     """
-    address, told = hook
+    address, received = hook
     with cluster.node(1).client(10.0) as client:
         client.config_set("comity-alert-to", address)
     time.sleep(seconds)
     load.end()
-    return [(each["alert"], each["subject"]) for each in told if each["firing"]]
+    return [(each["alert"], each["subject"]) for each in received if each["firing"]]
 
 
 def any_key(count: int) -> str:
     return f"key:{count % 5000}"
 
 
-@pytest.mark.parametrize(("wrong", "alert"), [(SLOW_DISK, "slow-disk"), (LOSES, "messages-lost")])
+@pytest.mark.parametrize(("patch", "alert"), [(SLOW_DISK, "slow-disk"), (DROP_MESSAGES, "messages-lost")])
 def test_slow_disk_and_message_loss_each_fire_one_alert(
-    wrong: str, alert: str, hook: tuple[str, list[Any]], tmp_path: Path
+    patch: str, alert: str, hook: tuple[str, list[Any]], tmp_path: Path
 ) -> None:
-    with Cluster(3, network=OneWrong(range(1, 4), tmp_path, wrong)) as cluster:
+    with Cluster(3, network=PatchedNodes(range(1, 4), tmp_path, patch)) as cluster:
         cluster.start()
-        assert after(cluster, hook, Load(cluster, 12, 0.02, any_key), 75.0) == [(alert, "node 2")]
+        assert fired_alerts(cluster, hook, Load(cluster, 12, 0.02, any_key), 75.0) == [(alert, "node 2")]
 
 
 def test_hot_key_fires_one_alert(hook: tuple[str, list[Any]]) -> None:
@@ -127,7 +127,7 @@ def test_hot_key_fires_one_alert(hook: tuple[str, list[Any]]) -> None:
         )
         bench = subprocess.Popen([sys.executable, "-m", "comity", "bench", *words], stdout=subprocess.DEVNULL)
         try:
-            found = after(cluster, hook, Load(cluster, 1, 0.1, any_key), 110.0)
+            found = fired_alerts(cluster, hook, Load(cluster, 1, 0.1, any_key), 110.0)
         finally:
             bench.kill()
             bench.wait()
@@ -138,7 +138,7 @@ def test_nearly_full_queue_fires_one_alert(
     hook: tuple[str, list[Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COMITY_BOUNDS_COMMANDS_WAITING", "500")
-    wrong = SLOW_DISK.replace("0.15", "0.06")
+    patch = SLOW_DISK.replace("0.15", "0.06")
     ended = threading.Event()
 
     def fill(cluster: Cluster) -> None:
@@ -149,13 +149,13 @@ def test_nearly_full_queue_fires_one_alert(
                         pipe.set(any_key(number), "x")
                     pipe.execute(raise_on_error=False)
 
-    with Cluster(3, network=OneWrong(range(1, 4), tmp_path, wrong, where=(1, 2, 3))) as cluster:
+    with Cluster(3, network=PatchedNodes(range(1, 4), tmp_path, patch, where=(1, 2, 3))) as cluster:
         cluster.start()
         threads = [threading.Thread(target=fill, args=(cluster,)) for _ in range(12)]
         for thread in threads:
             thread.start()
         try:
-            found = after(cluster, hook, Load(cluster, 1, 0.1, any_key), 40.0)
+            found = fired_alerts(cluster, hook, Load(cluster, 1, 0.1, any_key), 40.0)
         finally:
             ended.set()
             for thread in threads:
@@ -171,7 +171,7 @@ def test_expiring_certificate_fires_one_alert_per_node(hook: tuple[str, list[Any
             secrets = pki_dir.PkiDirectory(cluster.directory / "secrets")
             secrets.issue_node(node.number, [node.endpoint.host], days=5)
         cluster.start()
-        found = after(cluster, hook, Load(cluster, 3, 0.1, any_key), 25.0)
+        found = fired_alerts(cluster, hook, Load(cluster, 3, 0.1, any_key), 25.0)
         assert sorted(found) == [("certificate-ends", f"node {node}") for node in (1, 2, 3)]
 
 
@@ -189,6 +189,6 @@ def test_rolling_restart_fires_no_alert(hook: tuple[str, list[Any]]) -> None:
 
         restarting = threading.Thread(target=restart)
         restarting.start()
-        found = after(cluster, hook, load, 75.0)
+        found = fired_alerts(cluster, hook, load, 75.0)
         restarting.join()
         assert found == []

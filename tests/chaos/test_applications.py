@@ -41,7 +41,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-def others(cluster: Cluster) -> list[int]:
+def follower_ports(cluster: Cluster) -> list[int]:
     """Return the Redis ports of the followers."""
     leader = cluster.wait_leader()
     return [node.endpoint.redis_port for node in cluster.nodes if node is not leader]
@@ -60,7 +60,7 @@ def all_at_once(count: int, work: Callable[[int], Any]) -> list[Any]:
 
 @pytest.mark.slow
 def test_lock_stays_exclusive_when_leader_is_killed(cluster: Cluster) -> None:
-    ports = others(cluster)
+    ports = follower_ports(cluster)
     held: list[int] = []
     inside = 0
 
@@ -98,15 +98,15 @@ QUEUES = {
 @pytest.mark.parametrize("library", QUEUES)
 def test_job_queue_runs_each_job_once_when_leader_is_killed(cluster: Cluster, library: str) -> None:
     pytest.importorskip(library)
-    ports = others(cluster)
-    giver, words = QUEUES[library]
+    ports = follower_ports(cluster)
+    producer, words = QUEUES[library]
     workers = [
         started([sys.executable, *[word.format(url=f"redis://127.0.0.1:{port}") for word in words]], port)
         for port in ports
     ]
     try:
         timer = kill_the_leader_soon(cluster, 3.0)
-        given = started([sys.executable, giver, str(JOBS)], ports[0])
+        given = started([sys.executable, producer, str(JOBS)], ports[0])
         assert given.wait(120) == 0
         timer.join()
         assert visits(ports[0], 120) == [1] * JOBS
@@ -123,7 +123,7 @@ def test_bullmq_runs_each_job_once_when_leader_is_killed(cluster: Cluster, tmp_p
         pytest.skip("npm is not installed")
     shutil.copy(EXAMPLES / "bullmq_jobs.mjs", tmp_path)
     subprocess.run(["npm", "install", "--silent", "bullmq", "ioredis"], cwd=tmp_path, check=True, timeout=120)
-    port = others(cluster)[0]
+    port = follower_ports(cluster)[0]
     timer = kill_the_leader_soon(cluster, 1.0)
     environment = {**os.environ, "REDIS_URL": f"redis://127.0.0.1:{port}/0"}
     subprocess.run(
@@ -133,10 +133,10 @@ def test_bullmq_runs_each_job_once_when_leader_is_killed(cluster: Cluster, tmp_p
     assert visits(port, 1) == [1] * JOBS
 
 
-def visits(port: int, patience_s: float) -> list[int]:
+def visits(port: int, timeout_s: float) -> list[int]:
     """Wait until every job has run or the timeout passes, and return how often each ran."""
     client: Any = redis.Redis(port=port, socket_timeout=20)
-    until = time.monotonic() + patience_s
+    until = time.monotonic() + timeout_s
     while True:
         found = [int(count or 0) for count in client.mget([f"visits:{page}" for page in range(JOBS)])]
         if all(found) or time.monotonic() > until:
@@ -149,7 +149,7 @@ def test_django_cache_and_sessions_survive_leader_kill(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("django_redis")
-    monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{others(cluster)[0]}/0")
+    monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{follower_ports(cluster)[0]}/0")
     example = runpy.run_path(str(EXAMPLES / "django_cache.py"))
     import_module("django.conf").settings.configure(
         **{name: value for name, value in example.items() if name.isupper()}
@@ -180,7 +180,7 @@ def test_flask_rate_limit_stays_exact_when_leader_is_killed(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("flask_limiter")
-    monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{others(cluster)[0]}/0")
+    monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{follower_ports(cluster)[0]}/0")
     app = runpy.run_path(str(EXAMPLES / "flask_limits.py"))["app"]
     timer = kill_the_leader_soon(cluster, 0.2)
 

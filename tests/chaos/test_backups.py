@@ -22,7 +22,7 @@ from typing import Any
 
 import pytest
 import redis
-from tests.support.backup_commands import typed
+from tests.support.backup_commands import run_command
 from tests.support.waiting import until
 
 import comity
@@ -33,7 +33,7 @@ from comity.backup.targets import target_at
 from comity.chaos.cluster import Cluster
 
 pytestmark = pytest.mark.soak
-PLACE = "s3://backups/cluster"
+TARGET_URL = "s3://backups/cluster"
 
 
 class Server:
@@ -42,7 +42,7 @@ class Server:
     def __init__(self) -> None:
         self._app = pytest.importorskip("moto.moto_server.werkzeug_app").create_backend_app("s3")
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
-        self.trouble, self.port = "", 0
+        self.fault, self.port = "", 0
         self._listen()
         self.url = f"http://127.0.0.1:{self.port}"
         urllib.request.urlopen(urllib.request.Request(f"{self.url}/backups", method="PUT")).close()
@@ -55,18 +55,18 @@ class Server:
         threading.Thread(target=self._server.serve_forever, daemon=True).start()
 
     def _answer(self, request: Any, begin: Any) -> Any:
-        if self.trouble == "full":
+        if self.fault == "full":
             begin("507 Insufficient Storage", [])
             return [b""]
-        time.sleep(20 * (self.trouble == "slow"))
+        time.sleep(20 * (self.fault == "slow"))
         return self._app(request, begin)
 
-    def suffer(self, trouble: str) -> None:
-        if trouble == "gone":
+    def set_fault(self, fault: str) -> None:
+        if fault == "gone":
             self._server.shutdown()
-        elif self.trouble == "gone":
+        elif self.fault == "gone":
             self._listen()
-        self.trouble = trouble
+        self.fault = fault
 
 
 @pytest.fixture
@@ -75,8 +75,8 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     for name, value in {"ENDPOINT_URL": server.url, "ACCESS_KEY_ID": "a", "SECRET_ACCESS_KEY": "b"}.items():
         monkeypatch.setenv(f"AWS_{name}", value)
     yield server
-    target_at(PLACE).delete(list(target_at(PLACE).sizes()))
-    server.suffer("gone")
+    target_at(TARGET_URL).delete(list(target_at(TARGET_URL).sizes()))
+    server.set_fault("gone")
 
 
 @dataclass
@@ -102,10 +102,10 @@ def writing(cluster: Cluster, pause_s: float, transactions: float = 0.5) -> Iter
     ended = threading.Event()
 
     def write(node: int) -> None:
-        draw, client = random.Random(node), cluster.node(node).client(2.0)
+        rng, client = random.Random(node), cluster.node(node).client(2.0)
         while not ended.wait(pause_s):
-            several = draw.random() < transactions
-            keys = [f"{name}:{node}.{len(history)}" for name in draw.sample(("a", "b", "plain"), 1 + several)]
+            several = rng.random() < transactions
+            keys = [f"{name}:{node}.{len(history)}" for name in rng.sample(("a", "b", "plain"), 1 + several)]
             history.append(each := Write(keys, f"a:count{node}" * several, now_ms()))
             try:
                 with client.pipeline(transaction=several) as pipe:
@@ -142,19 +142,19 @@ def backed_up(spool: Path, *options: str) -> Iterator[Cluster]:
         call(cluster, "KEYSPACE CREATE a PARTITION hash SHARDS 3")
         call(cluster, "KEYSPACE CREATE b REPLICATION chain")
         url = ("--url", ",".join(endpoint.redis_address for endpoint in cluster.endpoints))
-        typed("backup", "start", PLACE, *url, "--spool", spool, *options)
+        run_command("backup", "start", TARGET_URL, *url, "--spool", spool, *options)
         try:
             yield cluster
         finally:
-            typed("backup", "stop", *url)
+            run_command("backup", "stop", *url)
 
 
-def restored(at_ms: int, history: list[Write], data: Path) -> dict[str, Any]:
+def restore_and_check(at_ms: int, history: list[Write], data: Path) -> dict[str, Any]:
     """Restore to `at_ms`, assert that the data is a consistent point-in-time cut of the history, and return
     the command's JSON output.
     """
-    said: dict[str, Any] = json.loads(
-        typed("restore", PLACE, "--at", format_time(at_ms), "--data", data, "--json")
+    report: dict[str, Any] = json.loads(
+        run_command("restore", TARGET_URL, "--at", format_time(at_ms), "--data", data, "--json")
     )
     with comity.open(str(data / "node-1")) as store:
         keys = store.execute("KEYS", "*")
@@ -166,24 +166,24 @@ def restored(at_ms: int, history: list[Write], data: Path) -> dict[str, Any]:
     assert found == {key: key for write in there for key in write.keys} | {
         key: str(n) for key, n in counted.items()
     }
-    after_ms = max([said["since_ms"], *(write.began_ms for write in there)])
+    after_ms = max([report["since_ms"], *(write.began_ms for write in there)])
     before_ms = min(
-        [said["cut_ms"], *(write.acknowledged_ms for write in history if write.keys[0] not in found)]
+        [report["cut_ms"], *(write.acknowledged_ms for write in history if write.keys[0] not in found)]
     )
-    assert after_ms <= before_ms, "there is no instant at which just these writes were done"
-    return said
+    assert after_ms <= before_ms, "the restored writes match no single point in time"
+    return report
 
 
-def moments(since_ms: float) -> list[int]:
+def recovery_points(since_ms: float) -> list[int]:
     return [
         name.at_ms
-        for name in Archive(target_at(PLACE)).listing()
+        for name in Archive(target_at(TARGET_URL)).listing()
         if name.kind == WHOLE and name.at_ms > since_ms
     ]
 
 
 def test_random_recovery_points_under_faults_match_history(server: Server, tmp_path: Path) -> None:
-    draw = random.Random(1)
+    rng = random.Random(1)
     with backed_up(tmp_path, "--snapshot-every", "25s") as cluster, writing(cluster, 0.005) as history:
         for turn in range(16):
             change = (
@@ -193,16 +193,16 @@ def test_random_recovery_points_under_faults_match_history(server: Server, tmp_p
             )
             with suppress(redis.RedisError):
                 call(cluster, f"KEYSPACE ALTER {change}")
-            victim = draw.choice(cluster.nodes)
-            draw.choice((victim.kill, victim.kill, victim.pause))()
-            time.sleep(draw.uniform(0.2, 2.0))
+            victim = rng.choice(cluster.nodes)
+            rng.choice((victim.kill, victim.kill, victim.pause))()
+            time.sleep(rng.uniform(0.2, 2.0))
             cluster.restore()
             cluster.wait_ready()
-            time.sleep(draw.uniform(1.0, 3.0))
-    times = moments(history[0].began_ms)
-    told = [restored(at_ms, history, tmp_path / "new") for at_ms in draw.sample(times, 20)]
-    moving, open_ = (sum(bool(said[what]) for said in told) for what in ("moves", "undecided"))
-    either = sum(bool(said["moves"] or said["undecided"]) for said in told)
+            time.sleep(rng.uniform(1.0, 3.0))
+    times = recovery_points(history[0].began_ms)
+    reports = [restore_and_check(at_ms, history, tmp_path / "new") for at_ms in rng.sample(times, 20)]
+    moving, open_ = (sum(bool(report[what]) for report in reports) for what in ("moves", "undecided"))
+    either = sum(bool(report["moves"] or report["undecided"]) for report in reports)
     print(
         f"{len(history):,} writes, {len(times)} moments, at most {max(b - a for a, b in pairwise(times))} "
         f"ms apart"
@@ -211,9 +211,9 @@ def test_random_recovery_points_under_faults_match_history(server: Server, tmp_p
     assert either >= 10
 
 
-@pytest.mark.parametrize("trouble", ["full", "slow", "gone"])
+@pytest.mark.parametrize("fault", ["full", "slow", "gone"])
 def test_ten_minute_target_outage_alerts_and_loses_nothing(
-    trouble: str, server: Server, tmp_path: Path
+    fault: str, server: Server, tmp_path: Path
 ) -> None:
     def alerted() -> bool:
         time.sleep(0.5)
@@ -223,23 +223,23 @@ def test_ten_minute_target_outage_alerts_and_loses_nothing(
         )
 
     with backed_up(tmp_path) as cluster, writing(cluster, 0.5) as history:
-        server.suffer(trouble)
+        server.set_fault(fault)
         began_ms = now_ms()
         until("the alert", alerted, 60)
         alert_s = (now_ms() - began_ms) / 1000
         time.sleep(600 - alert_s)
-        server.suffer("")
+        server.set_fault("")
         until("the alert is over", lambda: not alerted(), 180)
     assert all(write.acknowledged_ms < math.inf for write in history)
-    times = moments(began_ms)
+    times = recovery_points(began_ms)
     apart_ms = max(b - a for a, b in pairwise([began_ms, *times]) if a < history[-1].began_ms)
     for at_ms in (times[len(times) // 2], times[-1]):
-        said = restored(at_ms, history, tmp_path / "new")
+        report = restore_and_check(at_ms, history, tmp_path / "new")
     print(
-        f"{trouble}: alert after {alert_s:.0f} s; {len(times)} moments, at most {apart_ms:.0f} ms apart; "
-        f"{said['keys']}"
+        f"{fault}: alert after {alert_s:.0f} s; {len(times)} moments, at most {apart_ms:.0f} ms apart; "
+        f"{report['keys']}"
     )
-    assert sum(said["keys"].values()) == sum(len(write.keys) for write in history) + len(cluster.nodes)
+    assert sum(report["keys"].values()) == sum(len(write.keys) for write in history) + len(cluster.nodes)
     assert apart_ms < 5000
 
 
@@ -257,15 +257,18 @@ def test_recover_predicts_exactly_which_writes_are_lost() -> None:
                 node.kill()
                 shutil.rmtree(node.data)
         began_s = time.monotonic()
-        foretold = json.loads(typed("recover", "--data", survivor.data, "--json", code=1))["groups"]
-        assert json.loads(typed("recover", "--data", survivor.data, "--yes", "--json"))["groups"] == foretold
+        predicted = json.loads(run_command("recover", "--data", survivor.data, "--json", code=1))["groups"]
+        assert (
+            json.loads(run_command("recover", "--data", survivor.data, "--yes", "--json"))["groups"]
+            == predicted
+        )
         survivor.start()
         cluster.wait_ready(nodes=[survivor])
         call(cluster, "SET back 1")
         took_s = time.monotonic() - began_s
         found = {key.decode() for key in call(cluster, "KEYS *")}
-    ends_ms = {each["name"].replace("default", "plain"): each["stamp_ms"] for each in foretold}
-    assert [each["name"] for each in foretold if each["lost"].startswith("ALL")] == ["b"]
+    ends_ms = {each["name"].replace("default", "plain"): each["stamp_ms"] for each in predicted}
+    assert [each["name"] for each in predicted if each["lost"].startswith("ALL")] == ["b"]
     lost = [write for write in history if write.acknowledged_ms < math.inf and write.keys[0] not in found]
     kept = [write for write in history if write.keys[0] in found]
     assert all(write.acknowledged_ms >= ends_ms[write.keys[0].partition(":")[0]] for write in lost)

@@ -22,7 +22,7 @@ def test_bulk_load_on_busy_machine_causes_no_error_or_election(tmp_path: Path) -
     with Cluster(directory=tmp_path) as cluster, ExitStack() as ended:
         cluster.start()
         leader = cluster.wait_leader()
-        standing = term_of(cluster)
+        initial_term = term_of(cluster)
         for _ in range(2):
             ended.callback(subprocess.Popen([sys.executable, "-c", "while True: pass"]).kill)
         command = ["redis-cli", "-p", str(leader.endpoint.redis_port), "--pipe"]
@@ -35,7 +35,7 @@ def test_bulk_load_on_busy_machine_causes_no_error_or_election(tmp_path: Path) -
                 load.stdin.write(b"".join(b"SET key:%d value:%d\r\n" % (each, each) for each in numbers))
             load.stdin.close()
             assert load.stdout.read().splitlines()[-1] == b"errors: 0, replies: %d" % KEYS
-        assert term_of(cluster) == standing
+        assert term_of(cluster) == initial_term
 
 
 def term_of(cluster: Cluster) -> int:

@@ -41,13 +41,13 @@ def clients_with_caches(cluster: Cluster, history: Recording, seconds: float) ->
     """Run redis-py clients with client-side caching for `seconds`, and return the number of cache hits."""
     ports = [endpoint.redis_port for endpoint in cluster.endpoints]
     until = time.monotonic() + seconds
-    served = [0] * CLIENTS
+    hits_by_client = [0] * CLIENTS
 
     def work(number: int) -> None:
-        draw, written = random.Random(number), 0
+        rng, written = random.Random(number), 0
         while time.monotonic() < until:
             client = redis.Redis(
-                port=draw.choice(ports),
+                port=rng.choice(ports),
                 protocol=3,
                 cache_config=CacheConfig(),
                 retry=Retry(NoBackoff(), 0),
@@ -58,23 +58,25 @@ def clients_with_caches(cluster: Cluster, history: Recording, seconds: float) ->
             try:
                 client.ping()
                 while time.monotonic() < until:
-                    key = f"{until:.0f}-{int(time.monotonic()) // EPOCH_S}-{draw.randrange(3)}"
-                    if draw.random() < 0.1:
+                    key = f"{until:.0f}-{int(time.monotonic()) // EPOCH_S}-{rng.randrange(3)}"
+                    if rng.random() < 0.1:
                         written += 1
                         recorded.set(key, f"{number}.{written}")
                     else:
                         cache = client.get_cache()
                         before = cache.size if cache is not None else 0
                         recorded.get(key)
-                        served[number] += cache is not None and cache.size == before
+                        hits_by_client[number] += cache is not None and cache.size == before
                     time.sleep(0.002)
             except (redis.RedisError, OSError):
                 time.sleep(0.05)
 
-    return strike(cluster, work, until, served)
+    return run_with_leader_kills(cluster, work, until, hits_by_client)
 
 
-def strike(cluster: Cluster, work: Callable[[int], None], until: float, served: list[int]) -> int:
+def run_with_leader_kills(
+    cluster: Cluster, work: Callable[[int], None], until: float, hits_by_client: list[int]
+) -> int:
     """Run `work` in client threads while repeatedly killing the leader, and return the number of
     cache hits.
     """
@@ -90,7 +92,7 @@ def strike(cluster: Cluster, work: Callable[[int], None], until: float, served: 
         cluster.wait_ready()
     for thread in threads:
         thread.join()
-    return sum(served)
+    return sum(hits_by_client)
 
 
 def clients_with_near_caches(cluster: Cluster, history: Recording, operations: range) -> tuple[int, int]:
@@ -103,10 +105,10 @@ def clients_with_near_caches(cluster: Cluster, history: Recording, operations: r
     turns, warm, kills = iter(operations), threading.Event(), 0
 
     def work(number: int) -> None:
-        draw, recorded = random.Random(number), history.wrap(clients[number // 2], METHODS)
+        rng, recorded = random.Random(number), history.wrap(clients[number // 2], METHODS)
         for turn in turns:
-            key = f"{turn // EPOCH}-{draw.randrange(8)}"
-            if draw.random() < 0.05:
+            key = f"{turn // EPOCH}-{rng.randrange(8)}"
+            if rng.random() < 0.05:
                 recorded.set(key, str(turn))
             else:
                 recorded.get(key)

@@ -25,7 +25,7 @@ LEASE_S = 0.5
 
 @pytest.mark.soak
 def test_fencing_token_prevents_lost_updates_by_paused_holders() -> None:
-    draw = random.Random(5)
+    rng = random.Random(5)
     with Cluster(3) as cluster:
         cluster.start()
         url = "redis://" + ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
@@ -38,7 +38,7 @@ def test_fencing_token_prevents_lost_updates_by_paused_holders() -> None:
         turn = 0
         while time.monotonic() < until:
             turn += 1
-            stopped = draw.sample(contenders, 3)
+            stopped = rng.sample(contenders, 3)
             for each in stopped:
                 each.send_signal(signal.SIGSTOP)
             if turn % 5 == 0:
@@ -59,4 +59,4 @@ def test_fencing_token_prevents_lost_updates_by_paused_holders() -> None:
     print(f"{dict(done)}; the guarded number is {guarded}, the plain one {plain}")
     assert done[contender.GUARDED] > 100
     assert done[contender.GUARDED] <= guarded <= done[contender.GUARDED] + done["unknown"]
-    assert plain < done[contender.PLAIN], "without numbers some have overwritten what others wrote"
+    assert plain < done[contender.PLAIN], "the unfenced counter should lose updates"

@@ -16,14 +16,14 @@ from pathlib import Path
 
 import pytest
 import redis
-from tests.support.faulty_nodes import OneWrong
+from tests.support.faulty_nodes import PatchedNodes
 
 from comity.chaos.cluster import Cluster
 from comity.simulator.mutants import mutant_named
 
 pytestmark = pytest.mark.soak
 
-SOON_S = 30.0
+DETECTION_TIMEOUT_S = 30.0
 BUGGY = """
 from comity.server.peer_client import PeerLink
 from comity.simulator.mutants import mutant_named
@@ -56,7 +56,7 @@ def lead(cluster: Cluster, keyspace: str, node: int) -> None:
         client.execute_command("KEYSPACE", "LEAD", keyspace, str(node))
 
 
-def cuts(cluster: Cluster, keyspace: str, cut: Path, ended: threading.Event) -> None:
+def partition_repeatedly(cluster: Cluster, keyspace: str, cut: Path, ended: threading.Event) -> None:
     """Repeatedly partition node 1, heal the partition, and make node 1 the leader again."""
     while not ended.wait(1.5):
         cut.touch()
@@ -66,7 +66,7 @@ def cuts(cluster: Cluster, keyspace: str, cut: Path, ended: threading.Event) -> 
         lead(cluster, keyspace, 1)
 
 
-def turns(cluster: Cluster, keyspace: str, _: Path, ended: threading.Event) -> None:
+def alternate_leaders(cluster: Cluster, keyspace: str, _: Path, ended: threading.Event) -> None:
     """Alternate leadership between nodes 1 and 2."""
     for turn in itertools.count():
         if ended.wait(1.0):
@@ -75,7 +75,7 @@ def turns(cluster: Cluster, keyspace: str, _: Path, ended: threading.Event) -> N
 
 
 @pytest.mark.parametrize(
-    ("name", "late_s", "trouble"),
+    ("name", "late_s", "fault"),
     [
         ("paxos-reads-from-one", 0.1, None),
         ("paxos-accepted-by-one", 0.1, None),
@@ -84,20 +84,20 @@ def turns(cluster: Cluster, keyspace: str, _: Path, ended: threading.Event) -> N
         ("chain-dirty-reads", 0.1, None),
         ("gossip-ignores-tokens", 0.1, None),
         ("gossip-overwrites", 0.3, None),
-        ("deposed-leader-reads", 0.1, turns),
-        ("commits-alone", 0.0, cuts),
-        ("chain-serves-when-cut-out", 0.0, cuts),
-        ("chain-trusts-the-tail-alone", 0.0, cuts),
-        ("primary-backup-reads-unconfirmed", 0.0, cuts),
+        ("deposed-leader-reads", 0.1, alternate_leaders),
+        ("commits-alone", 0.0, partition_repeatedly),
+        ("chain-serves-when-cut-out", 0.0, partition_repeatedly),
+        ("chain-trusts-the-tail-alone", 0.0, partition_repeatedly),
+        ("primary-backup-reads-unconfirmed", 0.0, partition_repeatedly),
     ],
 )
 def test_probe_detects_mutant_on_one_node(
-    name: str, late_s: float, trouble: Callable[..., None] | None, tmp_path: Path
+    name: str, late_s: float, fault: Callable[..., None] | None, tmp_path: Path
 ) -> None:
     keyspace = mutant_named(name).protocol
     kept, cut, ended = tmp_path / "kept", tmp_path / "cut", threading.Event()
-    wrong = BUGGY.format(name=name, cut=str(cut), late_s=late_s)
-    with Cluster(3, network=OneWrong(range(1, 4), tmp_path, wrong, where=(1, 2, 3))) as cluster:
+    patch = BUGGY.format(name=name, cut=str(cut), late_s=late_s)
+    with Cluster(3, network=PatchedNodes(range(1, 4), tmp_path, patch, where=(1, 2, 3))) as cluster:
         cluster.start()
         with cluster.node(2).client(10.0) as client:
             client.execute_command("KEYSPACE", "CREATE", keyspace, "REPLICATION", keyspace)
@@ -105,18 +105,18 @@ def test_probe_detects_mutant_on_one_node(
         urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
         words = ("--url", f"redis://{urls}", "--rate", "30", "--keep", str(kept), "--keyspace", keyspace)
         watch = subprocess.Popen([sys.executable, "-m", "comity", "watch", *words])
-        troubled = threading.Thread(target=trouble, args=(cluster, keyspace, cut, ended))
-        troubled.start()
+        fault_thread = threading.Thread(target=fault, args=(cluster, keyspace, cut, ended))
+        fault_thread.start()
         began_s = time.monotonic()
         try:
-            while not any(kept.glob("*.jsonl")) and time.monotonic() - began_s < SOON_S:
+            while not any(kept.glob("*.jsonl")) and time.monotonic() - began_s < DETECTION_TIMEOUT_S:
                 time.sleep(0.1)
         finally:
             ended.set()
-            troubled.join()
+            fault_thread.join()
             watch.terminate()
             watch.wait()
     histories = sorted(kept.glob("*.jsonl"))
-    assert histories, f"nothing was seen in {SOON_S:.0f} s"
+    assert histories, f"nothing was seen in {DETECTION_TIMEOUT_S:.0f} s"
     command = [sys.executable, "-m", "comity", "check", str(histories[0])]
-    assert subprocess.run(command, check=False).returncode == 1, "comity check says so too"
+    assert subprocess.run(command, check=False).returncode == 1, "comity check confirms the violation"

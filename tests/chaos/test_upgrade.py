@@ -17,7 +17,7 @@ from comity.ops.processes import wait_until
 
 pytestmark = pytest.mark.slow
 
-LAST_RELEASE, ITS_FORMAT = "0da88543", 7
+LAST_RELEASE, LAST_RELEASE_FORMAT = "0da88543", 7
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def install(node: Node, package: Path | None) -> None:
 def test_upgrade_finalize_enables_config_history_and_blocks_downgrade(
     earlier: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def typed(line: str, code: int = 0) -> str:
+    def run_command(line: str, code: int = 0) -> str:
         ended, out, err = run_cli(capsys, *line.split(), "--url", first.endpoint.redis_address)
         assert ended == code, out + err
         return out + err
@@ -47,26 +47,26 @@ def test_upgrade_finalize_enables_config_history_and_blocks_downgrade(
         first, second = cluster.nodes
         second.package = earlier
         cluster.start()
-        assert "upgrade node 2 to support" in typed("upgrade finalize", 1)
+        assert "upgrade node 2 to support" in run_command("upgrade finalize", 1)
         second.stop()
-        assert "node 2 is unreachable" in typed("upgrade status", 1)
+        assert "node 2 is unreachable" in run_command("upgrade status", 1)
         install(second, None)
         cluster.wait_ready()
-        assert json.loads(typed("upgrade status --json"))["state"] == "upgraded"
-        assert f"finalized: cluster format version {SUPPORTED.newest}" in typed("upgrade finalize")
-        assert "nothing to finalize" in typed("upgrade finalize")
+        assert json.loads(run_command("upgrade status --json"))["state"] == "upgraded"
+        assert f"finalized: cluster format version {SUPPORTED.newest}" in run_command("upgrade finalize")
+        assert "nothing to finalize" in run_command("upgrade finalize")
 
-        typed("config set slowlog-log-slower-than -1")
-        typed("config set timeout 60 --on 2")
-        assert "missing value" in typed("config set timeout", 2)
-        assert json.loads(typed("config get timeout --json"))["timeout"]["exceptions"] == {"2": "60"}
-        assert "undid change 2: timeout 60 -> (not set)" in typed("config undo")
-        assert "undid change 1" in typed("config undo")
-        assert "no change is left" in typed("config undo", 2)
-        typed("config undo 3")
-        assert "timeout (not set) -> 60 (undoes 3)" in typed("config history")
-        typed("config reset timeout --on 2")
-        assert json.loads(typed("config get --changed --json")) == {}
+        run_command("config set slowlog-log-slower-than -1")
+        run_command("config set timeout 60 --on 2")
+        assert "missing value" in run_command("config set timeout", 2)
+        assert json.loads(run_command("config get timeout --json"))["timeout"]["exceptions"] == {"2": "60"}
+        assert "undid change 2: timeout 60 -> (not set)" in run_command("config undo")
+        assert "undid change 1" in run_command("config undo")
+        assert "no change is left" in run_command("config undo", 2)
+        run_command("config undo 3")
+        assert "timeout (not set) -> 60 (undoes 3)" in run_command("config history")
+        run_command("config reset timeout --on 2")
+        assert json.loads(run_command("config get --changed --json")) == {}
 
         install(second, earlier)
         wait_until(lambda: not second.running, 20, "the earlier version to give up")
@@ -91,7 +91,7 @@ def test_unknown_earlier_version_is_rejected(source: str, tmp_path: Path) -> Non
     assert f"--earlier {source}" in done.stderr
 
 
-def rolled(source: str, written: int, faults: str, directory: Path) -> str:
+def rolling_upgrade(source: str, written: int, faults: str, directory: Path) -> str:
     options = ("--faults", faults, "--minutes", "0.3", "--history", str(directory / "history.jsonl"))
     done = run("chaos", "--earlier", source, *options, timeout_s=600)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -102,16 +102,16 @@ def rolled(source: str, written: int, faults: str, directory: Path) -> str:
 @pytest.mark.soak
 @pytest.mark.parametrize("faults", ["none", "kill,pause,move"])
 def test_rolling_upgrade_from_last_release_loses_no_write(faults: str, tmp_path: Path) -> None:
-    rolled(LAST_RELEASE, ITS_FORMAT, faults, tmp_path)
+    rolling_upgrade(LAST_RELEASE, LAST_RELEASE_FORMAT, faults, tmp_path)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("faults", ["none", "kill,pause,move"])
 def test_rolling_upgrade_with_format_change_loses_no_write(faults: str, tmp_path: Path) -> None:
-    rolled("bb57eea3", 6, faults, tmp_path)
+    rolling_upgrade("bb57eea3", 6, faults, tmp_path)
 
 
 @pytest.mark.soak
 def test_rolling_upgrade_returns_no_tryagain_to_clients(earlier: Path, tmp_path: Path) -> None:
     wheel = Path(shutil.make_archive(str(earlier), "zip", earlier)).rename(tmp_path / "comity.whl")
-    assert "TRYAGAIN" not in rolled(str(wheel), SUPPORTED.newest - 1, "none", tmp_path)
+    assert "TRYAGAIN" not in rolling_upgrade(str(wheel), SUPPORTED.newest - 1, "none", tmp_path)

@@ -88,11 +88,11 @@ def run(valkey: Path, unit: str, port: int, skips: Path) -> Unit:
     command += ["--durable", "--skipfile", str(skips), "--single", f"unit/{file}"]
     with subprocess.Popen(command, cwd=valkey, stdout=subprocess.PIPE, start_new_session=True) as running:
         try:
-            said, broken = running.communicate(timeout=UNIT_S)[0], ""
+            output, broken = running.communicate(timeout=UNIT_S)[0], ""
         except subprocess.TimeoutExpired as error:
-            said, broken = error.stdout or b"", f"timed out after {UNIT_S} s"
+            output, broken = error.stdout or b"", f"timed out after {UNIT_S} s"
             os.killpg(running.pid, signal.SIGKILL)  # The next unit needs the same ports.
-    text = COLOURS.sub("", said.decode("utf-8", "replace"))
+    text = COLOURS.sub("", output.decode("utf-8", "replace"))
     during, _, _ = text.partition("The End")
     failed = list(re.findall(r"\[err\]: (.*?) in tests/", during))
     if found := re.search(r"\[exception\]: Executing test client: (.*)", text):

@@ -89,11 +89,11 @@ def main() -> int:
     worse = 0
     for file in chosen.only:
         stock, _ = passed(chosen.source, file)
-        own, said = passed(chosen.source, file, "-p", Path(__file__).stem)
+        own, output = passed(chosen.source, file, "-p", Path(__file__).stem)
         print(f"{file}: {len(stock)} pass with redis-py's client, {len(stock & own)} of them with comity's")
         if stock - own:
             log = (chosen.source / file).with_suffix(".log")
-            log.write_text(said)
+            log.write_text(output)
             print(*(f"  {name}" for name in sorted(stock - own)), f"  see {log}", sep="\n")
         worse += len(stock - own)
     return int(worse > 0)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.backup_commands import typed
+from tests.support.backup_commands import run_command
 from tests.support.real_nodes import RespConnection
 from tests.support.waiting import until
 
@@ -37,14 +37,14 @@ KEYSPACES = {
 """Per keyspace: its creation options, and how many of the first `VALUES` it supports."""
 
 
-def each_of(call: Any, commands: Any, name: str, count: int) -> list[Any]:
+def run_each(call: Any, commands: Any, name: str, count: int) -> list[Any]:
     found = [call(*(str(word).format(f"{name}:") for word in words)) for words in list(commands)[:count]]
     assert not any(isinstance(reply, str) for reply in found), found
     return found
 
 
-def looked_at(call: Any) -> dict[str, Any]:
-    return {name: each_of(call, VALUES.values(), name, count) for name, (_, count) in KEYSPACES.items()}
+def read_all(call: Any) -> dict[str, Any]:
+    return {name: run_each(call, VALUES.values(), name, count) for name, (_, count) in KEYSPACES.items()}
 
 
 @pytest.mark.slow
@@ -52,48 +52,56 @@ def test_backup_and_survivor_recovery_restore_every_mode_and_type(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "key").write_text("ab" * 32)
-    place = ((tmp_path / "backup").as_uri(), "--encryption-key", f"file:{tmp_path / 'key'}")
+    target = ((tmp_path / "backup").as_uri(), "--encryption-key", f"file:{tmp_path / 'key'}")
     with Cluster(3) as cluster:
         cluster.start()
         survivor = cluster.node(1)
-        url, talk = ("--url", survivor.endpoint.redis_address), RespConnection(survivor.endpoint.redis_port)
+        url, connection = (
+            ("--url", survivor.endpoint.redis_address),
+            RespConnection(survivor.endpoint.redis_port),
+        )
         for name, (words, count) in KEYSPACES.items():
-            assert talk("KEYSPACE", "CREATE", name, *words.split()) == b"OK"
-            until("it is there", lambda: all(row[3] == b"active" for row in talk("KEYSPACE", "LIST")))
-            each_of(talk, VALUES, name, count)
-        wanted = looked_at(talk)
-        assert "recovery points start at" in typed("backup", "start", *place, *url, "--spool", tmp_path)
+            assert connection("KEYSPACE", "CREATE", name, *words.split()) == b"OK"
+            until(
+                "the keyspace is active",
+                lambda: all(row[3] == b"active" for row in connection("KEYSPACE", "LIST")),
+            )
+            run_each(connection, VALUES, name, count)
+        wanted = read_all(connection)
+        assert "recovery points start at" in run_command(
+            "backup", "start", *target, *url, "--spool", tmp_path
+        )
         try:
-            before = format_time(json.loads(typed("backup", "status", *url, "--json"))["newest_ms"])
-            talk("SET", "later", "1")
-            token = talk("COMITY.SESSION")
+            before = format_time(json.loads(run_command("backup", "status", *url, "--json"))["newest_ms"])
+            connection("SET", "later", "1")
+            token = connection("COMITY.SESSION")
         finally:
-            typed("backup", "stop", *url)
-        assert json.loads(typed("backup", "verify", *place, "--json"))["keys"]["default"] == 1
+            run_command("backup", "stop", *url)
+        assert json.loads(run_command("backup", "verify", *target, "--json"))["keys"]["default"] == 1
 
-        typed("restore", *place, "--at", before, "--data", tmp_path / "new")
+        run_command("restore", *target, "--at", before, "--data", tmp_path / "new")
         with comity.open(str(tmp_path / "new" / "node-1")) as store:
-            assert looked_at(store.execute) == wanted
+            assert read_all(store.execute) == wanted
             # The token is newer than the restore point, but must not block reads.
             store.execute("COMITY.SESSION", token)
             assert store.execute("COMITY.AT", "session", "GET", "later") is None
 
-        typed("restore", *place, *url, "--keyspace", "orders", "--as", "old")
-        assert each_of(talk, VALUES.values(), "old", 8) == wanted["orders"]
-        talk.close()
+        run_command("restore", *target, *url, "--keyspace", "orders", "--as", "old")
+        assert run_each(connection, VALUES.values(), "old", 8) == wanted["orders"]
+        connection.close()
 
         survivor.kill()
-        assert "are a quorum" in typed("recover", "--data", survivor.data, "--yes", code=2)
+        assert "are a quorum" in run_command("recover", "--data", survivor.data, "--yes", code=2)
         for node in cluster.nodes[1:]:
             node.kill()
-        assert "may be lost" in typed("recover", "--data", survivor.data, code=1)
-        typed("recover", "--data", survivor.data, "--yes")
-        assert "recovered without nodes 2, 3" in typed("audit", "show", survivor.data / "audit")
+        assert "may be lost" in run_command("recover", "--data", survivor.data, code=1)
+        run_command("recover", "--data", survivor.data, "--yes")
+        assert "recovered without nodes 2, 3" in run_command("audit", "show", survivor.data / "audit")
         for node in cluster.nodes:  # The lost nodes return and must be rejected as non-members.
             node.start()
         cluster.wait_ready(nodes=[survivor])
-        until("they are refused", lambda: "has a different cluster key" in survivor.tail(100))
-        talk = RespConnection(survivor.endpoint.redis_port)
-        assert looked_at(talk) == wanted
-        assert talk("INCR", "later") == 2
-        talk.close()
+        until("the lost nodes are rejected", lambda: "has a different cluster key" in survivor.tail(100))
+        connection = RespConnection(survivor.endpoint.redis_port)
+        assert read_all(connection) == wanted
+        assert connection("INCR", "later") == 2
+        connection.close()

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import redis
-from tests.support.faulty_nodes import OneWrong
+from tests.support.faulty_nodes import PatchedNodes
 
 import comity
 from comity.chaos.cluster import Cluster
@@ -37,7 +37,7 @@ def run(*words: object) -> str:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(4, network=OneWrong(range(1, 6), tmp_path_factory.mktemp("liar"), POISON)) as cluster:
+    with Cluster(4, network=PatchedNodes(range(1, 6), tmp_path_factory.mktemp("liar"), POISON)) as cluster:
         run("charter", "create", "vault", "--members", cluster.members, "--out", cluster.directory)
         for node in cluster.nodes:
             node.command += ["--charters", str(cluster.directory)]
@@ -45,9 +45,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def trust(cluster: Cluster, who: str = "app") -> dict[str, Any]:
-    there = cluster.directory
-    return {"trust": "quorum", "charter": there / "vault.charter", "key": there / f"client-{who}.key"}
+def trust(cluster: Cluster, name: str = "app") -> dict[str, Any]:
+    directory = cluster.directory
+    return {
+        "trust": "quorum",
+        "charter": directory / "vault.charter",
+        "key": directory / f"client-{name}.key",
+    }
 
 
 def test_verifying_client_supports_data_types_and_transactions(cluster: Cluster) -> None:
@@ -99,16 +103,18 @@ def test_gateway_signs_requests_for_stock_clients(cluster: Cluster) -> None:
 def test_byzantine_keyspace_stays_available_when_catalogue_is_corrupt(cluster: Cluster) -> None:
     with comity.Client(**trust(cluster), call_s=30) as client:
         client.set("vault:kept", "yes")
-        with cluster.node(2).client() as liar, pytest.raises(redis.RedisError):
-            liar.config_set("timeout", 99)
+        with cluster.node(2).client() as faulty, pytest.raises(redis.RedisError):
+            faulty.config_set("timeout", 99)
         wait_until(
             lambda: sum("chartered keyspaces only" in n.log.read_text() for n in cluster.nodes) > 1, 30, ""
         )
         assert client.append("vault:kept", "!") == 4
-    assert run("charter", "show", trust(cluster)["charter"]).count("height") > 2, "though nobody can log in"
+    assert run("charter", "show", trust(cluster)["charter"]).count("height") > 2, (
+        "the keyspace works although logins fail"
+    )
 
 
 @pytest.mark.soak
 def test_chaos_run_detects_malicious_node_without_violation(tmp_path: Path) -> None:
-    said = run("chaos", "--byzantine", "--minutes", 1, "--history", tmp_path / "history.jsonl")
-    assert "was detected" in said
+    output = run("chaos", "--byzantine", "--minutes", 1, "--history", tmp_path / "history.jsonl")
+    assert "was detected" in output

@@ -114,7 +114,7 @@ def test_fencing_token_increases_and_rejects_earlier_lease_holder(cluster: Clust
             assert first.holders() == ["a"]
             assert not second.acquire(timeout_s=0.2)
             time.sleep(1.5)
-            assert first.held, "it is renewed"
+            assert first.held, "the lease is renewed"
             number = first.number
         assert second.acquire()
         assert second.number > number
@@ -129,8 +129,8 @@ def test_fencing_token_increases_and_rejects_earlier_lease_holder(cluster: Clust
 
 
 def test_session_token_gives_read_your_writes_across_nodes_and_clients(cluster: Cluster) -> None:
-    with cluster.node(1).client(10.0) as stock:
-        stock.execute_command("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip")
+    with cluster.node(1).client(10.0) as plain_client:
+        plain_client.execute_command("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip")
     with client_of(cluster, balancer="round-robin") as client:
         for number in range(100):
             client.set("carts:1", number)
@@ -163,25 +163,25 @@ def test_near_cache_reads_own_writes_and_is_invalidated(cluster: Cluster) -> Non
 
 
 def test_client_with_stale_routes_follows_keyspace_changes(cluster: Cluster) -> None:
-    with client_of(cluster) as client, cluster.node(1).client(10.0) as stock:
-        stock.execute_command("KEYSPACE", "CREATE", "orders", "REPLICATION", "raft")
+    with client_of(cluster) as client, cluster.node(1).client(10.0) as plain_client:
+        plain_client.execute_command("KEYSPACE", "CREATE", "orders", "REPLICATION", "raft")
         client.ping()
         client.set("orders:1", "a")
-        stock.execute_command("KEYSPACE", "ALTER", "orders", "REPLICATION", "gossip")
+        plain_client.execute_command("KEYSPACE", "ALTER", "orders", "REPLICATION", "gossip")
         deadline = time.monotonic() + 30
-        while "move" in str(stock.execute_command("KEYSPACE", "INFO", "orders")):
+        while "move" in str(plain_client.execute_command("KEYSPACE", "INFO", "orders")):
             client.set("orders:1", "b")
             assert time.monotonic() < deadline
         client.set("orders:1", "c")
         assert client.get("orders:1") == b"c"
-        stock.execute_command("KEYSPACE", "CREATE", "many", "SHARDS", "4")
+        plain_client.execute_command("KEYSPACE", "CREATE", "many", "SHARDS", "4")
         assert client.mset({f"many:{number}": number for number in range(20)})
         assert client.delete(*[f"many:{number}" for number in range(20)]) == 20
 
 
 def test_client_works_for_user_with_minimal_permissions(cluster: Cluster) -> None:
-    with cluster.node(1).client(10.0) as stock:
-        stock.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~app:*", "+get", "+set")
+    with cluster.node(1).client(10.0) as plain_client:
+        plain_client.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~app:*", "+get", "+set")
     with client_of(cluster, username="app", password="secret") as client:
         assert client.set("app:1", "x")
         assert client.get("app:1") == b"x"

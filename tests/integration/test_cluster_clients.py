@@ -62,11 +62,11 @@ def test_redis_py_cluster_client_keeps_working_during_slot_migration(nodes: Node
     client: Any = RedisCluster(host="127.0.0.1", port=first.flags["cluster_port"])
     assert len(client.get_primaries()) == 3
     written: dict[str, int] = {}
-    over = threading.Event()
+    stop = threading.Event()
 
     def work() -> None:
         number = 0
-        while not over.is_set():
+        while not stop.is_set():
             number += 1
             key = f"key{number % 500}"
             assert client.set(key, number)
@@ -81,7 +81,7 @@ def test_redis_py_cluster_client_keeps_working_during_slot_migration(nodes: Node
             before = len(written)
             until("more keys written", lambda: len(written) > min(before + 50, 400) or working.done())
         finally:
-            over.set()
+            stop.set()
         working.result()
     assert {key: int(client.get(key) or 0) for key in written} == written
 
@@ -103,7 +103,7 @@ def test_ioredis_keeps_working_during_slot_migration(nodes: Nodes, tmp_path: Pat
     with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
         assert client.stdout is not None
         assert client.stdout.readline() == b"begun\n"
-        with slots_that_move(nodes.all[0]):
+        with migrating_slots(nodes.all[0]):
             pass
         out, _ = client.communicate(timeout=60)
     assert client.returncode == 0
@@ -133,7 +133,7 @@ def test_redis_benchmark_keeps_running_during_slot_migration(nodes: Nodes, tmp_p
         benchmark = subprocess.Popen([*command, "-n", "500", "-l"], stdout=file, stderr=subprocess.STDOUT)
     try:
         until("a run before the moves", finished_runs)
-        with slots_that_move(first):
+        with migrating_slots(first):
             pass
         before = finished_runs()
         until("a SET run and a GET run after the moves", lambda: finished_runs() >= before + 3)
@@ -144,7 +144,7 @@ def test_redis_benchmark_keeps_running_during_slot_migration(nodes: Nodes, tmp_p
 
 
 @contextlib.contextmanager
-def slots_that_move(node: NodeProcess) -> Iterator[threading.Event]:
+def migrating_slots(node: NodeProcess) -> Iterator[threading.Event]:
     """Reshard twice in the background. Yield an event that is set when both finish, and wait for them on
     exit.
     """
@@ -166,14 +166,14 @@ def slots_that_move(node: NodeProcess) -> Iterator[threading.Event]:
 
 def _has_shards(node: NodeProcess, count: int) -> bool:
     """Return whether the default keyspace has `count` shards and no migration in progress."""
-    told = json.loads(node.call("KEYSPACE", "INFO", "default"))
-    return "move" not in told and len(told.get("shards", [])) == count
+    info = json.loads(node.call("KEYSPACE", "INFO", "default"))
+    return "move" not in info and len(info.get("shards", [])) == count
 
 
 def _owners(node: NodeProcess) -> int:
     """Return how many nodes own slots according to `node`."""
-    talk = RespConnection(node.flags["cluster_port"])
+    connection = RespConnection(node.flags["cluster_port"])
     try:
-        return len({row[2][1] for row in talk("CLUSTER", "SLOTS")})
+        return len({row[2][1] for row in connection("CLUSTER", "SLOTS")})
     finally:
-        talk.close()
+        connection.close()

@@ -12,11 +12,11 @@ import pytest
 from selenium import webdriver
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import WebDriverWait
-from tests.support.browsers import NEEDED, running
+from tests.support.browsers import REQUIRES_BROWSER, running
 
 from comity.chaos.cluster import Cluster
 
-pytestmark = [*NEEDED, pytest.mark.slow]
+pytestmark = [*REQUIRES_BROWSER, pytest.mark.slow]
 
 VIEWS = {
     "overview": "WAL fsync p99",
@@ -39,7 +39,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chro
         yield driver
 
 
-def says(
+def wait_for_text(
     browser: webdriver.Chrome,
     text: str,
     within_s: float = 10.0,
@@ -60,8 +60,8 @@ def test_every_view_renders_and_refreshes_without_console_errors(
         with cluster.node(1).client(5.0) as client:
             browser.get(f"http://{address}/#{view}")
             browser.refresh()
-            says(browser, "3 of 3 nodes healthy")
-            says(browser, word, meanwhile=partial(client.set, "key", "value"))
+            wait_for_text(browser, "3 of 3 nodes healthy")
+            wait_for_text(browser, word, meanwhile=partial(client.set, "key", "value"))
     assert browser.get_log("browser") == []  # type: ignore[no-untyped-call]
 
 
@@ -71,10 +71,10 @@ def test_trace_view_shows_spans_from_every_node(cluster: Cluster, browser: webdr
         commands.execute_command("COMITY.TRACE", f"00-{trace}-b7ad6b7169203331-01")
         commands.set("key", "value").execute()
     browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#traces")
-    says(browser, "SET")
+    wait_for_text(browser, "SET")
     browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#traces/{trace}")
     for word in ("batch", "entry", "WAL write", "apply"):
-        says(browser, word)
+        wait_for_text(browser, word)
     WebDriverWait(browser, 10.0).until(
         lambda driver: len(driver.find_elements(By.CSS_SELECTOR, ".life")) == 3
     )
@@ -83,18 +83,18 @@ def test_trace_view_shows_spans_from_every_node(cluster: Cluster, browser: webdr
 
 def test_operator_transfers_keyspace_leadership(tmp_path: Path) -> None:
     def leader() -> int:
-        told = json.loads(client.execute_command("KEYSPACE", "INFO", "orders"))
-        return int(told["here"].get("leader", 0))
+        info = json.loads(client.execute_command("KEYSPACE", "INFO", "orders"))
+        return int(info["here"].get("leader", 0))
 
     with Cluster(3, secure=True) as cluster, running(tmp_path) as browser:
         cluster.start()
         with cluster.node(1).client(5.0) as client:
             client.execute_command("KEYSPACE", "CREATE", "orders")
-            who = f"{cluster.login.user}:{quote(cluster.login.password, safe='')}"
-            browser.get(f"https://{who}@{cluster.node(1).endpoint.admin_address}/#keyspaces")
+            credentials = f"{cluster.login.user}:{quote(cluster.login.password, safe='')}"
+            browser.get(f"https://{credentials}@{cluster.node(1).endpoint.admin_address}/#keyspaces")
             lead = (By.XPATH, "//tr[contains(., 'orders')]//button[. = 'Transfer leader']")
             WebDriverWait(browser, 10.0).until(lambda driver: driver.find_elements(*lead))[0].click()
-            says(browser, "Node ID:")
+            wait_for_text(browser, "Node ID:")
             successor = 2 if leader() == 3 else 3
             browser.find_element(By.NAME, "said").send_keys(str(successor))
             browser.find_element(By.XPATH, "//button[. = 'Confirm']").click()
@@ -108,7 +108,7 @@ def test_client_data_is_html_escaped(cluster: Cluster, browser: webdriver.Chrome
         client.config_set("slowlog-log-slower-than", 0)
         client.set("<img src=x onerror=alert(1)>", "<script>alert(1)</script>")
     browser.get(f"http://{node.endpoint.admin_address}/#commands")
-    says(browser, "<script>alert(1)</script>")
+    wait_for_text(browser, "<script>alert(1)</script>")
     assert not browser.find_elements(By.CSS_SELECTOR, "main img, main script")
 
 
@@ -116,9 +116,9 @@ def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browse
     leader = cluster.wait_leader()
     other = next(node for node in cluster.nodes if node is not leader)
     browser.get(f"http://{other.endpoint.admin_address}/#events")
-    says(browser, "3 of 3 nodes healthy")
+    wait_for_text(browser, "3 of 3 nodes healthy")
     leader.kill()
-    says(browser, f"Node {leader.number} is unreachable.")
-    says(browser, "Lost the connection to a peer")
+    wait_for_text(browser, f"Node {leader.number} is unreachable.")
+    wait_for_text(browser, "Lost the connection to a peer")
     leader.start()
-    says(browser, "3 of 3 nodes healthy", within_s=30.0)
+    wait_for_text(browser, "3 of 3 nodes healthy", within_s=30.0)

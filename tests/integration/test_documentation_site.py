@@ -12,7 +12,7 @@ import pytest
 from tests.support import browsers
 from tests.support.waiting import until
 
-pytestmark = list(browsers.NEEDED)
+pytestmark = list(browsers.REQUIRES_BROWSER)
 
 ROOT = Path(__file__).parents[2]
 FIRST_RESULTS = {

@@ -25,7 +25,7 @@ def test_gateway_client_sees_no_error_when_leader_is_killed() -> None:
             gateway.start()
             deadline = time.monotonic() + 20
             while not gateway.healthy():
-                assert time.monotonic() < deadline, "it is known to the cluster and serves"
+                assert time.monotonic() < deadline, "the gateway did not become healthy"
                 time.sleep(0.05)
             with gateway.client(10.0) as client:
                 nodes, _, _ = client.execute_command("COMITY.ROUTES")
@@ -45,6 +45,6 @@ def test_gateway_client_sees_no_error_when_leader_is_killed() -> None:
                 assert longest < 5.0
             status = gateway.status()
             assert status is not None
-            assert set(status["groups"]) == {"default"}, "no keyspace was placed there"
+            assert set(status["groups"]) == {"default"}, "a gateway hosts no keyspace replica"
         finally:
             gateway.kill()

@@ -24,7 +24,7 @@ from comity.ops.processes import wait_until
 DOCS = Path(__file__).parents[2] / "docs"
 
 
-def begin(folder: Path, *words: str) -> subprocess.Popen[str]:
+def start_tour(folder: Path, *words: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-m", "comity", "tour", *words],
         env=os.environ | {"TMPDIR": str(folder), "COMITY_CONFIG": "of-another-cluster.toml"},
@@ -45,7 +45,7 @@ def test_step_list_matches_docs_and_unknown_step_is_rejected(capsys: pytest.Capt
 
 
 @pytest.mark.parametrize(
-    ("typed", "status", "says"),
+    ("typed", "status", "expected"),
     [
         ("\n", 1, "Unexpected reply"),
         ("FLUSHALL\n\n", 0, "your own commands"),
@@ -54,7 +54,7 @@ def test_step_list_matches_docs_and_unknown_step_is_rejected(capsys: pytest.Capt
     ],
 )
 def test_unexpected_reply_fails_tour_unless_user_ran_own_commands(
-    monkeypatch: pytest.MonkeyPatch, typed: str, status: int, says: str
+    monkeypatch: pytest.MonkeyPatch, typed: str, status: int, expected: str
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO(typed))
     screen = io.StringIO()
@@ -62,7 +62,7 @@ def test_unexpected_reply_fails_tour_unless_user_ran_own_commands(
     guide.run(["replication", "raft"])
     guide.print_summary()
     assert guide.exit_status == status
-    assert says in screen.getvalue()
+    assert expected in screen.getvalue()
 
 
 @pytest.mark.slow
@@ -74,7 +74,7 @@ def test_unexpected_reply_fails_tour_unless_user_ran_own_commands(
     ],
 )
 def test_tour_handles_arbitrary_input_and_stops_its_nodes_on_signal(tmp_path: Path, ending: int) -> None:
-    talk = {
+    dialogue = {
         "": "OK",
         "@2 GET city": "Lisbon",
         "GET 'city": "No closing quotation",
@@ -86,17 +86,17 @@ def test_tour_handles_arbitrary_input_and_stops_its_nodes_on_signal(tmp_path: Pa
         "@3 PING": "node 3 is down",
         "ECHO enough": "enough",
     }
-    with begin(tmp_path, "1") as tour:
+    with start_tour(tmp_path, "1") as tour:
         assert tour.stdout
-        print(*talk, sep="\n", file=tour.stdin, flush=True)
-        said = ""
-        while not re.search("enough.*Enter", said, re.DOTALL) and (line := tour.stdout.readline()):
-            said += line
-        port = int(re.findall(r"-p\s(\d+)", said)[0])
+        print(*dialogue, sep="\n", file=tour.stdin, flush=True)
+        output = ""
+        while not re.search("enough.*Enter", output, re.DOTALL) and (line := tour.stdout.readline()):
+            output += line
+        port = int(re.findall(r"-p\s(\d+)", output)[0])
         assert bind_error("127.0.0.1", port)
         tour.send_signal(ending)
         status = tour.wait(60)
-    assert re.search(".*".join(talk.values()), said, re.DOTALL), said
+    assert re.search(".*".join(dialogue.values()), output, re.DOTALL), output
     wait_until(lambda: not bind_error("127.0.0.1", port), 60, "the nodes to end")
     if ending != signal.SIGKILL:
         assert (status, list(tmp_path.iterdir())) == (128 + ending, [])
@@ -104,7 +104,7 @@ def test_tour_handles_arbitrary_input_and_stops_its_nodes_on_signal(tmp_path: Pa
 
 @pytest.mark.soak
 def test_full_tour_gets_every_expected_reply(tmp_path: Path) -> None:
-    with begin(tmp_path, "--json") as tour:
+    with start_tour(tmp_path, "--json") as tour:
         steps = json.loads(tour.communicate()[0])
     lines = [part.line for stop in LESSONS.values() for part in stop.parts if isinstance(part, Step)]
     assert [step["line"] for step in steps if step["as_told"]] == lines

@@ -47,17 +47,17 @@ def test_stopping_make_up_stops_the_node(end: str, environment: Path, tmp_path: 
     if not make:
         os.chdir(PROJECT)
         os.execvp("make", ["make", "up", f"VENV={environment}", arguments])
-    said = b""
-    while b"ready " not in said:
-        said += os.read(terminal, 4096)
+    output = b""
+    while b"ready " not in output:
+        output += os.read(terminal, 4096)
     node = lock_holder(str(data / "node-1"))
     assert node
     ENDS[end](make, terminal)
     if end != "a closed terminal":
         with suppress(OSError):  # Reading fails once every process has closed the terminal.
             while more := os.read(terminal, 4096):
-                said += more
+                output += more
         os.close(terminal)
     os.waitpid(make, 0)
-    assert said.replace(b"^C", b"").count(b"\n") <= 4, said
+    assert output.replace(b"^C", b"").count(b"\n") <= 4, output
     until("the node is gone", lambda: not Path(f"/proc/{node}").exists())

@@ -42,9 +42,9 @@ def comity(*words: object, code: int = 0) -> str:
 def detached(data: Path, *flags: str) -> Iterator[int]:
     base = free_base()
     try:
-        said = comity("up", "--detach", "--no-watch", "--data", data, "--base-port", base, *flags)
-        assert said.startswith("ready redis=")
-        assert ("COMITY_URL='rediss://admin:" in said) == ("--secure" in flags)
+        output = comity("up", "--detach", "--no-watch", "--data", data, "--base-port", base, *flags)
+        assert output.startswith("ready redis=")
+        assert ("COMITY_URL='rediss://admin:" in output) == ("--secure" in flags)
         yield base
     finally:
         comity("down", "--data", data)
@@ -61,14 +61,14 @@ def damage(directory: Path) -> tuple[str, bytes]:
     return segment.name, bytes(content)
 
 
-def ask(port: int, *words: str) -> Any:
+def execute(port: int, *words: str) -> Any:
     client: Any = redis.Redis(port=port, protocol=2, decode_responses=True)
     with client:
         return client.execute_command(*words)
 
 
 def voters(port: int, log: str = "default") -> Any:
-    return json.loads(ask(port, "COMITY.STATUS"))["groups"][log]["members"]["voters"]
+    return json.loads(execute(port, "COMITY.STATUS"))["groups"][log]["members"]["voters"]
 
 
 @pytest.mark.slow
@@ -76,34 +76,34 @@ def test_rebuild_restores_every_replication_mode_on_damaged_node(tmp_path: Path)
     keys = [f"{name}:{number}" for name in (*KINDS, "fixed", "plain") for number in range(5)]
     with detached(tmp_path, "--no-restart", "--keyspaces", "fixed") as base:
         for name, words in KINDS.items():
-            ask(base, "KEYSPACE", "CREATE", name, *words.split())
+            execute(base, "KEYSPACE", "CREATE", name, *words.split())
         for key in keys:
-            ask(base, "SET", key, key)
+            execute(base, "SET", key, key)
         assert "node 3 is healthy" in comity("rebuild", 3, "--data", tmp_path, code=1)
         comity("kill", 3, "--data", tmp_path)
         segment, content = damage(tmp_path / "node-3")
         assert f"-> comity rebuild 3 --data {tmp_path}" in comity("doctor", "--data", tmp_path, code=1)
 
-        said = comity("rebuild", 3, "--data", tmp_path, "--seconds", 40)
+        output = comity("rebuild", 3, "--data", tmp_path, "--seconds", 40)
 
-        assert "'carts' acknowledges writes on one replica" in said
+        assert "'carts' acknowledges writes on one replica" in output
         assert (tmp_path / "node-3/damaged-3/wal" / segment).read_bytes() == content
         assert voters(base) == voters(base, "fixed") == [1, 2, 1003]
         for name in KINDS:
-            assert 1003 in json.loads(ask(base, "KEYSPACE", "INFO", name))["view"]["nodes"], name
+            assert 1003 in json.loads(execute(base, "KEYSPACE", "INFO", name))["view"]["nodes"], name
         # Now quorums need the replacement, which is the only replica of `pinned`.
         comity("kill", 2, "--data", tmp_path)
-        assert [ask(base + 2, "GET", key) for key in keys] == keys
+        assert [execute(base + 2, "GET", key) for key in keys] == keys
 
 
 @pytest.mark.soak
 def test_interrupted_rebuild_resumes_and_node_keeps_its_settings(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         first, _, third = nodes.all
-        ask(first.port, "SET", "kept", "yes")
+        execute(first.port, "SET", "kept", "yes")
         third.stop()
         damage(third.data)
-        assert "`comity rebuild`" in third.start().ended()[1]
+        assert "`comity rebuild`" in third.start().wait_exit()[1]
         assert "start it unless a supervisor" in comity(
             "rebuild", 3, "--data", third.data, "--seconds", 0, code=1
         )
@@ -115,21 +115,24 @@ def test_interrupted_rebuild_resumes_and_node_keeps_its_settings(tmp_path: Path)
         third.kill()
         # Simulate a new disk: the node starts under an ID that is no longer a member.
         shutil.rmtree(third.data)
-        until("its start", third.start().status)
+        until("the node starts", third.start().status)
         assert "stopped process" in comity("rebuild", 3, "--data", third.data, "--seconds", 0, code=1)
-        third.ended()
+        third.wait_exit()
         third.start()
         comity("rebuild", 3, "--data", third.data, "--seconds", 30)
         first.stop()
-        assert (voters(third.port), ask(third.port, "GET", "kept")) == ([1, 2, 2003], "yes")
+        assert (voters(third.port), execute(third.port, "GET", "kept")) == ([1, 2, 2003], "yes")
 
 
 @pytest.mark.soak
 def test_rebuild_changes_nothing_when_node_is_indispensable(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         first, second, third = nodes.all
-        ask(first.port, "KEYSPACE", "CREATE", "alone", "REPLICAS", "1", "NODES", "3")
-        until("its creation", lambda: "move" not in json.loads(ask(first.port, "KEYSPACE", "INFO", "alone")))
+        execute(first.port, "KEYSPACE", "CREATE", "alone", "REPLICAS", "1", "NODES", "3")
+        until(
+            "the keyspace is created",
+            lambda: "move" not in json.loads(execute(first.port, "KEYSPACE", "INFO", "alone")),
+        )
         third.stop()
         before = sorted(third.data.rglob("*"))
         assert "keyspace 'alone" in comity("rebuild", 3, "--data", third.data, "--force", code=1)
@@ -142,13 +145,13 @@ def test_rebuild_changes_nothing_when_node_is_indispensable(tmp_path: Path) -> N
 
         second.start().ready()
         # The drop cannot finish while node 3 is a member.
-        ask(first.port, "KEYSPACE", "DROP", "alone", "DELETE")
+        execute(first.port, "KEYSPACE", "DROP", "alone", "DELETE")
         assert "start it unless a supervisor" in comity(
             "rebuild", 3, "--data", third.data, "--seconds", 0, code=1
         )
         third.start()
         comity("rebuild", 3, "--data", third.data, "--seconds", 30)
-        until("the end of the keyspace", lambda: len(ask(third.port, "KEYSPACE", "LIST")) == 1)
+        until("the end of the keyspace", lambda: len(execute(third.port, "KEYSPACE", "LIST")) == 1)
 
 
 @pytest.mark.soak
@@ -163,9 +166,9 @@ def test_cluster_restarts_after_every_node_is_rebuilt(tmp_path: Path, flags: tup
         for place in (2, 1, 3):
             comity("rebuild", place, "--data", tmp_path, "--force", "--seconds", 30)
     with socket.create_server(("127.0.0.1", base)), detached(tmp_path, *flags):
-        said = comity("doctor", "--data", tmp_path)
-        assert "all members are healthy: 1001, 1002, 1003" in said
-        assert "damaged-1 keeps" in said
+        output = comity("doctor", "--data", tmp_path)
+        assert "all members are healthy: 1001, 1002, 1003" in output
+        assert "damaged-1 keeps" in output
 
 
 def test_failed_detached_start_reports_reason_and_exit_code(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 from tests.support.reference_server import (
-    Ours,
+    ComityMachine,
     Redis,
     parsed,
     running,
@@ -52,7 +52,7 @@ PATTERNS = [
     b"[z-a]", b"*[12]", b"**", b"*e*:*", b"[a-]", b"[\\]]", b"\\", b"key:[^2]", b"[[]x]*", b"?\xff*",
 ]  # fmt: skip
 # A time to live that ends during the test would make the comparison a race.
-LASTING = [number for number in NUMBERS if number not in (b"1", b"10", b"100", b"5")]
+LONG_TTLS = [number for number in NUMBERS if number not in (b"1", b"10", b"100", b"5")]
 FUTURE_S = [b"4000000000", b"5000000000", b"100000"]
 PAST_S = [b"1", b"1000000000"]
 
@@ -80,13 +80,13 @@ class Generator:
             )
             words.append(self.spelled(word))
             if word in (b"EX", b"PX") and self.random.random() < 0.9:
-                words.append(self.pick(LASTING) if self.random.random() < 0.4 else b"100000")
+                words.append(self.pick(LONG_TTLS) if self.random.random() < 0.4 else b"100000")
             if word in (b"EXAT", b"PXAT") and self.random.random() < 0.9:
                 words.append(self.pick([*NUMBERS, *FUTURE_S, *PAST_S]))
         return words
 
     def far(self) -> bytes:
-        return self.pick([b"100000", b"200000", *LASTING])
+        return self.pick([b"100000", b"200000", *LONG_TTLS])
 
     def command(self) -> list[bytes]:
         name = self.pick(COMMANDS)
@@ -185,7 +185,7 @@ def same(args: list[bytes], theirs: bytes, ours: bytes) -> bool:
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("seed", range(12))
 def test_random_commands_get_the_same_replies(port: int, protocol: int, seed: int) -> None:
-    theirs, ours = Redis(port, protocol), Ours(protocol)
+    theirs, ours = Redis(port, protocol), ComityMachine(protocol)
     theirs.run([[b"FLUSHALL"]])
     generator = Generator(seed)
     history: list[list[bytes]] = []
@@ -207,7 +207,7 @@ def test_random_commands_get_the_same_replies(port: int, protocol: int, seed: in
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_transactions_get_the_same_replies(port: int, protocol: int) -> None:
-    theirs, ours, other = Redis(port, protocol), Ours(protocol), Redis(port, protocol)
+    theirs, ours, other = Redis(port, protocol), ComityMachine(protocol), Redis(port, protocol)
     theirs.run([[b"FLUSHALL"]])
     generator = Generator(99)
     for _ in range(60):
@@ -237,7 +237,7 @@ def test_transactions_get_the_same_replies(port: int, protocol: int) -> None:
 
 
 def test_scan_returns_same_keys_and_errors_as_redis(port: int) -> None:
-    theirs, ours = Redis(port, 2), Ours(2)
+    theirs, ours = Redis(port, 2), ComityMachine(2)
     theirs.run([[b"FLUSHALL"]])
     keys = [[b"SET", b"k%d" % number, b"v"] for number in range(500)]
     theirs.run(keys)
@@ -270,7 +270,7 @@ def test_scan_returns_same_keys_and_errors_as_redis(port: int) -> None:
     assert ours.run(wrong) == theirs.run(wrong)
 
 
-OTHERWISE = (
+KNOWN_DIFFERENCES = (
     b"OBJECT MEMORY XGROUP XINFO "  # In Redis, the subcommands declare the keys.
     b"XREAD XREADGROUP "  # Redis flags these as blocking.
     b"SORT SORT_RO GEORADIUS GEORADIUSBYMEMBER "  # In Redis, options may name keys at any position.
@@ -281,15 +281,17 @@ OTHERWISE = (
     b"ZRANK ZREVRANK SINTERSTORE "  # Changed in later Redis versions.
     b"LCS"  # Redis has one key spec for both keys.
 ).split()
-ELSEWHERE = (b"COMITY.", b"KEYSPACE", b"SENTINEL")
+NOT_IN_REDIS = (b"COMITY.", b"KEYSPACE", b"SENTINEL")
 """Prefixes of commands that redis-server lacks. SENTINEL exists only on sentinels."""
-FACTS = [name for name in TABLE if not name.startswith(ELSEWHERE) and name not in OTHERWISE]
+COMPARED_COMMANDS = [
+    name for name in TABLE if not name.startswith(NOT_IN_REDIS) and name not in KNOWN_DIFFERENCES
+]
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_command_info_matches_redis(port: int, protocol: int) -> None:
     theirs = Redis(port, protocol)
-    for name in FACTS:
+    for name in COMPARED_COMMANDS:
         (left,) = parsed(theirs.run([[b"COMMAND", b"INFO", name]])[0])
         if not left:
             assert TABLE[name].since >= "7.2", name

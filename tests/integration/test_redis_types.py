@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from tests.support.reference_server import Ours, Redis, parsed, running
+from tests.support.reference_server import ComityMachine, Redis, parsed, running
 from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
 
@@ -32,7 +32,7 @@ UNORDERED = frozenset(
 )
 
 
-LESS_THAN_NOTHING = b"$3\r\nlag\r\n:-"
+NEGATIVE_LAG = b"$3\r\nlag\r\n:-"
 """The negative lag that Valkey reports when XGROUP SETID claims more entries than were added. comity follows
 Redis 7.2.11 instead.
 """
@@ -88,7 +88,7 @@ READING = {
 @pytest.mark.parametrize("kind", [kind for kind in GRAMMAR if kind != "fields that expire"])
 def test_dump_and_restore_interoperate_with_valkey(port: int, kind: str) -> None:
     chooser = random.Random(kind)
-    theirs, ours = Redis(port, 2), Ours(2)
+    theirs, ours = Redis(port, 2), ComityMachine(2)
     restored = 0
     for _ in range(25):
         theirs.run([[b"FLUSHALL"]])
@@ -98,12 +98,12 @@ def test_dump_and_restore_interoperate_with_valkey(port: int, kind: str) -> None
                 dump = bulk_of(source.run([[b"DUMP", key]])[0])
                 assert target.run([[b"RESTORE", name, b"0", dump, b"REPLACE"]]) == [b"+OK\r\n"]
             for template in READING[theirs.run([[b"TYPE", key]])[0][1:-2]]:
-                asked, again = (
+                command, again = (
                     [part % each if b"%" in part else part for part in template.encode().split()]
                     for each in (key, b"back")
                 )
-                replies = *theirs.run([asked, again]), *ours.run([asked])
-                assert len({repr(comparable(asked, reply)) for reply in replies}) == 1, (asked, replies)
+                replies = *theirs.run([command, again]), *ours.run([command])
+                assert len({repr(comparable(command, reply)) for reply in replies}) == 1, (command, replies)
             restored += 1
     assert restored > 20
 
@@ -126,7 +126,7 @@ def compare(port: int, kind: str, protocol: int, entries: int, batches: int, see
     if kind == "hyperloglog":  # Redis uses a sparse encoding for few elements.
         others = [template for template in others if not template.startswith(("APPEND", "STRLEN", "GET"))]
     chooser = random.Random(f"{kind} {protocol} {entries}{seed or ''}")
-    theirs, ours = Redis(port, protocol), Ours(protocol)
+    theirs, ours = Redis(port, protocol), ComityMachine(protocol)
     ours.machine._context.rows.set_inline_limit(entries)
     theirs.run([[b"FLUSHALL"]])
     for _ in range(batches):
@@ -135,7 +135,7 @@ def compare(port: int, kind: str, protocol: int, entries: int, batches: int, see
             for _ in range(25)
         ]
         for args, left, right in zip(commands, theirs.run(commands), ours.run(commands), strict=True):
-            if LESS_THAN_NOTHING in left:
+            if NEGATIVE_LAG in left:
                 continue
             assert comparable(args, left) == comparable(args, right), (
                 f"{args}: redis {left!r}, ours {right!r}"

@@ -78,11 +78,15 @@ def test_redis_cli_logs_in(cluster: Cluster) -> None:
         str(cluster.node(2).endpoint.redis_port),
     ]
     command += ["--user", "shop", "--pass", "secret", "--no-auth-warning"]
-    for words, said in (["SET orders:cli paid", "OK"], ["GET orders:cli", "paid"], ["GET carts:1", DENIED]):
+    for words, expected in (
+        ["SET orders:cli paid", "OK"],
+        ["GET orders:cli", "paid"],
+        ["GET carts:1", DENIED],
+    ):
         done = subprocess.run(
             [*command, *words.split()], capture_output=True, text=True, check=True, timeout=30
         )
-        assert done.stdout.strip() == said
+        assert done.stdout.strip() == expected
 
 
 @pytest.mark.soak

@@ -25,8 +25,8 @@ def cluster() -> Iterator[Cluster]:
 
 
 def test_sentinel_client_fails_over_when_its_node_is_killed(cluster: Cluster) -> None:
-    places = [(endpoint.host, endpoint.redis_port) for endpoint in cluster.endpoints]
-    sentinel: Any = Sentinel(places, socket_timeout=2.0)  # type: ignore[no-untyped-call]
+    addresses = [(endpoint.host, endpoint.redis_port) for endpoint in cluster.endpoints]
+    sentinel: Any = Sentinel(addresses, socket_timeout=2.0)  # type: ignore[no-untyped-call]
     retry = Retry(ConstantBackoff(0.05), 100)
     master = sentinel.master_for("default", socket_timeout=2.0, retry=retry)
     leader = cluster.wait_leader()
@@ -36,16 +36,16 @@ def test_sentinel_client_fails_over_when_its_node_is_killed(cluster: Cluster) ->
     assert replica.get("key") == b"before"
 
     other = next(node for node in cluster.nodes if node.number != leader.number)
-    with other.client() as client, client.pubsub(ignore_subscribe_messages=True) as heard:
-        heard.subscribe("+switch-master")
-        heard.get_message(timeout=0.2)
+    with other.client() as client, client.pubsub(ignore_subscribe_messages=True) as subscription:
+        subscription.subscribe("+switch-master")
+        subscription.get_message(timeout=0.2)
         leader.kill()
         assert master.set("key", "after"), "no error, though its node is gone"
         assert master.get("key") == b"after"
-        told: Any = until("another master", lambda: heard.get_message(timeout=0.1))
-    name, *_, host, port = told["data"].decode().split()
+        message: Any = until("another master", lambda: subscription.get_message(timeout=0.1))
+    name, *_, host, port = message["data"].decode().split()
     assert name == "default"
-    assert (host, int(port)) in places
+    assert (host, int(port)) in addresses
     assert (host, int(port)) != (leader.endpoint.host, leader.endpoint.redis_port)
     with pytest.raises(redis.sentinel.MasterNotFoundError):
         sentinel.discover_master("nothing")

@@ -50,17 +50,17 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
 def test_malformed_or_oversized_request_gets_error_and_closes_connection(
     node: NodeProcess, data: bytes, error: str
 ) -> None:
-    talk = node.talk()
-    assert talk("PING") == b"PONG" or talk("PING") == "PONG"
-    assert talk.raw(data) == error
-    assert talk.reply() == b""
+    connection = node.connect()
+    assert connection("PING") == b"PONG" or connection("PING") == "PONG"
+    assert connection.raw(data) == error
+    assert connection.reply() == b""
     assert node.call("PING") in {b"PONG", "PONG"}
 
 
 def test_requests_before_malformed_one_are_executed(node: NodeProcess) -> None:
-    talk = node.talk()
-    assert talk.raw(b"SET before 1\r\n*1\r\n+X\r\n") in {b"OK", "OK"}
-    assert "Protocol error" in talk.reply()
+    connection = node.connect()
+    assert connection.raw(b"SET before 1\r\n*1\r\n+X\r\n") in {b"OK", "OK"}
+    assert "Protocol error" in connection.reply()
     assert node.call("GET", "before") == b"1"
 
 
@@ -86,11 +86,11 @@ def test_requests_before_malformed_one_are_executed(node: NodeProcess) -> None:
 def test_invalid_command_gets_error_and_connection_stays_open(
     node: NodeProcess, words: tuple[str, ...], error: str
 ) -> None:
-    talk = node.talk()
-    answer = talk(*words)
+    connection = node.connect()
+    answer = connection(*words)
     assert isinstance(answer, str)
     assert answer.startswith(error)
-    assert talk("PING") in {b"PONG", "PONG"}
+    assert connection("PING") in {b"PONG", "PONG"}
 
 
 def test_incr_on_text_is_rejected_and_keeps_value(node: NodeProcess) -> None:
@@ -100,43 +100,45 @@ def test_incr_on_text_is_rejected_and_keeps_value(node: NodeProcess) -> None:
 
 
 def test_transaction_with_unknown_command_is_discarded(node: NodeProcess) -> None:
-    talk = node.talk()
-    talk("MULTI")
-    talk("SET", "none", "1")
-    assert talk("NOSUCH").startswith("ERR unknown command")
-    assert talk("EXEC") == "EXECABORT Transaction discarded because of previous errors."
-    assert talk("GET", "none") is None
+    connection = node.connect()
+    connection("MULTI")
+    connection("SET", "none", "1")
+    assert connection("NOSUCH").startswith("ERR unknown command")
+    assert connection("EXEC") == "EXECABORT Transaction discarded because of previous errors."
+    assert connection("GET", "none") is None
 
 
 # -- startup
 
 
-def refused(node: NodeProcess, code: int, *texts: str) -> str:
+def assert_start_fails(node: NodeProcess, code: int, *texts: str) -> str:
     """Start the node, assert that it exits with `code` and one error line containing `texts`, and return that
     line.
     """
-    found, said = node.start().ended()
-    assert found == code, said
-    errors = [line for line in said.splitlines() if line.startswith("comity: ")]
-    assert len(errors) == 1, said
-    assert "Traceback" not in said
+    found, output = node.start().wait_exit()
+    assert found == code, output
+    errors = [line for line in output.splitlines() if line.startswith("comity: ")]
+    assert len(errors) == 1, output
+    assert "Traceback" not in output
     for text in texts:
         assert text in errors[0]
     return errors[0]
 
 
-def refused_at_once(capsys: pytest.CaptureFixture[str], words: list[str], texts: tuple[str, ...]) -> None:
+def assert_rejected_in_process(
+    capsys: pytest.CaptureFixture[str], words: list[str], texts: tuple[str, ...]
+) -> None:
     """Run `comity serve` in this process and assert that it exits with code 2 and one line containing
     `texts`.
     """
     with pytest.raises(SystemExit) as ended:
         main(["serve", *words])
     assert ended.value.code == 2
-    said = capsys.readouterr().err
-    assert said.startswith("comity: ")
-    assert said.count("\n") == 1
+    output = capsys.readouterr().err
+    assert output.startswith("comity: ")
+    assert output.count("\n") == 1
     for text in texts:
-        assert text in said
+        assert text in output
 
 
 def test_second_process_on_same_directory_is_rejected(tmp_path: Path) -> None:
@@ -145,7 +147,9 @@ def test_second_process_on_same_directory_is_rejected(tmp_path: Path) -> None:
         assert first.process is not None
         second.err = tmp_path / "second.err"
         second.out = tmp_path / "second.out"
-        refused(second, 1, str(first.data), f"in use by process {first.process.pid}", "stop that process")
+        assert_start_fails(
+            second, 1, str(first.data), f"in use by process {first.process.pid}", "stop that process"
+        )
         assert first.call("SET", "a", "1") == b"OK" or first.call("GET", "a") == b"1"
 
 
@@ -155,9 +159,11 @@ def test_directory_of_another_node_or_cluster_is_rejected(tmp_path: Path) -> Non
         assert node.stop() == 0
         members = f"1=127.0.0.1:{node.peer},2=127.0.0.1:{node.peer + 1}"
         with running_node(tmp_path, node=2, data=node.data, members=members) as other:
-            refused(other, 1, str(node.data), "belongs to node 1 of cluster 'comity'", "not to node 2")
+            assert_start_fails(
+                other, 1, str(node.data), "belongs to node 1 of cluster 'comity'", "not to node 2"
+            )
         node.flags["cluster"] = "elsewhere"
-        refused(node, 1, "not to node 1 of cluster 'elsewhere'", "correct --node and --cluster")
+        assert_start_fails(node, 1, "not to node 1 of cluster 'elsewhere'", "correct --node and --cluster")
 
 
 def test_unusable_data_path_is_rejected(tmp_path: Path) -> None:
@@ -165,12 +171,12 @@ def test_unusable_data_path_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "home" / "thesis.tex").write_text("x")
     (tmp_path / "file").write_text("x")
     with running_node(tmp_path, data=tmp_path / "home") as node:
-        refused(node, 1, "is not a comity data directory", "thesis.tex")
+        assert_start_fails(node, 1, "is not a comity data directory", "thesis.tex")
         assert os.listdir(tmp_path / "home") == ["thesis.tex"]
     with running_node(tmp_path, data=tmp_path / "file") as node:
-        refused(node, 1, "is not a directory", "--data")
+        assert_start_fails(node, 1, "is not a directory", "--data")
     with running_node(tmp_path, data="/proc/nowhere") as node:
-        refused(node, 1, "/proc/nowhere cannot be created", "--data")
+        assert_start_fails(node, 1, "/proc/nowhere cannot be created", "--data")
 
 
 def test_unwritable_directory_is_rejected(
@@ -182,10 +188,10 @@ def test_unwritable_directory_is_rejected(
         monkeypatch.setattr(os, "access", lambda path, mode: False)
     with pytest.raises(SystemExit) as ended:
         main(["serve", "--data", str(directory)])
-    said = capsys.readouterr().err
+    output = capsys.readouterr().err
     assert ended.value.code == 1
-    assert said.startswith(f"comity: data directory {directory} cannot be written by this user (uid ")
-    assert "change its owner" in said
+    assert output.startswith(f"comity: data directory {directory} cannot be written by this user (uid ")
+    assert "change its owner" in output
     assert os.listdir(directory) == []
 
 
@@ -194,7 +200,7 @@ def test_corrupt_identity_file_is_rejected(tmp_path: Path) -> None:
         node.start().ready()
         node.stop()
         (node.data / "identity.json").write_text("{")
-        refused(node, 1, "identity.json", "is not a valid node identity file", "restore")
+        assert_start_fails(node, 1, "identity.json", "is not a valid node identity file", "restore")
 
 
 @pytest.mark.parametrize("name", ["redis", "peer", "admin"])
@@ -204,16 +210,16 @@ def test_port_in_use_is_reported_with_its_flag(tmp_path: Path, name: str) -> Non
         holder.listen()
         port = holder.getsockname()[1]
         node.flags[name] = f"127.0.0.1:{port}"
-        refused(node, 1, "cannot listen on the", f"port 127.0.0.1:{port}", f"--{name}")
+        assert_start_fails(node, 1, "cannot listen on the", f"port 127.0.0.1:{port}", f"--{name}")
 
 
 def test_unreadable_config_file_is_rejected(tmp_path: Path) -> None:
     with running_node(tmp_path, config=tmp_path / "none.toml") as node:
-        refused(node, 2, "none.toml cannot be read: No such file")
+        assert_start_fails(node, 2, "none.toml cannot be read: No such file")
     broken = tmp_path / "broken.toml"
     broken.write_text("redis = \n")
     with running_node(tmp_path, config=broken) as node:
-        refused(node, 2, "broken.toml is not valid TOML", "line 1")
+        assert_start_fails(node, 2, "broken.toml is not valid TOML", "line 1")
 
 
 @pytest.mark.parametrize(
@@ -236,7 +242,7 @@ def test_invalid_setting_is_rejected_before_directory_is_created(
 ) -> None:
     file = tmp_path / "settings.toml"
     file.write_text(text + "\n")
-    refused_at_once(capsys, ["--config", str(file), "--data", str(tmp_path / "none")], errors)
+    assert_rejected_in_process(capsys, ["--config", str(file), "--data", str(tmp_path / "none")], errors)
     assert not (tmp_path / "none").exists()
 
 
@@ -254,12 +260,12 @@ def test_invalid_flag_is_rejected_before_directory_is_created(
     tmp_path: Path, flags: dict[str, Any], errors: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     words = [word for name, value in flags.items() for word in (f"--{name}", str(value))]
-    refused_at_once(capsys, ["--data", str(tmp_path / "none"), *words], errors)
+    assert_rejected_in_process(capsys, ["--data", str(tmp_path / "none"), *words], errors)
     assert not (tmp_path / "none").exists()
 
 
 def test_gateway_without_members_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    refused_at_once(
+    assert_rejected_in_process(
         capsys, ["--data", str(tmp_path / "none"), "--gateway"], ("requires a cluster", "--members")
     )
     assert not (tmp_path / "none").exists()
@@ -283,8 +289,10 @@ def test_corrupt_wal_is_reported_with_file_and_offset_and_left_unchanged(tmp_pat
         offset = whole.index(b"key3") + 20
         segment.write_bytes(whole[:offset] + bytes([whole[offset] ^ 1]) + whole[offset + 1 :])
         before = digest_of(node.data)
-        said = refused(node, 1, str(segment), "is corrupt at byte ", "nothing was changed", "backup")
-        named = int(said.partition("at byte ")[2].partition(":")[0])
+        output = assert_start_fails(
+            node, 1, str(segment), "is corrupt at byte ", "nothing was changed", "backup"
+        )
+        named = int(output.partition("at byte ")[2].partition(":")[0])
         assert offset - 2000 < named <= offset
         assert digest_of(node.data) == before
         segment.write_bytes(whole)
@@ -337,19 +345,19 @@ def test_commands_time_out_without_quorum_and_no_data_is_lost(
 
         attempts = itertools.count()
 
-        def refusal() -> Any:
+        def rejected_write() -> Any:
             """Try a write and return its key if it definitely failed. Earlier attempts may be indeterminate
             and apply later.
             """
             key = f"attempt{next(attempts)}"
             return key if leader.call("SET", key, "1").startswith("CLUSTERDOWN no quorum") else None
 
-        refused = until("CLUSTERDOWN", refusal)
+        refused = until("CLUSTERDOWN", rejected_write)
         read = leader.call("GET", "kept")
         assert read.startswith("CLUSTERDOWN"), read
-        talk = leader.talk()
-        talk("COMITY.CONSISTENCY", "eventual")
-        assert talk("GET", "kept") == b"1"
+        connection = leader.connect()
+        connection("COMITY.CONSISTENCY", "eventual")
+        assert connection("GET", "kept") == b"1"
         for node in nodes.all:
             if node is not leader:
                 node.start()
@@ -365,12 +373,12 @@ def test_commands_time_out_without_quorum_and_no_data_is_lost(
 def test_peer_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path, 1, engine="memory") as nodes,
-        running_node(tmp_path, node=2, engine="memory") as stranger,
+        running_node(tmp_path, node=2, engine="memory") as foreign_node,
     ):
         home = nodes.all[0]
-        stranger.flags["cluster"] = "elsewhere"
-        stranger.flags["members"] = f"1=127.0.0.1:{home.peer},2=127.0.0.1:{stranger.peer}"
-        stranger.start()
+        foreign_node.flags["cluster"] = "elsewhere"
+        foreign_node.flags["members"] = f"1=127.0.0.1:{home.peer},2=127.0.0.1:{foreign_node.peer}"
+        foreign_node.start()
         until(
             "the refusal is logged",
             lambda: "this is cluster 'comity', not 'elsewhere'" in home.err.read_text(),
@@ -387,11 +395,11 @@ def test_member_returning_with_empty_directory_is_rejected_with_reason(tmp_path:
         shutil.rmtree(wiped.data)
         wiped.start()
 
-        def says() -> str:
+        def rejection_reason() -> str:
             status = wiped.status()
             return status["health"] if status is not None and "rejected this node" in status["health"] else ""
 
-        reason = until("the node says why it does not serve", says)
+        reason = until("the node reports why it is unhealthy", rejection_reason)
         assert f"node {wiped.number} is back with an empty data directory" in reason
         assert "comity rebuild" in reason
         for node in others:
@@ -421,8 +429,8 @@ def test_client_beyond_connection_limit_is_rejected(tmp_path: Path) -> None:
         node.environment = {"COMITY_BOUNDS_CONNECTIONS": "2"}
         node.start().ready()
         kept = [RespConnection(node.port), RespConnection(node.port)]
-        for talk in kept:
-            assert talk("PING") in {b"PONG", "PONG"}
-        assert node.talk().reply() == "ERR max number of clients reached"
+        for connection in kept:
+            assert connection("PING") in {b"PONG", "PONG"}
+        assert node.connect().reply() == "ERR max number of clients reached"
         kept[0].close()
         until("a place is free", lambda: node.call("PING") in {b"PONG", "PONG"})

@@ -29,14 +29,16 @@ class Up:
     def __init__(self, data: Path, *flags: str, base: int = 0) -> None:
         self.base = base or free_base()
         self.data = data
-        heard = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The test runner may be ignoring SIGHUP.
+        previous_handler = signal.signal(
+            signal.SIGHUP, signal.SIG_DFL
+        )  # The test runner may be ignoring SIGHUP.
         self.process = subprocess.Popen(
             [*COMITY, "up", "--base-port", str(self.base), "--data", str(data), *flags],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
         )
-        signal.signal(signal.SIGHUP, heard)
+        signal.signal(signal.SIGHUP, previous_handler)
 
     @property
     def url(self) -> str:
@@ -67,14 +69,14 @@ class Up:
                 found.append(node + 1)
         return found
 
-    def heard(self, text: str) -> str:
+    def wait_for_stderr(self, text: str) -> str:
         """Read stderr up to the next line that contains `text`, and return that line."""
         assert self.process.stderr is not None
-        patience = threading.Timer(TIMEOUT_S, self.process.kill)
-        patience.start()
+        watchdog = threading.Timer(TIMEOUT_S, self.process.kill)
+        watchdog.start()
         line = next((line for line in self.process.stderr if text in line), "")
-        patience.cancel()
-        assert line, f"it never said {text!r}"
+        watchdog.cancel()
+        assert line, f"comity up never printed {text!r}"
         return line
 
     def end(self, number: int) -> tuple[int, str, str]:
@@ -147,15 +149,15 @@ def test_up_starts_cluster_with_status_and_metrics_and_stops_cleanly(cluster: Up
 def test_killed_node_is_reported_and_restarted(cluster: Up) -> None:
     assert cluster.ready_line().startswith("ready ")
     killed = cluster.node_process(3)
-    told = subprocess.run(
+    result = subprocess.run(
         [*COMITY, "kill", "3", "--data", cluster.data], capture_output=True, text=True, check=False
     )
-    assert told.stdout == f"killed: node 3, process {killed}\n"
-    cluster.heard("node 3 exited with code -9")
+    assert result.stdout == f"killed: node 3, process {killed}\n"
+    cluster.wait_for_stderr("node 3 exited with code -9")
     client = RespConnection(cluster.base)
     assert client("INCR", "n") == 1
     client.close()
-    cluster.heard("node 3 is healthy again")
+    cluster.wait_for_stderr("node 3 is healthy again")
     assert cluster.node_process(3) != killed
     client = RespConnection(cluster.base + 2)
     assert client("GET", "n") == b"1"
@@ -187,7 +189,7 @@ def test_up_skips_removed_member_and_starts_added_member(
     try:
         assert first.ready_line().startswith("ready ")
         member(first, "remove", "3")
-        first.heard("node 3 was removed from the cluster and will not run")
+        first.wait_for_stderr("node 3 was removed from the cluster and will not run")
         ports = [f"127.0.0.1:{first.base + offset + 3}" for offset in (0, 100, 200)]
         flags = ["--redis", ports[0], "--peer", ports[1], "--admin", ports[2], "--data", str(data / "node-4")]
         contacts = ",".join(f"{node}=127.0.0.1:{first.base + 99 + node}" for node in (1, 2))
@@ -196,7 +198,7 @@ def test_up_skips_removed_member_and_starts_added_member(
         )
         try:
             member(first, "add", "4", ports[1], ports[0])
-            until("it has caught up", lambda: member(first, "promote", "4", check=False))
+            until("node 4 has caught up", lambda: member(first, "promote", "4", check=False))
         finally:
             fourth.terminate()
             fourth.wait(TIMEOUT_S)
@@ -208,7 +210,7 @@ def test_up_skips_removed_member_and_starts_added_member(
             line = second.ready_line()
             nodes = [f"127.0.0.1:{second.base + offset}" for offset in (0, 1, 3)]
             assert line.startswith(f"ready redis={','.join(nodes)} ")
-            second.heard("node 3 was removed from the cluster")
+            second.wait_for_stderr("node 3 was removed from the cluster")
             code, table = status(second)
             assert code == 0
             assert re.findall(r"127\S+", table) == nodes
@@ -240,8 +242,8 @@ def test_up_reports_members_whose_data_is_missing(tmp_path: Path) -> None:
             up.end(signal.SIGTERM)
             shutil.rmtree(data / f"node-{lost}")
             up = Up(data, base=up.base)
-            assert "comity rebuild 2" in up.heard("node 2 is a member but is unreachable")
-        up.heard("node 3 is a member but is unreachable")
+            assert "comity rebuild 2" in up.wait_for_stderr("node 2 is a member but is unreachable")
+        up.wait_for_stderr("node 3 is a member but is unreachable")
     finally:
         up.process.kill()
         up.process.communicate()
@@ -251,9 +253,9 @@ def test_kill_ignores_stale_pid_in_lock_file(tmp_path: Path) -> None:
     (tmp_path / "node-1").mkdir()
     (tmp_path / "node-1" / "lock").write_text(f"{os.getpid()}\n")
     command = [*COMITY, "kill", "1", "--data", str(tmp_path)]
-    told = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert (told.returncode, told.stdout) == (1, "")
-    assert f"no node is running in {tmp_path}/node-1;" in told.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert (result.returncode, result.stdout) == (1, "")
+    assert f"no node is running in {tmp_path}/node-1;" in result.stderr
 
 
 def test_up_fails_when_another_cluster_uses_its_ports(cluster: Up, tmp_path: Path) -> None:
@@ -273,7 +275,7 @@ def test_nodes_flag_is_ignored_for_existing_cluster(tmp_path: Path) -> None:
         second = Up(tmp_path / "data", "--nodes", "3")
         try:
             assert second.ready_line().startswith(f"ready redis=127.0.0.1:{second.base} ")
-            second.heard("ignoring --nodes 3")
+            second.wait_for_stderr("ignoring --nodes 3")
         finally:
             second.process.kill()
             second.process.communicate()

@@ -9,15 +9,15 @@ APP = ("on", ">apppw", "~app:*", "+@all", "-@dangerous", "-@admin")
 """The ACL rules of a typical application user: all data commands on its own keys, and no administration."""
 
 
-class Guarded(Cluster):
+class AclCluster(Cluster):
     """A three-node cluster with an unrestricted `default` user and an `app` user that has the `APP` rules."""
 
     def __init__(self) -> None:
         super().__init__(3)
         settled_cluster(self)
-        self.order(1, "ACL", "SETUSER", "app", *APP)
+        self.run_ok(1, "ACL", "SETUSER", "app", *APP)
 
-    def order(self, node: int, *words: str | int) -> None:
+    def run_ok(self, node: int, *words: str | int) -> None:
         """Run a command as the default user and assert that it succeeds."""
         answer = self.call(node, words, within_ms=8000)
         assert answer[:1] != b"-", answer

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 
-def typed(*words: object, code: int = 0) -> str:
+def run_command(*words: object, code: int = 0) -> str:
     command = [sys.executable, "-m", "comity", *map(str, words)]
     done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False)
     assert done.returncode == code, done.stdout + done.stderr

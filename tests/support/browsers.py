@@ -25,7 +25,7 @@ FLAGS = (
     "--disable-sync",
     "--window-size=1280,900",
 )
-NEEDED = (
+REQUIRES_BROWSER = (
     pytest.mark.skipif(BROWSER is None, reason="no chromium is installed (Debian: chromium)"),
     pytest.mark.skipif(DRIVER is None, reason="no chromedriver is installed (Debian: chromium-driver)"),
 )

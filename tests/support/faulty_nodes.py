@@ -9,17 +9,17 @@ from pathlib import Path
 from comity.chaos.network import Loopback
 
 
-class OneWrong(Loopback):
+class PatchedNodes(Loopback):
     """A loopback network that runs extra Python code at startup in the nodes listed in `where`.
 
     The code is written to `sitecustomize.py` in `folder`, and can read its node ID from `NODE`.
     """
 
-    def __init__(self, nodes: Sequence[int], folder: Path, wrong: str, where: Collection[int] = (2,)) -> None:
+    def __init__(self, nodes: Sequence[int], folder: Path, patch: str, where: Collection[int] = (2,)) -> None:
         super().__init__(nodes)
         self.folder = folder
         self.where = where
-        (folder / "sitecustomize.py").write_text(f"import os\n\nNODE = int(os.environ['NODE'])\n{wrong}")
+        (folder / "sitecustomize.py").write_text(f"import os\n\nNODE = int(os.environ['NODE'])\n{patch}")
 
     def command_prefix(self, node: int) -> list[str]:
         """Return the `env` prefix that loads the injected code, or nothing for an unaffected node."""

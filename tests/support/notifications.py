@@ -18,7 +18,7 @@ MESSAGE = {"alert": "slow-disk", "subject": "node 2", "text": "slow", "firing": 
 
 
 @contextmanager
-def served(server: socketserver.TCPServer) -> Iterator[int]:
+def serving(server: socketserver.TCPServer) -> Iterator[int]:
     """Run the server in a thread for the duration of the block, and yield its port."""
     with server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
@@ -30,7 +30,7 @@ def served(server: socketserver.TCPServer) -> Iterator[int]:
             thread.join()
 
 
-def told(addresses: str) -> tuple[bool, list[dict[str, Any]]]:
+def send_alert(addresses: str) -> tuple[bool, list[dict[str, Any]]]:
     """Send `MESSAGE` to the addresses. Return whether any delivery succeeded, and the log fields of the
     failures.
     """
@@ -39,13 +39,13 @@ def told(addresses: str) -> tuple[bool, list[dict[str, Any]]]:
     async def main() -> bool:
         loop = asyncio.get_running_loop()
         done: asyncio.Future[bool] = loop.create_future()
-        shell = SimpleNamespace(
+        driver = SimpleNamespace(
             loop=loop,
             note=lambda event, **fields: notes.append(fields),
             deliver=lambda stimulus, *given: stimulus(*given),
         )
-        teller = notifier.AlertNotifier("shop", cast("HostLoop", shell))
-        teller.notify(addresses, json.dumps(MESSAGE).encode(), done.set_result)
+        alert_notifier = notifier.AlertNotifier("shop", cast("HostLoop", driver))
+        alert_notifier.notify(addresses, json.dumps(MESSAGE).encode(), done.set_result)
         return await asyncio.wait_for(done, 20)
 
     return asyncio.run(main()), notes

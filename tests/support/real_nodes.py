@@ -124,29 +124,29 @@ class NodeProcess:
         return self
 
     def ready(self) -> NodeProcess:
-        def said() -> bool:
+        def is_ready() -> bool:
             assert self.process is not None
             assert self.process.poll() is None, f"node {self.number} ended: {self.err.read_text()[-2000:]}"
             return self.out.read_bytes().startswith(b"ready ")
 
-        until(f"node {self.number} ready", said)
+        until(f"node {self.number} ready", is_ready)
         return self
 
-    def ended(self) -> tuple[int, str]:
+    def wait_exit(self) -> tuple[int, str]:
         """Wait for the process to exit, and return its exit code and stderr."""
         assert self.process is not None
         code = self.process.wait(TIMEOUT_S)
         return code, self.err.read_text()
 
-    def talk(self) -> RespConnection:
+    def connect(self) -> RespConnection:
         return RespConnection(self.port)
 
     def call(self, *words: str | bytes) -> Any:
-        talk = self.talk()
+        connection = self.connect()
         try:
-            return talk(*words)
+            return connection(*words)
         finally:
-            talk.close()
+            connection.close()
 
     def status(self) -> dict[str, Any] | None:
         try:
@@ -156,7 +156,7 @@ class NodeProcess:
         except (OSError, urllib.error.URLError, ValueError):
             return None
 
-    def most_mb(self) -> int:
+    def peak_memory_mb(self) -> int:
         """Return the node's peak resident memory in megabytes. Fail if the node has exited."""
         assert self.process is not None
         assert self.process.poll() is None, f"node {self.number} ended: {self.err.read_text()[-2000:]}"

@@ -70,7 +70,7 @@ class Redis:
         return replies
 
 
-class Ours:
+class ComityMachine:
     """comity's state machine behind the same interface as a reference server connection."""
 
     def __init__(self, protocol: int) -> None:

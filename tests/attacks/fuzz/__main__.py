@@ -19,11 +19,13 @@ def main() -> int:
     parser.add_argument("--port", choices=(*PORTS, "all"), default="all")
     parser.add_argument("--minutes", type=float, default=1.0, help="for each attacker; the peer port has two")
     parser.add_argument("--seed", type=int, default=1)
-    asked = parser.parse_args()
+    options = parser.parse_args()
     found = 0
-    for attacker in [kind for port, kinds in PORTS.items() if asked.port in {port, "all"} for kind in kinds]:
+    for attacker in [
+        kind for port, kinds in PORTS.items() if options.port in {port, "all"} for kind in kinds
+    ]:
         with tempfile.TemporaryDirectory() as directory, trial(Path(directory)) as cluster:
-            problems = cluster.attacked((attacker,), 60 * asked.minutes, asked.seed, print)
+            problems = cluster.attack((attacker,), 60 * options.minutes, options.seed, print)
         print("\n".join(problems) or f"{attacker}: every node lives, and serves what it promised")
         found += len(problems)
     return 1 if found else 0

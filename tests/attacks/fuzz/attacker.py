@@ -19,9 +19,9 @@ from comity.replica import SeededRng
 
 PORTS = {"redis": ("redis",), "peer": ("stranger", "member"), "admin": ("admin",)}
 """The kinds of attacker for each port."""
-ANSWER_S = 0.05
+RESPONSE_TIMEOUT_S = 0.05
 """How long an attacker waits for a response before it disconnects."""
-NUMBERS_S = 0.5
+STATE_REFRESH_S = 0.5
 PAUSE_S = 0.002
 
 
@@ -53,7 +53,7 @@ class Attacker(threading.Thread):
         pieces = next(self.conversations)
         with suppress(OSError), socket.create_connection(("127.0.0.1", self.port(node)), 5) as link:
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            link.settimeout(ANSWER_S)
+            link.settimeout(RESPONSE_TIMEOUT_S)
             for piece in pieces:
                 link.sendall(piece)
             link.shutdown(socket.SHUT_WR)
@@ -69,18 +69,18 @@ class Member(Attacker):
     ) -> None:
         super().__init__(lambda node: node.peer, iter(()), nodes[:-1])
         self.sender = nodes[-1]
-        self.lies = peer_port.Lies(SeededRng(seed, "member"), keyspaces)
+        self.forger = peer_port.FrameForger(SeededRng(seed, "member"), keyspaces)
         self.links: dict[int, socket.socket] = {}
         self.numbers: peer_port.Numbers = {}
-        self.numbers_due_s = 0.0
+        self.next_refresh_s = 0.0
 
     def attack(self, node: NodeProcess) -> None:
         """Send a batch of fuzzed frames to the node, reconnecting if the previous connection was closed."""
-        if time.monotonic() >= self.numbers_due_s:
+        if time.monotonic() >= self.next_refresh_s:
             if status := node.status():
                 self.numbers = peer_port.numbers_of(status)
-            self.numbers_due_s = time.monotonic() + NUMBERS_S
-        frames = self.lies.frames(self.numbers)
+            self.next_refresh_s = time.monotonic() + STATE_REFRESH_S
+        frames = self.forger.frames(self.numbers)
         try:
             if node.number not in self.links:
                 self.links[node.number] = peer_port.introduce(
@@ -119,7 +119,9 @@ def attackers(
     """Return an unstarted attacker for each of `kinds`."""
     found = {
         "redis": Attacker(lambda node: node.port, redis_port.conversations(seed), nodes),
-        "stranger": Attacker(lambda node: node.peer, peer_port.strangers(seed, len(nodes)), nodes),
+        "stranger": Attacker(
+            lambda node: node.peer, peer_port.unauthenticated_conversations(seed, len(nodes)), nodes
+        ),
         "admin": Attacker(lambda node: node.admin, admin_port.conversations(seed), nodes),
         "member": Member(seed, nodes, keyspaces),
     }

@@ -43,31 +43,31 @@ class Writer(threading.Thread):
     def run(self) -> None:
         """Write until `over` is set."""
         number = 0
-        talk: RespConnection | None = None
+        connection: RespConnection | None = None
         while not self.over.wait(PAUSE_S):
             number += 1
             began_s = time.monotonic()
             try:
-                talk = talk or self.node.talk()
+                connection = connection or self.node.connect()
                 if self.counts and number % 2:
-                    self._count(talk)
+                    self._count(connection)
                 else:
-                    self._set(talk, f"{self.name}.{number % KEYS}", number)
+                    self._set(connection, f"{self.name}.{number % KEYS}", number)
             except OSError:
-                talk = None
+                connection = None
             self.slowest_s = max(self.slowest_s, time.monotonic() - began_s)
 
-    def _set(self, talk: RespConnection, key: str, number: int) -> None:
+    def _set(self, connection: RespConnection, key: str, number: int) -> None:
         self.possible.setdefault(key, {0}).add(number)
-        if talk("SET", key, str(number)) == b"OK":
+        if connection("SET", key, str(number)) == b"OK":
             self.acknowledged += 1
             self.possible[key] = {number}
 
-    def _count(self, talk: RespConnection) -> None:
+    def _count(self, connection: RespConnection) -> None:
         key = f"{self.name}.count"
         possible = self.possible.setdefault(key, {0})
         possible |= {count + 1 for count in possible}
-        count = talk("INCR", key)
+        count = connection("INCR", key)
         if type(count) is int:
             self.acknowledged += 1
             self.possible[key] = {count} & possible
@@ -75,13 +75,15 @@ class Writer(threading.Thread):
     def lost(self, nodes: list[NodeProcess]) -> Iterator[str]:
         """Yield a description of the first lost acknowledged write on each node."""
         for node in nodes:
-            talk = node.talk()
+            connection = node.connect()
             for key, possible in self.possible.items():
                 found: Any = None
 
-                def kept(key: str = key, possible: set[int] = possible, talk: RespConnection = talk) -> bool:
+                def kept(
+                    key: str = key, possible: set[int] = possible, connection: RespConnection = connection
+                ) -> bool:
                     nonlocal found
-                    found = talk("GET", key)
+                    found = connection("GET", key)
                     return (
                         int(found) in possible
                         if isinstance(found, bytes)
@@ -93,4 +95,4 @@ class Writer(threading.Thread):
                 except AssertionError:
                     yield f"node {node.number} has {key} = {found}, not one of {sorted(possible)[-5:]}"
                     break
-            talk.close()
+            connection.close()

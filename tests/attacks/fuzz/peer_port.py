@@ -13,7 +13,7 @@ from functools import cache
 from typing import Any
 
 import msgspec
-from tests.attacks.fuzz.changes import EDGES, Changes
+from tests.attacks.fuzz.mutator import EDGES, Mutator
 
 from comity.formats.frames import FrameParser, Message, encode_frame, encode_parts
 from comity.formats.handshake import (
@@ -41,7 +41,7 @@ from comity.simulator.simulation import Simulation
 SAMPLES = 20
 """The number of samples kept per message type."""
 SIMULATED_MS = 1_500
-FEW_BYTES = 10_000
+MAX_REPEATED_BYTES = 10_000
 """Larger batches are not repeated, because encoding them would slow the attacker down."""
 
 KEYSPACE_OF = {"raft": "raft-keyspace"}
@@ -73,12 +73,12 @@ def recorded(protocol: str) -> tuple[tuple[int, bytes], ...]:
     return tuple(sample for samples in found.values() for sample in samples)
 
 
-class Lies:
+class FrameForger:
     """A generator of forged frames for keyspaces given as (name, group ID, protocol)."""
 
-    def __init__(self, stream: SeededRng, keyspaces: Sequence[tuple[str, int, str]]) -> None:
-        self.stream = stream
-        self.changes = Changes(stream)
+    def __init__(self, rng: SeededRng, keyspaces: Sequence[tuple[str, int, str]]) -> None:
+        self.rng = rng
+        self.changes = Mutator(rng)
         self.keyspaces = keyspaces
         self.protocols = load()
         self.recorded = {protocol: recorded(protocol) for _, _, protocol in keyspaces}
@@ -87,61 +87,61 @@ class Lies:
         """Return a recorded message updated with the current replica state, usually with one field
         mutated.
         """
-        stream = self.stream
-        name, group, protocol = stream.pick(tuple(self.keyspaces))
-        kind, body = stream.pick(self.recorded[protocol])
+        rng = self.rng
+        name, group, protocol = rng.pick(tuple(self.keyspaces))
+        kind, body = rng.pick(self.recorded[protocol])
         numbers = now.get(name, {})
         self.changes.numbers = (*EDGES, *numbers.values())
-        if kind == KIND_CORE and stream.chance(0.8):
+        if kind == KIND_CORE and rng.chance(0.8):
             message: Any = self.protocols[protocol].codec.decode(body)
             known = {field: numbers[field] for field in message.__struct_fields__ if field in numbers}
             body = msgspec.msgpack.encode(msgspec.structs.replace(message, **known))
-        if stream.chance(0.7):
+        if rng.chance(0.7):
             try:
                 body = msgspec.msgpack.encode(self.changes.changed(msgspec.msgpack.decode(body)))
             except (TypeError, OverflowError, msgspec.DecodeError):  # Some messages have no body.
                 body = self.changes.damaged(body)
-        elif stream.chance(0.1):
+        elif rng.chance(0.1):
             body = self.changes.damaged(body)
         return group, kind, body
 
     def frames(self, now: Numbers) -> bytes:
         """Return encoded frames. Most are well-formed, because a malformed frame closes the connection."""
-        stream = self.stream
-        messages = [self.message(now) for _ in range(1 + stream.below(6))]
-        if stream.chance(0.1) and sum(len(body) for _, _, body in messages) < FEW_BYTES:
+        rng = self.rng
+        messages = [self.message(now) for _ in range(1 + rng.below(6))]
+        if rng.chance(0.1) and sum(len(body) for _, _, body in messages) < MAX_REPEATED_BYTES:
             messages *= 100
         data = encode_frame(messages)
-        if stream.chance(0.05):
+        if rng.chance(0.05):
             data = b"".join(encode_parts(messages[0]))
-        if stream.chance(0.2):
+        if rng.chance(0.2):
             data *= 2
-        return self.changes.damaged(data) if stream.chance(0.02) else data
+        return self.changes.damaged(data) if rng.chance(0.02) else data
 
 
-def strangers(seed: int, nodes: int) -> Iterator[list[bytes]]:
+def unauthenticated_conversations(seed: int, nodes: int) -> Iterator[list[bytes]]:
     """Yield the chunks of one unauthenticated connection at a time: a failing handshake followed by
     frames.
     """
-    stream = SeededRng(seed, "strangers")
-    changes = Changes(stream)
-    lies = Lies(stream, [("default", 0, "raft")])
+    rng = SeededRng(seed, "strangers")
+    changes = Mutator(rng)
+    forger = FrameForger(rng, [("default", 0, "raft")])
     while True:
         hello = Hello(
-            cluster=stream.pick(("comity", "comity", "comity", "other")),
-            node=1 + stream.below(nodes + 1),
-            incarnation=stream.pick(EDGES[:9]),
-            peer=stream.pick(("", "127.0.0.1:1", "x")),
+            cluster=rng.pick(("comity", "comity", "comity", "other")),
+            node=1 + rng.below(nodes + 1),
+            incarnation=rng.pick(EDGES[:9]),
+            peer=rng.pick(("", "127.0.0.1:1", "x")),
             nonce=changes.noise(16),
-            asks=stream.pick((b"", b"n" * 16)),
+            asks=rng.pick((b"", b"n" * 16)),
         )
         opening = encode_hello(hello)
-        if stream.chance(0.5):
+        if rng.chance(0.5):
             value = changes.changed(msgspec.to_builtins(hello, builtin_types=(bytes,)))
             opening = encode_frame(
-                [(0, stream.pick((255, 254, 253, 0)), msgspec.msgpack.encode(value, enc_hook=repr))]
+                [(0, rng.pick((255, 254, 253, 0)), msgspec.msgpack.encode(value, enc_hook=repr))]
             )
-        proof = stream.pick(
+        proof = rng.pick(
             (
                 encode_proof(b""),
                 encode_proof(changes.noise(32)),
@@ -150,10 +150,10 @@ def strangers(seed: int, nodes: int) -> Iterator[list[bytes]]:
                 opening,
             )
         )
-        data = opening + proof + lies.frames({})
-        if stream.chance(0.3):
+        data = opening + proof + forger.frames({})
+        if rng.chance(0.3):
             data = changes.damaged(data)
-        if stream.chance(0.05):
+        if rng.chance(0.05):
             data = changes.noise(4000)
         yield changes.pieces(data)
 

@@ -6,14 +6,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tests.attacks.fuzz.changes import EDGES, Changes
 from tests.attacks.fuzz.load import KEYSPACES
+from tests.attacks.fuzz.mutator import EDGES, Mutator
 
 from comity.replica import SeededRng
 from comity.store.command_table import TABLE
 from comity.store.syntax import Argument, parse
 
-EMPTIES = frozenset({b"FLUSHALL", b"FLUSHDB"})
+FLUSH_COMMANDS = frozenset({b"FLUSHALL", b"FLUSHDB"})
 """Commands that are excluded because they legitimately delete the writers' data."""
 KEYS = ("a", "b", "c:d", "", "new:a", "new2:a", *(f"{name}:a" for name in KEYSPACES))
 WORDS = (
@@ -36,42 +36,42 @@ WORDS = (
 class Commands:
     """A generator of random commands that follow the documented syntax."""
 
-    def __init__(self, stream: SeededRng) -> None:
-        self.stream = stream
+    def __init__(self, rng: SeededRng) -> None:
+        self.rng = rng
         self.all = [
             (command.title.split(), parse(command.syntax))
             for entry in TABLE.values()
             for command in (entry, *entry.subcommands)
-            if command.name not in EMPTIES
+            if command.name not in FLUSH_COMMANDS
         ]
 
     def one(self) -> list[bytes]:
         """Return a random command whose arguments mostly have the right types."""
-        name, arguments = self.stream.pick(self.all)
+        name, arguments = self.rng.pick(self.all)
         words = [*name, *(word for argument in arguments for word in self._words(argument))]
         return [word.encode() for word in words]
 
     def _words(self, argument: Argument) -> list[str]:
-        stream = self.stream
-        if "optional" in argument.flags and stream.chance(0.5):
+        rng = self.rng
+        if "optional" in argument.flags and rng.chance(0.5):
             return []
-        times = 1 + stream.below(4) if "multiple" in argument.flags else 1
+        times = 1 + rng.below(4) if "multiple" in argument.flags else 1
         found: list[str] = []
         for _ in range(times):
             if argument.token:
                 found.append(argument.token)
             if argument.kind == "oneof":
-                found += self._words(stream.pick(argument.parts))
+                found += self._words(rng.pick(argument.parts))
             elif argument.kind == "block":
                 found += [word for part in argument.parts for word in self._words(part)]
             elif argument.kind == "key":
-                found.append(stream.pick(KEYS))
+                found.append(rng.pick(KEYS))
             elif argument.name == "command":
-                found.append(stream.pick(self.all)[0][0])
+                found.append(rng.pick(self.all)[0][0])
             elif argument.kind in {"integer", "unix-time"}:
-                found.append(str(stream.pick((stream.below(100), stream.pick(EDGES)))))
+                found.append(str(rng.pick((rng.below(100), rng.pick(EDGES)))))
             elif argument.kind != "pure-token":
-                found.append(stream.pick(WORDS))
+                found.append(rng.pick(WORDS))
         return found
 
 
@@ -82,22 +82,22 @@ def encoded(words: list[bytes]) -> bytes:
 
 def conversations(seed: int) -> Iterator[list[bytes]]:
     """Yield, for one connection at a time, the chunks to send."""
-    stream = SeededRng(seed, "redis port")
-    changes, commands = Changes(stream), Commands(stream)
+    rng = SeededRng(seed, "redis port")
+    changes, commands = Mutator(rng), Commands(rng)
     while True:
         requests = []
-        for _ in range(1 + stream.below(8)):
+        for _ in range(1 + rng.below(8)):
             words = commands.one()
-            if stream.chance(0.2):
-                place = stream.below(len(words))
+            if rng.chance(0.2):
+                place = rng.below(len(words))
                 words[place] = changes.damaged(words[place])
-            inline = stream.chance(0.2)
+            inline = rng.chance(0.2)
             requests.append(b" ".join(words) + b"\r\n" if inline else encoded(words))
-        if stream.chance(0.1):
+        if rng.chance(0.1):
             requests *= 50
         data = b"".join(requests)
-        if stream.chance(0.4):
+        if rng.chance(0.4):
             data = changes.damaged(data)
-        if stream.chance(0.05):
+        if rng.chance(0.05):
             data = changes.noise(4000)
         yield changes.pieces(data)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.attacks.fuzz.attacker import Attacker, attackers
 from tests.attacks.fuzz.load import KEYSPACES, Writer
-from tests.attacks.watch import Watch
+from tests.attacks.latency_monitor import LatencyMonitor
 from tests.support.real_nodes import NodeProcess, Nodes, running_cluster
 from tests.support.waiting import until
 
@@ -17,15 +17,15 @@ from comity.keyspaces.catalogue import FIRST_GROUP_ID
 
 DIVERGES = frozenset({"kept-paxos"})
 """Keyspaces whose digests are not compared, because a replica may legitimately lack committed values."""
-MOST_MB = 700
+MAX_MEMORY_MB = 700
 STALL_S = 1.0
-TELL_EVERY_S = 5.0
-LOOK_S = 0.1
+REPORT_INTERVAL_S = 5.0
+POLL_S = 0.1
 EXIT_S = 3.0
 """How long a node may take to exit after the last forged message."""
 
 
-class Trial:
+class FuzzRun:
     """A three-node cluster with extra keyspaces, given as a mapping from name to protocol."""
 
     def __init__(self, nodes: Nodes, keyspaces: Mapping[str, str]) -> None:
@@ -34,35 +34,35 @@ class Trial:
         for number, (name, protocol) in enumerate(keyspaces.items()):
             assert nodes.all[0].call("KEYSPACE", "CREATE", name, "REPLICATION", protocol) == b"OK"
             self.keyspaces.append((name, FIRST_GROUP_ID + number, protocol))
-        self.serves(nodes.all)
+        self.wait_until_writable(nodes.all)
 
-    def serves(self, nodes: Sequence[NodeProcess]) -> None:
+    def wait_until_writable(self, nodes: Sequence[NodeProcess]) -> None:
         """Wait until each node accepts a write in every keyspace."""
         for name, _, _ in self.keyspaces:
             key = "k" if name == "default" else f"{name}:k"
             for node in nodes:
                 until(f"{name} at node {node.number}", lambda: node.call("SET", key, "v") == b"OK")  # noqa: B023
 
-    def attacked(
-        self, kinds: Sequence[str], seconds: float, seed: int, tell: Callable[[str], None]
+    def attack(
+        self, kinds: Sequence[str], seconds: float, seed: int, report: Callable[[str], None]
     ) -> list[str]:
         """Run the attackers for `seconds` and return descriptions of the problems found."""
         nodes = self.nodes.all
         writers = [Writer(node, "default") for node in nodes[1:]]
         writers += [Writer(nodes[number % 3], name) for number, (name, _, _) in enumerate(self.keyspaces)]
-        watches = [Watch(node) for node in nodes]
+        monitors = [LatencyMonitor(node) for node in nodes]
         attacks = attackers(kinds, seed, nodes, self.keyspaces)
-        threads: list[Writer | Watch | Attacker] = [*writers, *watches, *attacks.values()]
+        threads: list[Writer | LatencyMonitor | Attacker] = [*writers, *monitors, *attacks.values()]
         for thread in threads:
             thread.start()
-        began_s = told_s = time.monotonic()
+        began_s = reported_s = time.monotonic()
         try:
             while (now_s := time.monotonic()) < began_s + seconds and self._all_run():
-                if now_s >= told_s + TELL_EVERY_S:
-                    told_s = now_s
+                if now_s >= reported_s + REPORT_INTERVAL_S:
+                    reported_s = now_s
                     done = ", ".join(f"{kind} {attacker.count:,}" for kind, attacker in attacks.items())
-                    tell(f"{now_s - began_s:4.0f} s  {done}; {describe(writers, watches)}")
-                time.sleep(LOOK_S)
+                    report(f"{now_s - began_s:4.0f} s  {done}; {describe(writers, monitors)}")
+                time.sleep(POLL_S)
                 self._restart_contradicted(kinds)
             assert all(attacker.is_alive() for attacker in attacks.values()), "an attacker failed"
         finally:
@@ -72,7 +72,7 @@ class Trial:
                 thread.join()
         time.sleep(EXIT_S * ("member" in kinds))
         self._restart_contradicted(kinds)
-        return list(self._judge(kinds, writers, watches))
+        return list(self._judge(kinds, writers, monitors))
 
     def _all_run(self) -> bool:
         return all(_runs(node) or _stopped_by_contradiction(node) for node in self.nodes.all)
@@ -83,21 +83,23 @@ class Trial:
             if "member" in kinds and _stopped_by_contradiction(node):
                 node.start()
 
-    def _judge(self, kinds: Sequence[str], writers: list[Writer], watches: list[Watch]) -> Iterator[str]:
+    def _judge(
+        self, kinds: Sequence[str], writers: list[Writer], monitors: list[LatencyMonitor]
+    ) -> Iterator[str]:
         for node in self.nodes.all:
             assert node.process is not None
             if node.process.poll() is not None:
                 yield f"node {node.number} ended: {node.err.read_text()[-3000:]}"
         if not all(map(_runs, self.nodes.all)):
             return
-        for watch in watches:
-            if watch.stalled_s >= STALL_S:
-                yield f"node {watch.node.number} gave no answer for {watch.stalled_s:.2f} s"
-            if (size_mb := watch.node.most_mb()) >= MOST_MB:
-                yield f"node {watch.node.number} took {size_mb} MB"
+        for monitor in monitors:
+            if monitor.stalled_s >= STALL_S:
+                yield f"node {monitor.node.number} gave no answer for {monitor.stalled_s:.2f} s"
+            if (size_mb := monitor.node.peak_memory_mb()) >= MAX_MEMORY_MB:
+                yield f"node {monitor.node.number} took {size_mb} MB"
         try:
             # Forged batches can make the impersonated node's writes look like duplicates, so skip that node.
-            self.serves(self.nodes.all[:-1] if "member" in kinds else self.nodes.all)
+            self.wait_until_writable(self.nodes.all[:-1] if "member" in kinds else self.nodes.all)
         except AssertionError as error:
             yield str(error)
             return
@@ -127,18 +129,18 @@ def _stopped_by_contradiction(node: NodeProcess) -> bool:
     return not _runs(node) and "contradicts entries that this node has committed" in node.err.read_text()
 
 
-def describe(writers: Sequence[Writer], watches: Sequence[Watch]) -> str:
+def describe(writers: Sequence[Writer], monitors: Sequence[LatencyMonitor]) -> str:
     """Return a one-line summary of the statistics so far."""
     return (
         f"{sum(writer.acknowledged for writer in writers):,} writes acknowledged, "
         f"the slowest in {max(writer.slowest_s for writer in writers):.2f} s; "
-        f"longest without an answer {max(watch.stalled_s for watch in watches):.2f} s of work, "
-        f"{max(watch.silent_s for watch in watches):.2f} s in all"
+        f"longest without an answer {max(monitor.stalled_s for monitor in monitors):.2f} s of work, "
+        f"{max(monitor.silent_s for monitor in monitors):.2f} s in all"
     )
 
 
 @contextmanager
-def trial(directory: Path, keyspaces: Mapping[str, str] = KEYSPACES) -> Iterator[Trial]:
+def trial(directory: Path, keyspaces: Mapping[str, str] = KEYSPACES) -> Iterator[FuzzRun]:
     """Start a cluster on free ports and yield a fuzzing run for it."""
     with running_cluster(directory, 3) as nodes:
-        yield Trial(nodes, keyspaces)
+        yield FuzzRun(nodes, keyspaces)

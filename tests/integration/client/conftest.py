@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import redis
-from tests.integration.client.between import Awaited, Connect, Relay
+from tests.integration.client.adapters import BlockingWrapper, Connect, FaultyProxy
 
 import comity
 from comity.chaos.cluster import Cluster, Node
@@ -28,29 +28,29 @@ def node() -> Iterator[Node]:
 
 
 @pytest.fixture
-def stock(node: Node) -> Iterator[redis.Redis]:
+def plain_client(node: Node) -> Iterator[redis.Redis]:
     with node.client() as client:
         client.delete("count", "a", "b")
         yield client
 
 
 @pytest.fixture
-def relay(node: Node, stock: redis.Redis) -> Iterator[Relay]:
-    with closing(Relay(node.endpoint.redis_port)) as relay:
-        yield relay
+def proxy(node: Node, plain_client: redis.Redis) -> Iterator[FaultyProxy]:
+    with closing(FaultyProxy(node.endpoint.redis_port)) as proxy:
+        yield proxy
 
 
 @pytest.fixture(params=["threads", "asyncio"])
-def connect(request: pytest.FixtureRequest, relay: Relay) -> Iterator[Connect]:
+def connect(request: pytest.FixtureRequest, proxy: FaultyProxy) -> Iterator[Connect]:
     loop = asyncio.new_event_loop()
     running = threading.Thread(target=loop.run_forever, daemon=True)
     running.start()
 
     def connect(**options: Any) -> Any:
-        options = {"host": "127.0.0.1", "port": relay.port, **options}
+        options = {"host": "127.0.0.1", "port": proxy.port, **options}
         if request.param == "threads":
             return clients.enter_context(comity.Client(**options))
-        client = Awaited(comity.AsyncClient(**options), loop)
+        client = BlockingWrapper(comity.AsyncClient(**options), loop)
         clients.callback(client.aclose)
         return client
 

@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 import redis
-from tests.integration.client.between import Connect, Relay
+from tests.integration.client.adapters import Connect, FaultyProxy
 from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster
 
 
-def test_call_to_unresponsive_node_fails_by_deadline(connect: Connect, relay: Relay) -> None:
+def test_call_to_unresponsive_node_fails_by_deadline(connect: Connect, proxy: FaultyProxy) -> None:
     client = connect(call_s=0.2)
     until("an answer", lambda: answers(client))
-    relay.silent = True
+    proxy.silent = True
     began_s = time.monotonic()
     with pytest.raises(comity.UnknownOutcomeError):
         client.pipeline().set("a", 1).execute()
@@ -40,16 +40,16 @@ def test_a_blocking_command_may_wait_beyond_the_deadline(connect: Connect) -> No
     assert client.blpop(["nothing"], timeout=0.3) is None
 
 
-def test_wrong_password_is_not_retried_indefinitely(connect: Connect, relay: Relay) -> None:
+def test_wrong_password_is_not_retried_indefinitely(connect: Connect, proxy: FaultyProxy) -> None:
     with pytest.raises(redis.AuthenticationError):
         connect(username="nobody", password="wrong").get("a")
-    assert relay.connections < 8
+    assert proxy.connections < 8
 
 
 def test_seed_address_is_used_when_advertised_address_is_unreachable(
-    connect: Connect, relay: Relay
+    connect: Connect, proxy: FaultyProxy
 ) -> None:
-    relay.told_port = 1
+    proxy.advertised_port = 1
     assert connect().incr("count") == 1
 
 
@@ -73,12 +73,10 @@ def test_both_clients_fail_over_from_paused_leader_with_tls() -> None:
 
 
 @pytest.mark.parametrize("near_cache", [0, 1])
-def test_cancelled_call_frees_connection_and_leaks_no_reply(
-    relay: Relay, near_cache: int
-) -> None:
+def test_cancelled_call_frees_connection_and_leaks_no_reply(proxy: FaultyProxy, near_cache: int) -> None:
     async def run() -> None:
         async with comity.AsyncClient(
-            port=relay.node_port, max_connections=1, level="session", near_cache=near_cache
+            port=proxy.node_port, max_connections=1, level="session", near_cache=near_cache
         ) as client:
             await client.mset({"a": "a", "b": "b"})
             for turns in range(40):

@@ -11,7 +11,7 @@ import pytest
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
-from tests.integration.client.between import Connect, Relay
+from tests.integration.client.adapters import Connect, FaultyProxy
 from tests.support.waiting import until
 
 import comity
@@ -21,32 +21,32 @@ from comity.client import adapter
 NEAR: dict[str, Any] = {"level": "session", "near_cache": 5000}
 
 
-def keep(client: Any, key: str) -> None:
+def warm_cache(client: Any, key: str) -> None:
     """Read the key until it is served from the near cache."""
     hits = client.near.hits
     until("a hit", lambda: (client.get(key), client.near.hits > hits)[1])
 
 
-def test_change_of_any_key_invalidates_multi_key_read(connect: Connect, stock: redis.Redis) -> None:
+def test_change_of_any_key_invalidates_multi_key_read(connect: Connect, plain_client: redis.Redis) -> None:
     client = connect(**NEAR)
     assert client.exists("a", "b") == 0
-    stock.set("b", 1)
+    plain_client.set("b", 1)
     until("the change", lambda: client.exists("a", "b"), 5)
 
 
-def test_keyspace_without_invalidations_is_not_cached(connect: Connect, stock: redis.Redis) -> None:
+def test_keyspace_without_invalidations_is_not_cached(connect: Connect, plain_client: redis.Redis) -> None:
     client = connect(near_cache=10)
     for value in (b"old", b"new"):
-        stock.set("carts:1", value)
+        plain_client.set("carts:1", value)
         assert client.get("carts:1") == value
 
 
-def test_bulk_invalidation_reaches_every_key(connect: Connect, stock: redis.Redis) -> None:
+def test_bulk_invalidation_reaches_every_key(connect: Connect, plain_client: redis.Redis) -> None:
     client, keys = connect(**NEAR), [f"key-{at}" for at in range(1100)]
-    stock.delete(*keys)
+    plain_client.delete(*keys)
     for key in keys:
         client.get(key)
-    stock.mset(dict.fromkeys(keys, 1))
+    plain_client.mset(dict.fromkeys(keys, 1))
     until("the change", lambda: client.get(keys[-1]))
 
 
@@ -63,26 +63,26 @@ def test_keys_equal_only_in_python_are_cached_separately(connect: Connect) -> No
         ]
 
 
-def test_cache_respects_byte_limit(connect: Connect, stock: redis.Redis) -> None:
+def test_cache_respects_byte_limit(connect: Connect, plain_client: redis.Redis) -> None:
     client = connect(**NEAR, near_cache_bytes=25_000)
     values = {f"large-{at}": bytes(size) for at, size in enumerate([10_000] * 5 + [30_000])}
-    stock.mset(values)
+    plain_client.mset(values)
     assert {key: client.get(key) for key in values} == values
     assert len(client.near) == 2
 
 
-def test_cache_empties_when_keyspace_becomes_linearizable(connect: Connect, stock: Any) -> None:
-    stock.execute_command("KEYSPACE ALTER weak CONSISTENCY session")
+def test_cache_empties_when_keyspace_becomes_linearizable(connect: Connect, plain_client: Any) -> None:
+    plain_client.execute_command("KEYSPACE ALTER weak CONSISTENCY session")
     client = connect(near_cache=10)
-    keep(client, "weak:1")
-    stock.execute_command("KEYSPACE ALTER weak CONSISTENCY linearizable")
+    warm_cache(client, "weak:1")
+    plain_client.execute_command("KEYSPACE ALTER weak CONSISTENCY linearizable")
     until("an empty cache", lambda: (client.get("weak:1"), len(client.near) == 0)[1], 5)
 
 
-def test_cache_stops_serving_when_node_is_unresponsive(relay: Relay) -> None:
-    with comity.Client(port=relay.port, socket_timeout=0.5, retry=Retry(NoBackoff(), 0), **NEAR) as client:
-        keep(client, "a")
-        relay.silent = True
+def test_cache_stops_serving_when_node_is_unresponsive(proxy: FaultyProxy) -> None:
+    with comity.Client(port=proxy.port, socket_timeout=0.5, retry=Retry(NoBackoff(), 0), **NEAR) as client:
+        warm_cache(client, "a")
+        proxy.silent = True
         with pytest.raises(redis.TimeoutError):
             until("an error", lambda: client.get("a"), 5)
 
@@ -99,10 +99,12 @@ def test_concurrent_threads_read_their_own_writes(connect: Connect) -> None:
         list(threads.map(work, range(8)))
 
 
-def test_forked_child_does_not_share_cache_or_invalidations(relay: Relay, stock: redis.Redis) -> None:
-    with comity.Client(port=relay.node_port, **NEAR) as client:
-        keep(client, "a")
-        stock.set("a", "new")
+def test_forked_child_does_not_share_cache_or_invalidations(
+    proxy: FaultyProxy, plain_client: redis.Redis
+) -> None:
+    with comity.Client(port=proxy.node_port, **NEAR) as client:
+        warm_cache(client, "a")
+        plain_client.set("a", "new")
         if (child := os.fork()) == 0:
             try:
                 os._exit(client.get("a") != b"new")
@@ -129,7 +131,7 @@ def test_cache_is_never_older_than_state_the_session_has_seen(connect: Connect) 
         client, other = connect(port=port, **NEAR), connect(port=port)
         other.execute_command("KEYSPACE CREATE many SHARDS 2")
         keys = [f"many:{at}" for at in range(4)] + ["a", "b"]
-        keep(client, "a")
+        warm_cache(client, "a")
 
         def pipeline(values: dict[str, int], transaction: bool) -> None:
             pipe = client.pipeline(transaction)

@@ -2,7 +2,7 @@
 
 import pytest
 import redis
-from tests.integration.client.between import Awaited
+from tests.integration.client.adapters import BlockingWrapper
 
 from comity.ops.processes import wait_until
 
@@ -33,9 +33,9 @@ def outcome(client, queue, transaction, raise_on_error):
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_pipeline_results_and_errors_equal_those_of_redis_py(connect, relay, protocol):
+def test_pipeline_results_and_errors_equal_those_of_redis_py(connect, proxy, protocol):
     client = connect(protocol=protocol)
-    with redis.Redis("127.0.0.1", relay.node_port, protocol=protocol) as plain:
+    with redis.Redis("127.0.0.1", proxy.node_port, protocol=protocol) as plain:
         for name, queue in PIPELINES.items():
             for flags in (False, False), (False, True), (True, False), (True, True):
                 ours, theirs = outcome(client, queue, *flags), outcome(plain, queue, *flags)
@@ -43,18 +43,18 @@ def test_pipeline_results_and_errors_equal_those_of_redis_py(connect, relay, pro
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_subscription_resumes_after_its_connection_is_closed(connect, stock, protocol):
+def test_subscription_resumes_after_its_connection_is_closed(connect, plain_client, protocol):
     client = connect(protocol=protocol, client_name="subscriber")
     subscription = client.pubsub()
     subscription.subscribe("news")
 
     def arrives(text):
-        stock.publish("news", text)
+        plain_client.publish("news", text)
         return (subscription.get_message(timeout=0.05) or {}).get("data") == text
 
     wait_until(lambda: arrives(b"first"), 10, "the first message")
-    for each in stock.client_list():
+    for each in plain_client.client_list():
         if each["name"] == "subscriber":
-            stock.client_kill_filter(_id=each["id"])
+            plain_client.client_kill_filter(_id=each["id"])
     wait_until(lambda: arrives(b"second"), 10, "a message after the reconnection")
-    subscription.aclose() if isinstance(client, Awaited) else subscription.close()
+    subscription.aclose() if isinstance(client, BlockingWrapper) else subscription.close()

@@ -74,13 +74,13 @@ def test_higher_fence_blocks_older_access_and_is_never_lowered(engine: Engine, s
     newer = Space(space.name, 10)
     engine.fence(newer)
     engine.fence(space)
-    for asked, error in ((space, Fenced), (Space("never", 9), Rejected)):
+    for target, error in ((space, Fenced), (Space("never", 9), Rejected)):
         with pytest.raises(error):
-            engine.write(asked, [Row(b"k1", b"late", ANY)])
+            engine.write(target, [Row(b"k1", b"late", ANY)])
         with pytest.raises(error):
-            engine.read(asked, [b"k1"])
+            engine.read(target, [b"k1"])
         with pytest.raises(error):
-            everything(engine, asked)
+            everything(engine, target)
     assert everything(engine, newer) == []
 
 

@@ -74,7 +74,7 @@ def test_json_output_has_status_and_same_exit_code(linearizable: Path, stale: Pa
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "expected"),
     [
         ("this is no history\n", "bad.jsonl"),
         ('{"process": 1, "type": "ok", "f": "GET"}\n', "bad.jsonl:1: process 1 completes GET"),
@@ -83,13 +83,13 @@ def test_json_output_has_status_and_same_exit_code(linearizable: Path, stale: Pa
     ],
 )
 def test_malformed_history_is_rejected_with_location_and_exits_2(
-    tmp_path: Path, content: str, said: str
+    tmp_path: Path, content: str, expected: str
 ) -> None:
     file = tmp_path / "bad.jsonl"
     file.write_text(content)
     done = run(str(file))
     assert done.exit_code == 2
-    assert said in done.output
+    assert expected in done.output
     as_json = run(str(file), "--json")
     assert as_json.exit_code == 2
     assert json.loads(as_json.output)["status"] == "unusable"
@@ -112,8 +112,8 @@ def test_history_without_completed_operation_exits_4(
     assert done.exit_code == 4
     assert "untested: nothing was tested" in done.output
     assert "linearizable" not in done.output
-    told = json.loads(run(str(file), "--json").output)
-    assert (told["status"], told["strongest"]) == ("untested", [])
+    report = json.loads(run(str(file), "--json").output)
+    assert (report["status"], report["strongest"]) == ("untested", [])
     assert run(str(file), str(linearizable)).exit_code == 4
     assert run(str(file), str(stale)).exit_code == 1
 

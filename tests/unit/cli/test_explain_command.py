@@ -80,7 +80,7 @@ def test_metadata_group_may_have_more_voters_than_keyspace_has_replicas(run: Run
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "expected"),
     [
         ((), "name a keyspace of a running cluster, or describe one with --replication"),
         (("carts", "--replication", "raft"), "omit either the name or --replication"),
@@ -97,10 +97,10 @@ def test_metadata_group_may_have_more_voters_than_keyspace_has_replicas(run: Run
         (("carts", "--url", "redis://a:1/2"), "comity has one database"),
     ],
 )
-def test_bad_input_is_one_clear_line_and_exits_2(run: Run, arguments: tuple[str, ...], says: str) -> None:
+def test_bad_input_is_one_clear_line_and_exits_2(run: Run, arguments: tuple[str, ...], expected: str) -> None:
     done = run("explain", *arguments)
     assert done.exit_code == 2
-    assert says in done.stderr
+    assert expected in done.stderr
     assert done.stderr.count("\n") == 1
     assert done.stderr.startswith("comity explain: ")
 

@@ -41,9 +41,9 @@ def test_diagram_matches_docs(capsys: Capture, tmp_path: Path, words: str, name:
 
 def test_suggested_replay_has_witnesses_for_both_decisions(capsys: Capture) -> None:
     words = lab(capsys, "flp deterministic --steps 40 --seed 3")[1].partition("comity lab ")[2]
-    told = json.loads(lab(capsys, f"{words} --json")[1])
-    assert len(told["schedule"]) == 40
-    assert [list(each["decisions"].values()) for each in told["witnesses"]] == [[0], [1]]
+    report = json.loads(lab(capsys, f"{words} --json")[1])
+    assert len(report["schedule"]) == 40
+    assert [list(each["decisions"].values()) for each in report["witnesses"]] == [[0], [1]]
 
 
 def test_exercise_template_fails_and_solution_passes(capsys: Capture, tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_exercise_template_fails_and_solution_passes(capsys: Capture, tmp_path: 
 
 
 @pytest.mark.parametrize(
-    ("source", "says"),
+    ("source", "expected"),
     [
         ("", "has no function choose"),
         ("def choose(", "SyntaxError"),
@@ -63,9 +63,9 @@ def test_exercise_template_fails_and_solution_passes(capsys: Capture, tmp_path: 
     ],
 )
 def test_faulty_adversary_is_rejected_with_reason(
-    capsys: Capture, tmp_path: Path, source: str, says: str
+    capsys: Capture, tmp_path: Path, source: str, expected: str
 ) -> None:
     (tmp_path / "mine.py").write_text(source)
     code, out, err = lab(capsys, "flp --adversary", tmp_path / "mine.py")
     assert (code, out, err.count("\n")) == (2, "", 1)
-    assert says in err
+    assert expected in err

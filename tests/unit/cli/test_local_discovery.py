@@ -29,10 +29,10 @@ def test_the_default_is_the_cluster_running_in_this_directory(
 def test_status_finds_a_cluster_by_its_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    asked: list[str] = []
+    queried: list[str] = []
 
     def survey(url: str) -> list[NodeStatus]:
-        asked.append(url)
+        queried.append(url)
         return []
 
     monkeypatch.setattr(status, "query_members", survey)
@@ -41,4 +41,4 @@ def test_status_finds_a_cluster_by_its_data_directory(
     assert "found no `comity up` cluster" in capsys.readouterr().err
     with register_supervisor(tmp_path, URL), pytest.raises(SystemExit, match="0"):
         main(["status", "--data", str(tmp_path)])
-    assert asked == [URL]
+    assert queried == [URL]

@@ -103,7 +103,7 @@ def test_a_url_names_one_node_or_several(url: str, addresses: list[str]) -> None
 
 
 @pytest.mark.parametrize(
-    ("words", "says"),
+    ("words", "expected"),
     [
         (("stauts",), "comity: No such command 'stauts'. Did you mean 'status'?"),
         (("keyspace", "lst"), "comity keyspace: No such command 'lst'. Did you mean 'list'?"),
@@ -115,11 +115,11 @@ def test_a_url_names_one_node_or_several(url: str, addresses: list[str]) -> None
     ],
 )
 def test_usage_error_is_one_line_that_points_to_help(
-    capsys: pytest.CaptureFixture[str], words: tuple[str, ...], says: str
+    capsys: pytest.CaptureFixture[str], words: tuple[str, ...], expected: str
 ) -> None:
     code, out, err = run_cli(capsys, *words)
     assert (code, out, err.count("\n")) == (2, "", 1)
-    assert err.startswith(says)
+    assert err.startswith(expected)
     assert err.endswith("--help'.\n")
 
 

@@ -38,11 +38,11 @@ def carts(*keys: int | None, state: str = "active", **more: Any) -> KeyspaceStat
 def run(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
-    says: dict[str, KeyspaceStatus],
+    statuses: dict[str, KeyspaceStatus],
     *words: str,
 ) -> tuple[object, str, str]:
     monkeypatch.setattr(keyspace_status, "addresses", lambda url: NODES)
-    monkeypatch.setattr(keyspace_status, "query_keyspaces", lambda address, name="": [says[address]])
+    monkeypatch.setattr(keyspace_status, "query_keyspaces", lambda address, name="": [statuses[address]])
     with pytest.raises(SystemExit) as ended:
         main(words)
     return ended.value.code, *capsys.readouterr()
@@ -51,22 +51,22 @@ def run(
 def test_shard_details_are_merged_from_replicas(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    says = {"b:2": carts(4, None), "a:1": carts(None, 5), "c:3": carts(None, 5)}
-    code, out, err = run(capsys, monkeypatch, says, "shards")
+    statuses = {"b:2": carts(4, None), "a:1": carts(None, 5), "c:3": carts(None, 5)}
+    code, out, err = run(capsys, monkeypatch, statuses, "shards")
     assert (code, err) == (0, "")
     headings, first, second = out.splitlines()
     assert headings.split() == ["keyspace", "shard", "starts", "at", "nodes", "leader", "keys", "state"]
     assert first.split() == ["carts", "carts:0", "slot", "0", "1,3", "3", "4", "active"]
     assert second.split() == ["carts", "carts:1", "slot", "8192", "1,3", "3", "5", "active"]
-    _, out, _ = run(capsys, monkeypatch, says, "shards", "--json")
+    _, out, _ = run(capsys, monkeypatch, statuses, "shards", "--json")
     assert [found["keys"] for found in json.loads(out)[0]["shards"]] == [4, 5]
 
 
 def test_migration_is_shown_with_stage_and_reason(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    says = {"b:2": carts(4, 5, state="moving", move=MOVE)}
-    _, out, _ = run(capsys, monkeypatch, says, "shards")
+    statuses = {"b:2": carts(4, 5, state="moving", move=MOVE)}
+    _, out, _ = run(capsys, monkeypatch, statuses, "shards")
     assert out.splitlines()[-1] == "carts: copying to paxos in 3 shards, 12,000 keys copied (asked)"
     assert format_progress({**MOVE, "to": "nothing", "brought": 0, "shards": 0, "reason": ""}) == "copying"
 
@@ -93,13 +93,13 @@ def test_placement_decisions_are_shown_with_time_and_reason(
             "reason": "carts: moved a replica from node 3 to the less loaded node 2",
         },
     ]
-    says = {"b:2": carts(4, 5, decisions=decisions)}
-    _, out, _ = run(capsys, monkeypatch, says, "shards")
+    statuses = {"b:2": carts(4, 5, decisions=decisions)}
+    _, out, _ = run(capsys, monkeypatch, statuses, "shards")
     assert out.splitlines()[-2:] == [
         "2023-11-14 22:13:20  carts: moved a replica from node 3 to the less loaded node 2",
         "2023-11-14 22:14:20  carts:1: moved the leader from node 3 to the less loaded node 1",
     ]
-    _, out, _ = run(capsys, monkeypatch, says, "shards", "--json")
+    _, out, _ = run(capsys, monkeypatch, statuses, "shards", "--json")
     assert json.loads(out)[0]["decisions"] == decisions
 
 
@@ -117,14 +117,14 @@ def test_dropping_nonempty_keyspace_requires_flag(
 def test_wait_reports_why_change_failed(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looks: list[KeyspaceStatus | Exception] = [
+    responses: list[KeyspaceStatus | Exception] = [
         carts(4, state="moving", move=MOVE),
         NoNodeReachableError("nobody"),
         carts(4, trouble="a list"),
     ]
 
     def known_at(address: str, name: str) -> list[KeyspaceStatus]:
-        found = looks.pop(0)
+        found = responses.pop(0)
         if isinstance(found, Exception):
             raise found
         return [found]

@@ -44,9 +44,9 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str]:
 
 
 def test_zero_seeds_exits_as_untested(capsys: pytest.CaptureFixture[str]) -> None:
-    code, said = run(capsys, "--seeds", "0")
+    code, output = run(capsys, "--seeds", "0")
     assert code == exit_codes.NOTHING_TESTED
-    assert said.splitlines()[-1] == "nothing was tested: no client operation succeeded"
+    assert output.splitlines()[-1] == "nothing was tested: no client operation succeeded"
 
 
 def test_partial_results_are_shown_when_worker_dies(
@@ -57,11 +57,11 @@ def test_partial_results_are_shown_when_worker_dies(
         raise Unfinished([(seed, LOST[8]) for seed in seeds[1:]])
 
     monkeypatch.setattr(campaign, "spread", dying)
-    code, said = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
+    code, output = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
     assert code == exit_codes.CRASHED
-    assert "seeds passed          1 of 1" in said
-    assert "corrupt logs rejected 0\nkeys undecided        0\n" in said
-    assert said.endswith(f"no result for seed 1, 2: {LOST[8]}\nsome seeds have no result\n")
+    assert "seeds passed          1 of 1" in output
+    assert "corrupt logs rejected 0\nkeys undecided        0\n" in output
+    assert output.endswith(f"no result for seed 1, 2: {LOST[8]}\nsome seeds have no result\n")
 
 
 def test_partial_results_are_shown_on_interrupt(
@@ -72,19 +72,19 @@ def test_partial_results_are_shown_on_interrupt(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(campaign, "spread", interrupted)
-    code, said = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
+    code, output = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
     assert code == exit_codes.INTERRUPTED
-    assert "seeds passed          1 of 1" in said
-    assert said.endswith("interrupted; no violation so far\n")
+    assert "seeds passed          1 of 1" in output
+    assert output.endswith("interrupted; no violation so far\n")
 
 
 def test_protocol_without_guarantees_is_not_reported_as_matching() -> None:
-    code, said = compared(["mine"], {}, [])
+    code, output = compared(["mine"], {}, [])
     assert code == exit_codes.NOTHING_TESTED
-    assert said == ["mine declares no guarantees, so there was nothing to compare"]
-    code, said = compared(["mine", "raft"], {"raft"}, [])
+    assert output == ["mine declares no guarantees, so there was nothing to compare"]
+    code, output = compared(["mine", "raft"], {"raft"}, [])
     assert code == exit_codes.HELD
-    assert said == [
+    assert output == [
         "mine declares no guarantees, so there was nothing to compare",
         "the measurements match the declared guarantees",
     ]
@@ -115,8 +115,8 @@ def test_schedule_passes_only_if_its_message_was_sent(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, how: str, name: str, expected: int
 ) -> None:
     (story := tmp_path / "a.story").write_text(STORY.read_text().replace("Store", name))
-    code, said = run(capsys, *ABD, "--schedule", str(story), how, "1")
-    assert (code, "the schedule was not tested" in said) == (expected, bool(expected))
+    code, output = run(capsys, *ABD, "--schedule", str(story), how, "1")
+    assert (code, "the schedule was not tested" in output) == (expected, bool(expected))
 
 
 def test_multi_seed_run_reports_violation_of_shrunk_reproducer(
@@ -125,10 +125,10 @@ def test_multi_seed_run_reports_violation_of_shrunk_reproducer(
     (story := tmp_path / "a.story").write_text(STORY.read_text() + "at 1 ms client 4 asks node 2: get x")
     words = *ABD, "--mutant", "abd-no-write-back", "--schedule", str(story), "--out", str(tmp_path)
     before = json.loads(run(capsys, *words, "--seed", "0", "--no-shrink", "--json")[1])
-    _, said = run(capsys, *words, "--seeds", "1")
+    _, output = run(capsys, *words, "--seeds", "1")
     after = json.loads(run(capsys, "--replay", before["case"], "--json")[1])
-    assert after["violation"]["detail"] in said
-    assert before["violation"]["detail"] not in said
+    assert after["violation"]["detail"] in output
+    assert before["violation"]["detail"] not in output
 
 
 def test_oversized_schedule_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:

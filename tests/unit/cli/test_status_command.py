@@ -23,7 +23,7 @@ def node(number: int, role: str, applied: int, health: str = "ready", **more: An
         "commit": 1_234_567,
         "applied": applied,
     }
-    said = {
+    fields = {
         "node": number,
         "ready": health == "ready",
         "health": health,
@@ -34,7 +34,7 @@ def node(number: int, role: str, applied: int, health: str = "ready", **more: An
         "catalogue": {"settings": {}},
         **more,
     }
-    return NodeStatus(number, ADDRESSES[str(number)]["redis"], said)
+    return NodeStatus(number, ADDRESSES[str(number)]["redis"], fields)
 
 
 def run(

@@ -41,7 +41,7 @@ COMMANDS = (
     *("XRANGE x - +", "MULTI", "EXEC", "SCAN 0 MATCH k* COUNT 9", "PING", "HELLO 3", "DEL k l h s z x t n"),
     *("SETRANGE t 9 x", "BITFIELD b SET u8 0 1", "SUBSCRIBE c", "EVAL return(1) 0", "OBJECT ENCODING k"),
 )
-ODD = (
+SPECIAL_TOKENS = (
     *(
         b"\r\n",
         b"*",
@@ -68,48 +68,48 @@ ODD = (
 )
 
 
-class Turns(Cluster):
+class RecordingCluster(Cluster):
     """An in-memory cluster that records peer messages as a fuzzing corpus."""
 
     def __init__(self, count: int) -> None:
-        self.said: list[list[Envelope]] = []
+        self.corpus: list[list[Envelope]] = []
         super().__init__(count, bounds=BOUNDS)
 
     def turned(self, node: int, turn: Turn) -> None:
         """Record the turn's frames until about 500 are stored."""
-        if len(self.said) < 500:
-            self.said += [envelopes for _, envelopes in turn.frames]
+        if len(self.corpus) < 500:
+            self.corpus += [envelopes for _, envelopes in turn.frames]
 
 
-def changed(draw: random.Random, known: bytes, others: list[bytes]) -> bytes:
+def mutate(rng: random.Random, known: bytes, others: list[bytes]) -> bytes:
     """Return `known` with a few random mutations, some spliced from `others`."""
     data = bytearray(known)
-    for _ in range(draw.randrange(1, 5)):
-        at = draw.randrange(len(data) + 1)
-        kind = draw.randrange(5)
+    for _ in range(rng.randrange(1, 5)):
+        at = rng.randrange(len(data) + 1)
+        kind = rng.randrange(5)
         if kind == 0 and at < len(data):
-            data[at] ^= 1 << draw.randrange(8)
+            data[at] ^= 1 << rng.randrange(8)
         elif kind == 1:
-            data[at:at] = draw.choice(ODD)
+            data[at:at] = rng.choice(SPECIAL_TOKENS)
         elif kind == 2:
-            del data[at : at + draw.randrange(1, 20)]
+            del data[at : at + rng.randrange(1, 20)]
         elif kind == 3:
-            data[at:at] = draw.choice(others)[: draw.randrange(1, 60)]
+            data[at:at] = rng.choice(others)[: rng.randrange(1, 60)]
         else:
-            data[at:] = draw.choice(others)[draw.randrange(4) :]
+            data[at:] = rng.choice(others)[rng.randrange(4) :]
     return bytes(data[: 1 << 12])
 
 
-def redis(draw: random.Random, inputs: int) -> None:
+def redis(rng: random.Random, inputs: int) -> None:
     """Fuzz the Redis port, asserting that buffered bytes stay bounded and that new clients are served."""
-    cluster = Turns(1)
+    cluster = RecordingCluster(1)
     cluster.elect()
     host = cluster.hosts[1]
     known = [encode(tuple(command.split())) for command in COMMANDS] + [b"SET k v\r\n"]
     for _ in range(inputs // ROUND):
         connections = [cluster.connect(1) for _ in range(4)]
         for _ in range(ROUND):
-            host.client_input.data(draw.choice(connections), changed(draw, draw.choice(known), known))
+            host.client_input.data(rng.choice(connections), mutate(rng, rng.choice(known), known))
         cluster.turn(1)
         held = sum(each.held_bytes for each in host.clients.connections.values())
         assert held <= BOUNDS.waiting_bytes + 4 * BOUNDS.request_bytes
@@ -119,14 +119,14 @@ def redis(draw: random.Random, inputs: int) -> None:
     assert cluster.call(1, ("PING",)) == b"+PONG\r\n"
 
 
-def peer(draw: random.Random, inputs: int) -> None:
+def peer(rng: random.Random, inputs: int) -> None:
     """Fuzz the peer handshake and frame parsers, which may raise only `FrameError`."""
-    cluster = Turns(3)
+    cluster = RecordingCluster(3)
     cluster.elect()
     hello = encode_hello(Hello(cluster="comity", node=2, incarnation=1, nonce=bytes(16)))
-    known = [hello, encode_proof(bytes(32)), *map(encode_frame, cluster.said)]
+    known = [hello, encode_proof(bytes(32)), *map(encode_frame, cluster.corpus)]
     for _ in range(inputs):
-        data = changed(draw, draw.choice(known), known)
+        data = mutate(rng, rng.choice(known), known)
         try:
             for frame in FrameParser(HANDSHAKE_BYTES).feed(data):
                 decode_hello(frame)
@@ -165,7 +165,7 @@ class _Transport(asyncio.Transport):
         self.closed = True
 
 
-async def _admin(draw: random.Random, inputs: int) -> None:
+async def _admin(rng: random.Random, inputs: int) -> None:
     async def answer(request: Request) -> Response:
         return text_response(request.path)
 
@@ -179,15 +179,15 @@ async def _admin(draw: random.Random, inputs: int) -> None:
     for number in range(inputs):
         exchange, transport = Exchange(cast("Any", server)), _Transport()
         exchange.connection_made(transport)
-        exchange.data_received(changed(draw, draw.choice(known), known))
+        exchange.data_received(mutate(rng, rng.choice(known), known))
         if number % ROUND == 0:
             await asyncio.sleep(0)
         exchange.connection_lost(None)
 
 
-def admin(draw: random.Random, inputs: int) -> None:
+def admin(rng: random.Random, inputs: int) -> None:
     """Fuzz the admin port's HTTP parser, which must not raise."""
-    asyncio.run(_admin(draw, inputs))
+    asyncio.run(_admin(rng, inputs))
 
 
 PORTS: dict[str, Callable[[random.Random, int], None]] = {"redis": redis, "peer": peer, "admin": admin}

@@ -6,41 +6,41 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from tests.support.acl_cluster import APP, Guarded
+from tests.support.acl_cluster import APP, AclCluster
 
 from comity.security.passwords import argon2_hash
 from comity.security.tokens import Token, issue
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Guarded:
-    found = Guarded()
-    found.order(1, "ACL", "SETUSER", "root", "on", ">rootpw", "~*", "&*", "+@all")
+def cluster() -> AclCluster:
+    found = AclCluster()
+    found.run_ok(1, "ACL", "SETUSER", "root", "on", ">rootpw", "~*", "&*", "+@all")
     return found
 
 
 @pytest.fixture(scope="module")
-def closed() -> Guarded:
+def closed() -> AclCluster:
     """Return a cluster whose default user is disabled, so that clients must log in."""
-    found = Guarded()
-    found.order(1, "ACL", "SETUSER", "root", "on", ">rootpw", "~*", "&*", "+@all")
+    found = AclCluster()
+    found.run_ok(1, "ACL", "SETUSER", "root", "on", ">rootpw", "~*", "&*", "+@all")
     root = found.login(1, "root", "rootpw")
     assert found.ask(1, root, "ACL", "SETUSER", "default", "off", "resetpass", "-@all") == b"+OK\r\n"
     return found
 
 
-def test_commands_before_login_are_rejected(closed: Guarded) -> None:
+def test_commands_before_login_are_rejected(closed: AclCluster) -> None:
     """An unauthenticated client sends commands, alone or pipelined after a failed login."""
     for words in (("GET", "a"), ("PING",), ("INFO",), ("COMMAND",), ("SUBSCRIBE", "a"), ("MULTI",)):
         assert closed.ask(1, closed.connect(1), *words).startswith(b"-NOAUTH"), words
     connection = closed.connect(1)
     closed.send(1, connection, ("AUTH", "root", "no"), ("SET", "a", 1), ("HELLO", 3))
-    said = closed.received(1, connection)
-    assert [line[:6] for line in said.split(b"\r\n")[:3]] == [b"-WRONG", b"-NOAUT", b"-NOAUT"]
+    output = closed.received(1, connection)
+    assert [line[:6] for line in output.split(b"\r\n")[:3]] == [b"-WRONG", b"-NOAUT", b"-NOAUT"]
 
 
 @pytest.mark.parametrize("sent", [b"*100\r\n", b"*1\r\n$100000000\r\n", b"*2\r\n$3\r\nSET\r\n$999999\r\n"])
-def test_large_request_before_login_closes_connection(closed: Guarded, sent: bytes) -> None:
+def test_large_request_before_login_closes_connection(closed: AclCluster, sent: bytes) -> None:
     """An unauthenticated client announces or sends a large request to consume memory."""
     connection = closed.connect(1)
     closed.hosts[1].client_input.data(connection, sent)
@@ -49,14 +49,14 @@ def test_large_request_before_login_closes_connection(closed: Guarded, sent: byt
     assert closed.is_closed(1, connection)
 
 
-def test_connection_that_never_logs_in_is_closed(closed: Guarded) -> None:
+def test_connection_that_never_logs_in_is_closed(closed: AclCluster) -> None:
     """Clients open connections and never log in."""
     connections = [closed.connect(2) for _ in range(50)]
     closed.run(32_000)
     assert all(closed.is_closed(2, connection) for connection in connections)
 
 
-def test_a_failed_login_changes_nothing(cluster: Guarded) -> None:
+def test_a_failed_login_changes_nothing(cluster: AclCluster) -> None:
     """A client tries to set its name or protocol through a HELLO with a wrong password."""
     connection = cluster.login(1)
     assert cluster.ask(1, connection, "HELLO", 3, "AUTH", "root", "no", "SETNAME", "x").startswith(
@@ -67,7 +67,7 @@ def test_a_failed_login_changes_nothing(cluster: Guarded) -> None:
     assert cluster.ask(1, connection, "ACL", "WHOAMI") == b"$3\r\napp\r\n"
 
 
-def test_password_guessing_is_throttled(cluster: Guarded) -> None:
+def test_password_guessing_is_throttled(cluster: AclCluster) -> None:
     """A client guesses passwords repeatedly. After a threshold, the delay doubles with each guess."""
     connection, right = cluster.connect(2), 0
     for number in range(60):
@@ -78,16 +78,16 @@ def test_password_guessing_is_throttled(cluster: Guarded) -> None:
     assert right
 
 
-def test_unknown_user_and_wrong_password_get_same_reply(cluster: Guarded) -> None:
+def test_unknown_user_and_wrong_password_get_same_reply(cluster: AclCluster) -> None:
     """A client tries to enumerate user names from the replies to wrong passwords."""
     connection = cluster.connect(1)
     answers = {cluster.ask(1, connection, "AUTH", name, "no") for name in ("root", "nobody")}
     assert len(answers) == 1
 
 
-def test_concurrent_password_checks_are_limited(cluster: Guarded) -> None:
+def test_concurrent_password_checks_are_limited(cluster: AclCluster) -> None:
     """Clients start many expensive password checks at once. The node runs a few and rejects the rest."""
-    cluster.order(1, "ACL", "SETUSER", "ann", "on", argon2_hash("right"), "+@all", "~*")
+    cluster.run_ok(1, "ACL", "SETUSER", "ann", "on", argon2_hash("right"), "+@all", "~*")
     host, begun = cluster.hosts[1], []
     host.context.work = lambda work, then: begun.append((work, then))  # type: ignore[method-assign]
     for number in range(60):
@@ -103,12 +103,12 @@ def test_concurrent_password_checks_are_limited(cluster: Guarded) -> None:
     assert cluster.ask(1, cluster.connect(1), "AUTH", "ann", "wrong").startswith(b"-WRONGPASS")
 
 
-def _token(cluster: Guarded, user: str = "app", seconds: int = 60) -> tuple[str, str]:
+def _token(cluster: AclCluster, user: str = "app", seconds: int = 60) -> tuple[str, str]:
     answer = cluster.ask(1, cluster.connect(1), "COMITY.TOKEN", "ISSUE", user, seconds).split(b"\r\n")
     return answer[2].decode(), answer[4].decode()
 
 
-def test_forged_token_is_rejected(cluster: Guarded) -> None:
+def test_forged_token_is_rejected(cluster: AclCluster) -> None:
     """A client presents a token that was modified, signed by another cluster, or issued to another user."""
     token, _ = _token(cluster)
     assert cluster.ask(2, cluster.connect(2), "AUTH", "app", token) == b"+OK\r\n"
@@ -119,7 +119,7 @@ def test_forged_token_is_rejected(cluster: Guarded) -> None:
         assert cluster.ask(2, cluster.connect(2), "AUTH", user, given).startswith(b"-WRONGPASS"), given
 
 
-def test_expired_token_is_rejected_and_closes_connection(cluster: Guarded) -> None:
+def test_expired_token_is_rejected_and_closes_connection(cluster: AclCluster) -> None:
     """A client uses an expired token, on a new connection or on one that the token authenticated."""
     token, _ = _token(cluster, seconds=10)
     connection = cluster.login(3, "app", token)
@@ -128,28 +128,30 @@ def test_expired_token_is_rejected_and_closes_connection(cluster: Guarded) -> No
     assert cluster.ask(3, cluster.connect(3), "AUTH", "app", token).startswith(b"-WRONGPASS")
 
 
-def test_revoked_token_is_rejected_and_closes_connection(cluster: Guarded) -> None:
+def test_revoked_token_is_rejected_and_closes_connection(cluster: AclCluster) -> None:
     """A client uses a revoked token at any node, on a new connection or on one that the token
     authenticated."""
     token, number = _token(cluster, seconds=1000)
     connection = cluster.login(3, "app", token)
-    cluster.order(1, "COMITY.TOKEN", "REVOKE", number)
+    cluster.run_ok(1, "COMITY.TOKEN", "REVOKE", number)
     assert cluster.ask(2, cluster.connect(2), "AUTH", "app", token).startswith(b"-WRONGPASS")
     cluster.run(1500)
     assert cluster.is_closed(3, connection)
 
 
-def test_token_of_deleted_user_is_rejected_after_name_reuse(cluster: Guarded) -> None:
+def test_token_of_deleted_user_is_rejected_after_name_reuse(cluster: AclCluster) -> None:
     """A client presents a deleted user's token after the name is reused. The new user's tokens stay valid."""
     token, _ = _token(cluster, seconds=1000)
-    cluster.order(2, "ACL", "DELUSER", "app")
-    cluster.order(1, "ACL", "SETUSER", "app", *APP)
+    cluster.run_ok(2, "ACL", "DELUSER", "app")
+    cluster.run_ok(1, "ACL", "SETUSER", "app", *APP)
     assert cluster.ask(2, cluster.connect(2), "AUTH", "app", token).startswith(b"-WRONGPASS")
     fresh, _ = _token(cluster)
     assert cluster.ask(3, cluster.connect(3), "AUTH", "app", fresh) == b"+OK\r\n"
 
 
-def test_other_user_names_do_not_reset_throttling(cluster: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_user_names_do_not_reset_throttling(
+    cluster: AclCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A throttled client tries thousands of other user names to evict its record of failed logins."""
     monkeypatch.setattr("comity.node.commands.authentication.MOST_REMEMBERED", 50)
     connection = cluster.connect(1)
@@ -161,22 +163,22 @@ def test_other_user_names_do_not_reset_throttling(cluster: Guarded, monkeypatch:
     cluster.run(61_000)
 
 
-def test_login_fails_if_user_is_disabled_during_password_check(cluster: Guarded) -> None:
+def test_login_fails_if_user_is_disabled_during_password_check(cluster: AclCluster) -> None:
     """A client starts a login before the user is disabled, and completes it afterwards."""
-    cluster.order(1, "ACL", "SETUSER", "slow", "on", argon2_hash("right"), "+@all", "~*")
+    cluster.run_ok(1, "ACL", "SETUSER", "slow", "on", argon2_hash("right"), "+@all", "~*")
     host, begun = cluster.hosts[1], []
     host.context.work = lambda work, then: begun.append((work, then))  # type: ignore[method-assign]
     connection = cluster.connect(1)
     cluster.send(1, connection, ("AUTH", "slow", "right"))
     del host.context.work
-    cluster.order(1, "ACL", "SETUSER", "slow", "off")
+    cluster.run_ok(1, "ACL", "SETUSER", "slow", "off")
     begun[0][0]()
     begun[0][1]()
     cluster.turn(1)
     assert cluster.received(1, connection).startswith(b"-WRONGPASS")
 
 
-def test_new_connection_evicts_oldest_unauthenticated_one(closed: Guarded) -> None:
+def test_new_connection_evicts_oldest_unauthenticated_one(closed: AclCluster) -> None:
     """Idle unauthenticated connections fill every slot. A new connection replaces the oldest one."""
     host = closed.hosts[3]
     host.clients.bounds = msgspec.structs.replace(
@@ -188,15 +190,15 @@ def test_new_connection_evicts_oldest_unauthenticated_one(closed: Guarded) -> No
     assert [closed.is_closed(3, each) for each in (user, *silent[:2])] == [False, True, False]
 
 
-def test_passwords_appear_in_no_diagnostic_output(cluster: Guarded) -> None:
+def test_passwords_appear_in_no_diagnostic_output(cluster: AclCluster) -> None:
     """A user looks for passwords in MONITOR, SLOWLOG, CLIENT LIST, CONFIG GET, INFO, ACL LIST or the log."""
     watcher = cluster.connect(1)
     cluster.ask(1, watcher, "MONITOR")
-    cluster.order(1, "CONFIG", "SET", "slowlog-log-slower-than", 0)
-    cluster.order(1, "ACL", "SETUSER", "sees", "on", ">PLANTED", "+@all")
-    cluster.order(1, "AUTH", "sees", "PLANTED")
-    cluster.order(1, "HELLO", 2, "AUTH", "sees", "PLANTED")
-    cluster.order(1, "CONFIG", "SET", "slowlog-log-slower-than", 100_000)
+    cluster.run_ok(1, "CONFIG", "SET", "slowlog-log-slower-than", 0)
+    cluster.run_ok(1, "ACL", "SETUSER", "sees", "on", ">PLANTED", "+@all")
+    cluster.run_ok(1, "AUTH", "sees", "PLANTED")
+    cluster.run_ok(1, "HELLO", 2, "AUTH", "sees", "PLANTED")
+    cluster.run_ok(1, "CONFIG", "SET", "slowlog-log-slower-than", 100_000)
     seen = cluster.received(1, watcher)
     for words in (
         ("SLOWLOG", "GET", -1),

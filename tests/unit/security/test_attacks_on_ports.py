@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from tests.unit.security.ports import Served, answer, heard, served
+from tests.unit.security.tls_node import TlsNode, answer, receive, running_tls_node
 
 from comity.formats.frames import FrameParser
 from comity.formats.handshake import Hello, decode_rejection, encode_hello, encode_proof
@@ -21,116 +21,120 @@ from comity.server.certificates import NODE, USER, Identity
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
-    with served(tmp_path_factory.mktemp("node")) as found:
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsNode]:
+    with running_tls_node(tmp_path_factory.mktemp("node")) as found:
         yield found
 
 
-def login(node: Served) -> tuple[str, ...]:
+def login(node: TlsNode) -> tuple[str, ...]:
     return "AUTH", "admin", node.password
 
 
-def refused(node: Served, shows: tuple[str, str] | None, hello: Hello) -> str:
+def peer_rejection(node: TlsNode, client_cert: tuple[str, str] | None, hello: Hello) -> str:
     """Send a peer handshake and return the rejection reason, or "silence" if TLS closed the connection."""
     try:
-        with node.connect(node.node.peer_port, shows) as connection:
+        with node.connect(node.node.peer_port, client_cert) as connection:
             connection.sendall(encode_hello(hello))
-            data = heard(connection)
+            data = receive(connection)
     except (ssl.SSLError, ConnectionError):
         return "silence"
     frames = FrameParser(1 << 12).feed(data)
     return decode_rejection(frames[0]) if frames else "silence"
 
 
-def test_client_with_password_is_served(node: Served) -> None:
+def test_client_with_password_is_served(node: TlsNode) -> None:
     with node.connect(node.node.redis_port) as connection:
         assert answer(connection, login(node), ("PING",)).startswith(b"+OK\r\n")
 
 
-def test_plaintext_is_rejected_on_every_port(node: Served) -> None:
+def test_plaintext_is_rejected_on_every_port(node: TlsNode) -> None:
     """A client sends plaintext to each port of a node that requires TLS."""
     for port in (node.node.redis_port, node.node.peer_port, node.node.admin_port):
         with socket.create_connection(("127.0.0.1", port)) as connection:
             connection.sendall(b"GET / HTTP/1.1\r\n\r\n")
-            assert b"HTTP" not in heard(connection)
+            assert b"HTTP" not in receive(connection)
 
 
-def test_tls_1_1_is_rejected(node: Served) -> None:
+def test_tls_1_1_is_rejected(node: TlsNode) -> None:
     """A client offers only TLS 1.1, as in a downgrade attack."""
     with pytest.raises((ssl.SSLError, ConnectionError)):
-        node.connect(node.node.redis_port, most=ssl.TLSVersion.TLSv1_1)
+        node.connect(node.node.redis_port, max_version=ssl.TLSVersion.TLSv1_1)
 
 
-def test_peer_without_certificate_is_rejected(node: Served) -> None:
+def test_peer_without_certificate_is_rejected(node: TlsNode) -> None:
     """A node connects to the peer port without a certificate."""
-    assert refused(node, None, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
+    assert peer_rejection(node, None, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
 
 
-def test_certificate_from_another_ca_is_rejected(node: Served) -> None:
+def test_certificate_from_another_ca_is_rejected(node: TlsNode) -> None:
     """A peer presents a certificate with the correct identity, signed by a different CA."""
     foreign = certificates.create_authority("comity", datetime.now(UTC))
-    shows = node.certificate(Identity("comity", NODE, "2"), authority=foreign)
-    assert refused(node, shows, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
+    client_cert = node.certificate(Identity("comity", NODE, "2"), authority=foreign)
+    assert peer_rejection(node, client_cert, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
 
 
-def test_expired_certificate_is_rejected(node: Served) -> None:
+def test_expired_certificate_is_rejected(node: TlsNode) -> None:
     """A node presents an expired certificate."""
-    shows = node.certificate(Identity("comity", NODE, "2"), days=1, age_days=3)
-    assert refused(node, shows, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
+    client_cert = node.certificate(Identity("comity", NODE, "2"), days=1, age_days=3)
+    assert peer_rejection(node, client_cert, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
 
 
 @pytest.mark.parametrize(
-    ("who", "says"),
+    ("identity", "expected"),
     [
         (Identity("comity", NODE, "3"), "the certificate is for node 3"),
         (Identity("comity", USER, "2"), "the certificate is for user 2"),
         (Identity("other", NODE, "2"), "cluster 'other'"),
     ],
 )
-def test_certificate_for_another_identity_is_rejected(node: Served, who: Identity, says: str) -> None:
+def test_certificate_for_another_identity_is_rejected(
+    node: TlsNode, identity: Identity, expected: str
+) -> None:
     """A node presents the certificate of another node, of a user, or of another cluster with the same CA."""
-    assert says in refused(node, node.certificate(who), Hello(cluster="comity", node=2, incarnation=1))
+    assert expected in peer_rejection(
+        node, node.certificate(identity), Hello(cluster="comity", node=2, incarnation=1)
+    )
 
 
-def test_peer_without_cluster_key_is_rejected(node: Served) -> None:
+def test_peer_without_cluster_key_is_rejected(node: TlsNode) -> None:
     """A peer presents a stolen certificate but does not have the cluster key."""
-    shows = node.certificate(Identity("comity", NODE, "2"))
-    with node.connect(node.node.peer_port, shows) as connection:
+    client_cert = node.certificate(Identity("comity", NODE, "2"))
+    with node.connect(node.node.peer_port, client_cert) as connection:
         connection.sendall(encode_hello(Hello(cluster="comity", node=2, incarnation=1)))
-        assert heard(connection)
+        assert receive(connection)
         connection.sendall(encode_proof(bytes(32)))
-        frames = FrameParser(1 << 12).feed(heard(connection))
+        frames = FrameParser(1 << 12).feed(receive(connection))
         assert "different cluster key" in decode_rejection(frames[0])
 
 
-def test_replayed_handshake_gets_new_challenge(node: Served) -> None:
+def test_replayed_handshake_gets_new_challenge(node: TlsNode) -> None:
     """A peer replays a recorded handshake. Its response does not match the new challenge."""
-    shows = node.certificate(Identity("comity", NODE, "2"))
+    client_cert = node.certificate(Identity("comity", NODE, "2"))
     hello = encode_hello(Hello(cluster="comity", node=2, incarnation=1, nonce=bytes(16)))
     challenges = []
     for _ in range(2):
-        with node.connect(node.node.peer_port, shows) as connection:
+        with node.connect(node.node.peer_port, client_cert) as connection:
             connection.sendall(hello)
-            challenges.append(heard(connection))
+            challenges.append(receive(connection))
     assert challenges[0] != challenges[1]
 
 
-def test_node_survives_garbage_before_and_after_tls_handshake(node: Served) -> None:
+def test_node_survives_garbage_before_and_after_tls_handshake(node: TlsNode) -> None:
     """A client sends random bytes to each port, before and after the TLS handshake."""
     rubbish = bytes(range(256)) * 64
     for port in (node.node.redis_port, node.node.peer_port, node.node.admin_port):
         with socket.create_connection(("127.0.0.1", port)) as plain:
             plain.sendall(b"\x16" + rubbish)
-            heard(plain)
-        shows = node.certificate(Identity("comity", NODE, "2"))
-        with node.connect(port, shows) as secured:
+            receive(plain)
+        client_cert = node.certificate(Identity("comity", NODE, "2"))
+        with node.connect(port, client_cert) as secured:
             secured.sendall(rubbish)
-            heard(secured)
+            receive(secured)
     with node.connect(node.node.redis_port) as connection:
         assert answer(connection, login(node)) == b"+OK\r\n"
 
 
-def test_stalled_tls_handshakes_do_not_block_clients(node: Served) -> None:
+def test_stalled_tls_handshakes_do_not_block_clients(node: TlsNode) -> None:
     """A thousand connections stall before or during the TLS handshake. Other clients can still connect."""
     held = []
     try:
@@ -146,7 +150,7 @@ def test_stalled_tls_handshakes_do_not_block_clients(node: Served) -> None:
             each.close()
 
 
-def test_certificate_authenticates_only_its_own_user(node: Served) -> None:
+def test_certificate_authenticates_only_its_own_user(node: TlsNode) -> None:
     """A client uses a user certificate for a different user, or presents one for a nonexistent user."""
     with node.connect(node.node.redis_port) as connection:
         answer(connection, login(node))
@@ -157,57 +161,57 @@ def test_certificate_authenticates_only_its_own_user(node: Served) -> None:
     with node.connect(node.node.redis_port, node.certificate(Identity("comity", USER, "ann"))) as connection:
         assert answer(connection, ("ACL", "WHOAMI")) == b"$3\r\nann\r\n"
         assert answer(connection, ("GET", "other")).startswith(b"-NOPERM")
-    for who in (
+    for identity in (
         Identity("comity", USER, "nobody"),
         Identity("other", USER, "ann"),
         Identity("comity", NODE, "2"),
     ):
-        with node.connect(node.node.redis_port, node.certificate(who)) as connection:
+        with node.connect(node.node.redis_port, node.certificate(identity)) as connection:
             assert answer(connection, ("PING",)).startswith(b"-NOAUTH")
 
 
-def ask(node: Served, line: str, credentials: str = "", headers: str = "") -> bytes:
+def http_request(node: TlsNode, line: str, credentials: str = "", headers: str = "") -> bytes:
     with node.connect(node.node.admin_port) as connection:
-        said = base64.b64encode(credentials.encode()).decode()
-        login = f"Authorization: Basic {said}\r\n" if credentials else ""
+        data = base64.b64encode(credentials.encode()).decode()
+        login = f"Authorization: Basic {data}\r\n" if credentials else ""
         connection.sendall(f"{line} HTTP/1.1\r\nHost: 127.0.0.1\r\n{login}{headers}\r\n".encode())
-        return heard(connection)
+        return receive(connection)
 
 
-def test_admin_port_requires_password(node: Served) -> None:
+def test_admin_port_requires_password(node: TlsNode) -> None:
     """A client requests known and unknown admin paths with no password, a wrong one, or only a
     certificate."""
     for line in ("GET /health", "GET /status", "GET /metrics", "POST /members", "GET /none", "PUT /health"):
-        assert b" 401 " in ask(node, line)
-        assert b" 401 " in ask(node, line, "admin:wrong")
-    assert b" 200 " in ask(node, "GET /health", f"admin:{node.password}")
+        assert b" 401 " in http_request(node, line)
+        assert b" 401 " in http_request(node, line, "admin:wrong")
+    assert b" 200 " in http_request(node, "GET /health", f"admin:{node.password}")
 
 
-def test_admin_port_enforces_permissions(node: Served) -> None:
+def test_admin_port_enforces_permissions(node: TlsNode) -> None:
     """A read-only user requests a membership change."""
     with node.connect(node.node.redis_port) as connection:
         answer(connection, login(node))
         answer(connection, ("ACL", "SETUSER", "reads", "on", ">pw", "~*", "+@read", "+ping"))
-    assert b" 200 " in ask(node, "GET /health", "reads:pw")
+    assert b" 200 " in http_request(node, "GET /health", "reads:pw")
     for line in ("GET /status", "GET /metrics", "POST /members"):
-        assert b" 403 " in ask(node, line, "reads:pw")
+        assert b" 403 " in http_request(node, line, "reads:pw")
 
 
 def test_revoked_certificate_is_rejected_without_restart(tmp_path: Path) -> None:
     """A certificate is used after its revocation. The running node reloads the revocation list."""
-    with served(tmp_path) as node:
-        made = node.keeping.issue_user("admin")
-        shows = str(made), str(made.with_suffix(".key"))
-        with node.connect(node.node.redis_port, shows) as connection:
+    with running_tls_node(tmp_path) as node:
+        made = node.pki.issue_user("admin")
+        client_cert = str(made), str(made.with_suffix(".key"))
+        with node.connect(node.node.redis_port, client_cert) as connection:
             assert answer(connection, ("ACL", "WHOAMI")) == b"$5\r\nadmin\r\n"
-        node.keeping.revoke(node.keeping.issued[-1].serial)
+        node.pki.revoke(node.pki.issued[-1].serial)
         node.wait_for("certificates taken up")
         try:
-            with node.connect(node.node.redis_port, shows) as connection:
-                said = answer(connection, ("ACL", "WHOAMI"))
+            with node.connect(node.node.redis_port, client_cert) as connection:
+                data = answer(connection, ("ACL", "WHOAMI"))
         except (ssl.SSLError, ConnectionError):
-            said = b""
-        assert said == b""
+            data = b""
+        assert data == b""
 
 
 def test_encrypted_node_writes_no_plaintext_to_disk(tmp_path: Path) -> None:
@@ -215,7 +219,7 @@ def test_encrypted_node_writes_no_plaintext_to_disk(tmp_path: Path) -> None:
     (tmp_path / "key").write_text("ab" * 32)
     data = tmp_path / "data"
     with (
-        served(
+        running_tls_node(
             tmp_path,
             engine="rocksdb",
             data=str(data),

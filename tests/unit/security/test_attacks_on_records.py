@@ -7,7 +7,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.support.acl_cluster import Guarded
+from tests.support.acl_cluster import AclCluster
 
 from comity.cli.main import main
 from comity.formats.versions import SUPPORTED
@@ -99,19 +99,19 @@ def test_wrong_encryption_key_is_rejected_without_data_loss(tmp_path: Path) -> N
     (tmp_path / "right").write_text("ab" * 32)
     (tmp_path / "wrong").write_text("cd" * 32)
     right, wrong = f"file:{tmp_path / 'right'}", f"file:{tmp_path / 'wrong'}"
-    sealed = DataKeys(str(tmp_path), right, created=True).cipher().encrypt(b"value")
+    encrypted = DataKeys(str(tmp_path), right, created=True).cipher().encrypt(b"value")
     before = (tmp_path / "keys.json").read_bytes()
     with pytest.raises(DataDirectoryError, match="does not decrypt"):
         DataKeys(str(tmp_path), wrong, created=False)
     assert (tmp_path / "keys.json").read_bytes() == before
     again = DataKeys(str(tmp_path), right, created=False)
     assert again.rotate(wrong) == 2
-    assert DataKeys(str(tmp_path), wrong, created=False).cipher().decrypt(sealed) == b"value"
+    assert DataKeys(str(tmp_path), wrong, created=False).cipher().decrypt(encrypted) == b"value"
 
 
 def test_joining_node_needs_valid_unused_token() -> None:
     """A new node has a certificate and the cluster key, but its join token is missing, wrong or used."""
-    cluster = Guarded()
+    cluster = AclCluster()
     host = cluster.hosts[cluster.hosts[1].default.core.leader]
     refused: list[object] = []
     host.administer("default", AddMember(Member(4, "host4:1")), refused.append)

@@ -28,14 +28,14 @@ def cipher(keys: dict[int, bytes] | None = None, names: bytes = NAMES) -> Cipher
 
 
 def test_decryption_needs_same_key_and_associated_data() -> None:
-    sealed = cipher().encrypt(b"a secret", b"here")
-    assert b"secret" not in sealed
-    assert cipher().decrypt(sealed, b"here") == b"a secret"
+    encrypted = cipher().encrypt(b"a secret", b"here")
+    assert b"secret" not in encrypted
+    assert cipher().decrypt(encrypted, b"here") == b"a secret"
     for key, place in ((KEYS, b"there"), ({1: b"x" * 32}, b"here"), ({2: bytes(32)}, b"here")):
         with pytest.raises(WrongKeyError):
-            cipher(key).decrypt(sealed, place)
+            cipher(key).decrypt(encrypted, place)
     with pytest.raises(WrongKeyError):
-        cipher().decrypt(sealed[:-1] + bytes((sealed[-1] ^ 1,)), b"here")
+        cipher().decrypt(encrypted[:-1] + bytes((encrypted[-1] ^ 1,)), b"here")
 
 
 def test_ciphertexts_differ_and_stay_readable_after_key_rotation() -> None:
@@ -74,34 +74,34 @@ ends = places | places.map(lambda place: place + b"\0") | st.just(PREFIX) | st.j
     st.lists(st.tuples(places, st.none() | st.binary(max_size=3)), max_size=30), st.lists(places), ends, ends
 )
 def test_encrypted_engine_behaves_like_plain_engine(
-    puts: list[tuple[bytes, bytes | None]], asked: list[bytes], start: bytes, end: bytes
+    puts: list[tuple[bytes, bytes | None]], keys: list[bytes], start: bytes, end: bytes
 ) -> None:
     plain, below = MemoryEngine(), MemoryEngine()
-    sealed = EncryptedEngine(below, cipher())
+    encrypted = EncryptedEngine(below, cipher())
     for half in (puts[::2], puts[1::2]):
         plain.write(half)
-        sealed.write(half)
-        view = sealed.view()
-        for reader in (sealed, view):
-            assert [reader.get(key) for key in asked] == plain.get_many(asked)
+        encrypted.write(half)
+        view = encrypted.view()
+        for reader in (encrypted, view):
+            assert [reader.get(key) for key in keys] == plain.get_many(keys)
             assert list(reader.scan(start, end)) == list(plain.scan(start, end))
-        assert sealed.get_many(asked) == plain.get_many(asked)
+        assert encrypted.get_many(keys) == plain.get_many(keys)
 
 
 def test_keys_with_same_expiry_scan_in_order_repeatedly() -> None:
-    plain, sealed = MemoryEngine(), EncryptedEngine(MemoryEngine(), cipher())
+    plain, encrypted = MemoryEngine(), EncryptedEngine(MemoryEngine(), cipher())
     family = layout.family_prefix(PREFIX, layout.FAMILY_EXPIRY)
     puts = [(layout.expiry_key(family, 5, b"%d" % number), b"") for number in range(1000)]
     puts.append((layout.expiry_key(family, 6, b"later"), b""))
-    for engine in (plain, sealed):
+    for engine in (plain, encrypted):
         engine.write(puts)
     for start in (family, puts[500][0], puts[999][0] + b"\0"):
         for _ in range(2):
-            assert list(sealed.scan(start, layout.prefix_end(family))) == list(
+            assert list(encrypted.scan(start, layout.prefix_end(family))) == list(
                 plain.scan(start, layout.prefix_end(family))
             )
-    sealed.write([(puts[7][0], None)])
-    assert puts[7] not in list(sealed.scan(family, layout.prefix_end(family)))
+    encrypted.write([(puts[7][0], None)])
+    assert puts[7] not in list(encrypted.scan(family, layout.prefix_end(family)))
 
 
 def test_encryption_continues_after_nonce_counter_overflow() -> None:
@@ -109,9 +109,9 @@ def test_encryption_continues_after_nonce_counter_overflow() -> None:
     many = cipher()
     before = many.encrypt(b"value")
     many._count = count((1 << 32) - 1)
-    sealed = [many.encrypt(b"value") for _ in range(3)]
-    assert len({before, *sealed}) == 4
-    assert {cipher().decrypt(each) for each in sealed} == {b"value"}
+    encrypted = [many.encrypt(b"value") for _ in range(3)]
+    assert len({before, *encrypted}) == 4
+    assert {cipher().decrypt(each) for each in encrypted} == {b"value"}
 
 
 def test_running_node_reloads_rotated_data_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,15 +124,15 @@ def test_running_node_reloads_rotated_data_keys(tmp_path: Path, monkeypatch: pyt
     async def run() -> None:
         running = DataKeys(str(tmp_path), source, created=True)
         cipher = running.cipher()
-        told: asyncio.Queue[str] = asyncio.Queue()
-        watching = asyncio.create_task(running.watch(lambda text, **_: told.put_nowait(text)))
+        events: asyncio.Queue[str] = asyncio.Queue()
+        watching = asyncio.create_task(running.watch(lambda text, **_: events.put_nowait(text)))
         await asyncio.sleep(0)
         assert cipher.encrypt(b"value")[1] == 1
         DataKeys(str(tmp_path), source, created=False).rotate()
-        assert await asyncio.wait_for(told.get(), 10) == "data keys taken up"
+        assert await asyncio.wait_for(events.get(), 10) == "data keys taken up"
         assert cipher.encrypt(b"value")[1] == 2
         DataKeys(str(tmp_path), source, created=False).rotate(f"file:{tmp_path / 'two'}")
-        assert "not open to this node's key" in await asyncio.wait_for(told.get(), 10)
+        assert "not open to this node's key" in await asyncio.wait_for(events.get(), 10)
         assert cipher.encrypt(b"value")[1] == 2
         watching.cancel()
 

@@ -1,7 +1,7 @@
 """An ACL rule that denies CONFIG SET denies every other way to change a setting."""
 
 import pytest
-from tests.support.acl_cluster import Guarded
+from tests.support.acl_cluster import AclCluster
 
 CHANGES = [("SET", "timeout", 300), ("SETON", 1, "timeout", 400), ("RESET", 1, "timeout"), ("UNDO", 1)]
 
@@ -17,7 +17,7 @@ CHANGES = [("SET", "timeout", 300), ("SETON", 1, "timeout", 400), ("RESET", 1, "
     ],
 )
 def test_denying_config_set_denies_the_other_changes_unless_a_later_rule_allows_them(rules, denied):
-    cluster = Guarded()
-    cluster.order(1, "ACL", "SETUSER", "app", *rules.split())
+    cluster = AclCluster()
+    cluster.run_ok(1, "ACL", "SETUSER", "app", *rules.split())
     assert {change[0] for change in CHANGES if cluster.denies("CONFIG", *change)} == denied
     assert not cluster.denies("CONFIG", "GET", "timeout")

@@ -21,14 +21,14 @@ from comity.server.driver import AsyncioDriver
 from comity.server.http import MAX_BODY_BYTES, Request
 from comity.server.listener import bind
 
-ORDER = b'{"action": "promote", "node": 2}'
+MEMBERSHIP_REQUEST = b'{"action": "promote", "node": 2}'
 
 
 class Admin:
     """An admin port on a fake node that records and accepts every membership operation."""
 
     def __init__(self) -> None:
-        self.ordered: list[Any] = []
+        self.operations: list[Any] = []
         host = SimpleNamespace(
             access=SimpleNamespace(users={DEFAULT: Rights(DEFAULT, DEFAULT_USER)}),
             health=lambda: (True, "ready"),
@@ -46,21 +46,21 @@ class Admin:
                 audit=SimpleNamespace(note=lambda *words, allowed=True: None),
             ),
         )
-        shell = SimpleNamespace(
+        driver = SimpleNamespace(
             loop=asyncio.get_running_loop(),
             host=host,
             note=lambda *given, **fields: None,
-            deliver=lambda stimulus, *told: stimulus(*told),
-            enter=lambda stimulus, *told: stimulus(*told),
+            deliver=lambda handler, *args: handler(*args),
+            enter=lambda handler, *args: handler(*args),
         )
-        self.port = AdminPort(cast("AsyncioDriver", shell), bind("127.0.0.1:0", "admin", "--admin"))
+        self.port = AdminPort(cast("AsyncioDriver", driver), bind("127.0.0.1:0", "admin", "--admin"))
         self.number = self.port.server.listener.port
 
     def administer(self, group: str, operation: Any, done: Callable[[Any], None]) -> None:
-        self.ordered.append(operation)
+        self.operations.append(operation)
         done(Done())
 
-    async def ask(self, data: bytes) -> tuple[int, dict[str, str], bytes]:
+    async def request(self, data: bytes) -> tuple[int, dict[str, str], bytes]:
         """Send raw bytes, and return the response's status, headers and body."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.number)
         writer.write(data)
@@ -90,13 +90,17 @@ def request(line: str, body: bytes = b"", **headers: str) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("sent", "status", "said"),
+    ("sent", "status", "output"),
     [
         (request("GET /health"), 200, b"ready\n"),
         (request("GET /status?now"), 200, b'"node": 1'),
         (b"GET /health HTTP/1.0\r\n\r\n", 200, b"ready\n"),
-        (request("POST /members", ORDER, Content_Type="application/json"), 200, b'"done": true'),
-        (request("POST /members", ORDER, Content_Type="Application/JSON; charset=utf-8"), 200, b"done"),
+        (request("POST /members", MEMBERSHIP_REQUEST, Content_Type="application/json"), 200, b'"done": true'),
+        (
+            request("POST /members", MEMBERSHIP_REQUEST, Content_Type="Application/JSON; charset=utf-8"),
+            200,
+            b"done",
+        ),
         (request("GET /members"), 405, b"use POST"),
         (request("POST /health", b"{}", Content_Type="application/json"), 405, b"use GET"),
         (request("GET /"), 200, b"<!doctype html>"),
@@ -113,11 +117,11 @@ def request(line: str, body: bytes = b"", **headers: str) -> bytes:
         (b"GET / HTTP/1.1\r\nHost: a\r\nX: " + b"x" * 40_000, 431, b"malformed HTTP request"),
     ],
 )
-def test_request_gets_expected_status_and_body(sent: bytes, status: int, said: bytes) -> None:
+def test_request_gets_expected_status_and_body(sent: bytes, status: int, output: bytes) -> None:
     async def body(admin: Admin) -> None:
-        found = await admin.ask(sent)
+        found = await admin.request(sent)
         assert found[0] == status
-        assert said in found[2]
+        assert output in found[2]
         assert found[1]["content-length"] == str(len(found[2]))
 
     run(body)
@@ -125,7 +129,7 @@ def test_request_gets_expected_status_and_body(sent: bytes, status: int, said: b
 
 def test_head_request_gets_no_body() -> None:
     async def body(admin: Admin) -> None:
-        assert await admin.ask(request("HEAD /health")) == (
+        assert await admin.request(request("HEAD /health")) == (
             200,
             {"content-type": "text/plain; charset=utf-8", "content-length": "6", "connection": "close"},
             b"",
@@ -152,16 +156,16 @@ def test_head_request_gets_no_body() -> None:
 )
 def test_cross_site_request_is_rejected(headers: dict[str, str], status: int) -> None:
     async def body(admin: Admin) -> None:
-        found, _, said = await admin.ask(request("POST /members", ORDER, **headers))
+        found, _, output = await admin.request(request("POST /members", MEMBERSHIP_REQUEST, **headers))
         assert found == status
-        assert json.loads(said)["error"]
-        assert admin.ordered == []
+        assert json.loads(output)["error"]
+        assert admin.operations == []
 
     run(body)
 
 
 @pytest.mark.parametrize(
-    ("host", "local", "taken"),
+    ("host", "local", "accepted"),
     [
         ("127.0.0.1:7201", "127.0.0.1", True),
         ("localhost:7201", "127.0.0.1", True),
@@ -176,9 +180,9 @@ def test_cross_site_request_is_rejected(headers: dict[str, str], status: int) ->
         ("node1.example.org:7201", "10.0.0.1", True),
     ],
 )
-def test_loopback_listener_accepts_only_local_host_names(host: str, local: str, taken: bool) -> None:
-    asked = Request(method="GET", path="/status", headers={"host": host}, body=b"", local=local)
-    assert (check_browser_request(asked) is None) == taken
+def test_loopback_listener_accepts_only_local_host_names(host: str, local: str, accepted: bool) -> None:
+    incoming = Request(method="GET", path="/status", headers={"host": host}, body=b"", local=local)
+    assert (check_browser_request(incoming) is None) == accepted
 
 
 @pytest.mark.parametrize(
@@ -195,21 +199,21 @@ def test_loopback_listener_accepts_only_local_host_names(host: str, local: str, 
     ],
 )
 def test_host_check_exempts_health_metrics_and_allowed_hosts(path, host, accepted) -> None:
-    asked = Request(method="GET", path=path, headers={"host": host}, body=b"", local="127.0.0.1")
-    refusal = check_browser_request(asked, allowed_hosts={"comity.example.org"})
-    assert (refusal is None) == accepted
-    assert accepted or (refusal.status == 421 and b"admin_hosts" in refusal.body)
+    incoming = Request(method="GET", path=path, headers={"host": host}, body=b"", local="127.0.0.1")
+    rejection = check_browser_request(incoming, allowed_hosts={"comity.example.org"})
+    assert (rejection is None) == accepted
+    assert accepted or (rejection.status == 421 and b"admin_hosts" in rejection.body)
 
 
 def test_oversized_body_is_rejected_whether_announced_or_chunked() -> None:
     async def body(admin: Admin) -> None:
         announced = request("POST /members", Content_Type="application/json", Content_Length="600000000")
-        assert (await admin.ask(announced))[0] == 413
+        assert (await admin.request(announced))[0] == 413
         chunked = request(
             "POST /members", Content_Type="application/json", Content_Length="", Transfer_Encoding="chunked"
         )
         piece = b"4000\r\n" + bytes(0x4000) + b"\r\n"
-        assert (await admin.ask(chunked + piece * (MAX_BODY_BYTES // 0x4000 + 1)))[0] == 413
+        assert (await admin.request(chunked + piece * (MAX_BODY_BYTES // 0x4000 + 1)))[0] == 413
 
     run(body)
 
@@ -217,7 +221,7 @@ def test_oversized_body_is_rejected_whether_announced_or_chunked() -> None:
 def test_rejection_reaches_client_that_is_still_sending() -> None:
     async def body(admin: Admin) -> None:
         size = 20 << 20
-        found = await admin.ask(request("POST /members", bytes(size), Content_Type="application/json"))
+        found = await admin.request(request("POST /members", bytes(size), Content_Type="application/json"))
         assert found[0] == 413
 
     run(body)
@@ -230,7 +234,7 @@ def test_slow_connections_do_not_block_other_requests() -> None:
         ]
         for _, writer in slow:
             writer.write(b"GET /he")
-        assert (await admin.ask(request("GET /health")))[0] == 200
+        assert (await admin.request(request("GET /health")))[0] == 200
         assert len(admin.port.server.exchanges) <= http.MAX_CONNECTIONS
         for _, writer in slow:
             writer.close()

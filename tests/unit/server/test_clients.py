@@ -51,11 +51,12 @@ class Port:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **bounds: int) -> None:
         self.now_s = 0.0
         self.later: list[Any] = []
-        self.told: list[tuple[Any, ...]] = []
+        self.writable_events: list[tuple[Any, ...]] = []
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits(**bounds)),
             client_input=SimpleNamespace(
-                connected=lambda *_: None, writable=lambda number, ok: self.told.append((number, ok))
+                connected=lambda *_: None,
+                writable=lambda number, ok: self.writable_events.append((number, ok)),
             ),
         )
         loop = SimpleNamespace(
@@ -63,10 +64,10 @@ class Port:
             call_later=lambda _, action: self.later.append(action),
             call_soon=self.later.append,
         )
-        shell = SimpleNamespace(
-            host=host, loop=loop, note=lambda *_, **__: None, deliver=lambda stimulus, *told: stimulus(*told)
+        driver = SimpleNamespace(
+            host=host, loop=loop, note=lambda *_, **__: None, deliver=lambda handler, *args: handler(*args)
         )
-        self.port = ClientPort(cast("HostLoop", shell))
+        self.port = ClientPort(cast("HostLoop", driver))
 
     def client(self) -> tuple[Client, Socket]:
         client, transport = self.port._accepted(), Socket()
@@ -78,7 +79,7 @@ class Port:
         if client.buffered_bytes > clients.HIGH_WATER_BYTES and client.number not in self.port.slow_readers:
             client.pause_writing()
 
-    def passes(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         self.now_s += seconds
         due, self.later = self.later, []
         for action in due:
@@ -91,14 +92,14 @@ def test_slow_reader_is_not_closed_while_it_makes_progress(
     port = Port(monkeypatch)
     client, transport = port.client()
     port.answer(client, 128 * MEGABYTE)
-    assert port.told == [(client.number, False)]
+    assert port.writable_events == [(client.number, False)]
     while transport.waiting > MEGABYTE:
         transport.waiting -= MEGABYTE
-        port.passes(9)
+        port.advance(9)
     assert not transport.is_closing()
     client.resume_writing()
-    assert port.told[1:] == [(client.number, True)]
-    port.passes(1)
+    assert port.writable_events[1:] == [(client.number, True)]
+    port.advance(1)
     assert port.later == []
 
 
@@ -109,11 +110,11 @@ def test_stalled_client_over_buffer_limit_is_closed_after_timeout(
     (much, stalled), (little, patient) = port.client(), port.client()
     port.answer(much, 65 * MEGABYTE)
     port.answer(little, 63 * MEGABYTE)
-    port.passes(9.9)
+    port.advance(9.9)
     assert not stalled.is_closing()
-    port.passes(0.2)
+    port.advance(0.2)
     assert stalled.is_closing()
-    port.passes(1000)
+    port.advance(1000)
     assert not patient.is_closing()
 
 
@@ -124,5 +125,5 @@ def test_total_output_limit_closes_clients_with_largest_buffers(
     made = [port.client() for _ in range(9)]
     for number, (client, _) in enumerate(made):
         port.answer(client, (10 + number) * MEGABYTE)
-    port.passes(0)
+    port.advance(0)
     assert [transport.is_closing() for _, transport in made] == [False] * 7 + [True] * 2

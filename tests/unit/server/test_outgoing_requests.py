@@ -6,7 +6,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from socketserver import StreamRequestHandler, TCPServer
 
 import pytest
-from tests.support.notifications import served, told
+from tests.support.notifications import send_alert, serving
 
 from comity.ops import admin_http
 from comity.server import certificates, notifier, tracing
@@ -31,8 +31,8 @@ def test_redirected_post_counts_as_failed(status):
             self.end_headers()
             self.wfile.write(b"{}")
 
-    with served(HTTPServer(("127.0.0.1", 0), Redirect)) as port:
-        delivered, (note,) = told(f"http://127.0.0.1:{port}/hook")
+    with serving(HTTPServer(("127.0.0.1", 0), Redirect)) as port:
+        delivered, (note,) = send_alert(f"http://127.0.0.1:{port}/hook")
         assert not delivered
         assert str(status) in note["error"]
         with pytest.raises(OSError, match=str(status)):
@@ -70,7 +70,7 @@ def test_mail_password_goes_only_to_a_verified_server(tmp_path, monkeypatch, tru
                     received.append(lines.readline())
                     tls.sendall(reply + b"\r\n")
 
-    with served(TCPServer(("127.0.0.1", 0), MailServer)) as port:
-        _, (note,) = told(f"smtp://me:secret@127.0.0.1:{port}/ops@example.org")
+    with serving(TCPServer(("127.0.0.1", 0), MailServer)) as port:
+        _, (note,) = send_alert(f"smtp://me:secret@127.0.0.1:{port}/ops@example.org")
     assert any(line.startswith(b"AUTH") for line in received) == logs_in
     assert ("CERTIFICATE_VERIFY_FAILED" in note["error"]) != logs_in

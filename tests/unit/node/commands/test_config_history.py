@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from tests.support.acl_cluster import Guarded
+from tests.support.acl_cluster import AclCluster
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
@@ -36,8 +36,8 @@ def timeouts(cluster: Cluster) -> list[int]:
 
 
 def test_history_records_user_time_and_values_and_survives_a_crash() -> None:
-    cluster = Guarded()
-    cluster.order(1, "ACL", "SETUSER", "app", "+config|set")
+    cluster = AclCluster()
+    cluster.run_ok(1, "ACL", "SETUSER", "app", "+config|set")
     connection, at_ms = cluster.login(2), cluster.wall_ms
     assert cluster.ask(2, connection, "CONFIG", "SET", "maxmemory", "1kb", "timeout", 0) == OK
     for args in ("CONFIG UNDO 1", "CONFIG SETON 1 timeout 1", "CONFIG HISTORY", "COMITY.FINALIZE"):

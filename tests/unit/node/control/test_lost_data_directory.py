@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from tests.support.acl_cluster import Guarded
+from tests.support.acl_cluster import AclCluster
 from tests.support.memory_cluster import Cluster
 
 from comity.formats import wal
@@ -187,7 +187,7 @@ def test_recorded_directories_are_recovered_and_readable_as_plain_boot_records(u
 
 
 def test_node_that_connected_before_it_was_invited_must_show_its_invitation():
-    cluster = Guarded()
+    cluster = AclCluster()
     leader = cluster.hosts[1].default.core.leader
     for host in cluster.hosts.values():
         assert host.peers.introduced(4, "", 1, "disk 4", SUPPORTED) == ""

@@ -1,0 +1,161 @@
+"""Under client load, a cluster enables TLS and users, renews its certificates, and disables TLS again."""
+
+from __future__ import annotations
+
+import threading
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from comity.chaos.cluster import serve_command
+from comity.chaos.network import Loopback
+from comity.ops.processes import ServerProcess, wait_until
+from comity.server import pki_dir, tls
+
+NODES = (1, 2, 3)
+REQUEST_TIMEOUT_S = 10.0
+"""A request counts as failed if no node answers it within this time."""
+
+
+class Cluster:
+    """Three server processes that can be restarted with different options."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        network = Loopback(NODES)
+        self.endpoints = {node: network.endpoint(node) for node in NODES}
+        self.processes: dict[int, ServerProcess] = {}
+
+    def start(self, node: int, *options: str) -> None:
+        """Start a node without waiting for it to become ready."""
+        members, data = list(self.endpoints.values()), self.path / f"data-{node}"
+        command = serve_command(self.endpoints[node], members, data, "rocksdb")
+        log = self.path / f"log-{node}"
+        log.unlink(missing_ok=True)
+        self.processes[node] = ServerProcess(f"node {node}", [*command, *options], log)
+        self.processes[node].start()
+
+    def has_logged(self, node: int, text: str) -> bool:
+        """Return whether the node has logged `text` since its last start."""
+        self.processes[node].expect_running()
+        return text in self.processes[node].log.read_text()
+
+    def wait(self, node: int) -> None:
+        """Wait until the node is ready."""
+        wait_until(lambda: self.has_logged(node, "\nready "), 60, f"node {node} to serve")
+
+    def restart(self, *options: str) -> None:
+        """Restart the nodes one at a time. "NODE" in an option is replaced by the node's directory name."""
+        for node in NODES:
+            self.processes[node].stop()
+            self.start(node, *(option.replace("NODE", f"node-{node}") for option in options))
+            self.wait(node)
+
+
+class Clients:
+    """Client threads that write continuously, and switch to another node or login method on failure."""
+
+    def __init__(self, cluster: Cluster, ca: Path) -> None:
+        self.cluster = cluster
+        self.ca = ca
+        self.logins: list[dict[str, Any]] = [{}]
+        """Connection options to try, in order of preference."""
+        self.failed: list[str] = []
+        self.done = 0
+        self.over = False
+        self._threads = [threading.Thread(target=self._work, args=(number,)) for number in range(4)]
+
+    def __enter__(self) -> Clients:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.over = True
+        for thread in self._threads:
+            thread.join()
+
+    def wait_for_progress(self) -> None:
+        """Wait until the clients have completed 500 more operations."""
+        wanted = self.done + 500
+        wait_until(lambda: self.done >= wanted, 60, "clients to go on")
+
+    def _work(self, number: int) -> None:
+        client: Any = None
+        turn, written = number, 0
+        while not self.over:
+            written += 1
+            until, last_error = time.monotonic() + REQUEST_TIMEOUT_S, ""
+            while True:
+                try:
+                    client = client or self._connect(turn)
+                    client.set(f"key{number}", written)
+                    assert int(client.get(f"key{number}")) == written
+                    self.done += 1
+                    break
+                except (redis.RedisError, OSError) as error:
+                    client, turn, last_error = None, turn + 1, f"{type(error).__name__}: {error}"
+                if time.monotonic() > until:
+                    self.failed.append(last_error)
+                    break
+
+    def _connect(self, turn: int) -> Any:
+        port = self.cluster.endpoints[NODES[turn % 3]].redis_port
+        login = self.logins[turn // 3 % len(self.logins)]
+        return redis.Redis(port=port, retry=Retry(NoBackoff(), 0), socket_timeout=5, **login)
+
+
+@pytest.mark.soak
+def test_enabling_renewing_and_disabling_tls_fails_no_request(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
+    kept, password = pki_dir.create_pki_directory(
+        tmp_path / "secrets", "comity", {node: ["127.0.0.1"] for node in NODES}
+    )
+    for node in NODES:
+        users = tmp_path / f"secrets/node-{node}" / tls.USERS
+        closed, opened = "user default off resetpass -@all", "user default on nopass ~* &* +@all"
+        users.write_text(users.read_text().replace(closed, opened))
+    secured: dict[str, Any] = {
+        "ssl": True,
+        "ssl_ca_certs": str(tmp_path / "secrets/ca.crt"),
+        "ssl_check_hostname": False,
+    }
+    admin: dict[str, Any] = {**secured, "username": pki_dir.ADMIN, "password": password}
+    secrets = ("--secrets", str(tmp_path / "secrets/NODE"))
+    try:
+        for node in NODES:
+            cluster.start(node)
+        for node in NODES:
+            cluster.wait(node)
+        with Clients(cluster, tmp_path) as clients:
+            cluster.restart(*secrets, "--tls", "optional")
+            clients.logins = [admin, {}]
+            clients.wait_for_progress()
+            clients.logins = [admin]
+            cluster.restart(*secrets)
+            root: Any = redis.Redis(port=cluster.endpoints[1].redis_port, **admin)
+            root.execute_command("ACL", "SETUSER", "default", "off", "resetpass")
+            before = (tmp_path / "secrets/node-1/node.crt").read_bytes()
+            assert len(kept.renew(within_days=10_000)) == 3
+            assert (tmp_path / "secrets/node-1/node.crt").read_bytes() != before
+            for node in NODES:
+                wait_until(partial(cluster.has_logged, node, "certificates taken up"), 30, "new certificates")
+            clients.wait_for_progress()
+            root.execute_command("ACL", "SETUSER", "default", "on", "nopass")
+            cluster.restart(*secrets, "--tls", "optional")
+            clients.logins = [{}, admin]
+            clients.wait_for_progress()
+            clients.logins = [{}]
+            cluster.restart()
+            clients.wait_for_progress()
+        assert clients.failed == []
+        assert clients.done > 1000
+    finally:
+        for process in cluster.processes.values():
+            process.kill()

@@ -1,0 +1,167 @@
+"""The monitoring commands (top, logs, alerts, debug bundle, probe) and tracing, against real nodes."""
+
+from __future__ import annotations
+
+import base64
+import copy
+import json
+import subprocess
+import sys
+import tarfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from google.protobuf.json_format import ParseDict  # type: ignore[import-untyped]
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+from tests.support.faulty_nodes import PatchedNodes
+from tests.support.waiting import until
+from tests.support.webhook_server import webhook_server
+
+from comity.chaos.cluster import Cluster
+from comity.checkers import Status, analyse, open_history
+
+pytestmark = pytest.mark.slow
+
+STALE_READS = """
+from comity.node.groups.log.replica import LogReplica
+from comity.node.groups.base import GroupHandle
+
+apply, begin = LogReplica.apply, GroupHandle.__init__
+
+
+def begin_weak(self, *given):
+    begin(self, *given)
+    self.level = "eventual"
+
+
+def apply_late(self, now_ns, most):
+    waits = self.leader != self.context.node and now_ns // 50_000_000 % 2
+    return True if waits else apply(self, now_ns, most)
+
+
+LogReplica.apply = apply_late
+GroupHandle.__init__ = begin_weak
+"""
+"""Code that makes a node serve stale reads: it applies entries late and reads from its local state."""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(3) as cluster:
+        cluster.start()
+        yield cluster
+
+
+def comity(cluster: Cluster, *words: str, code: int = 0, cwd: Path | None = None) -> str:
+    """Run a CLI command against the cluster, check its exit code and return its stdout."""
+    urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
+    command = [sys.executable, "-m", "comity", *words, "--url", f"redis://{urls}"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60, cwd=cwd)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_top_shows_every_node_and_keyspace(cluster: Cluster) -> None:
+    found = json.loads(comity(cluster, "top", "--once", "--json"))
+    assert [(each["node"], each["state"]) for each in found["nodes"]] == [(n, "serves") for n in (1, 2, 3)]
+    assert [each["name"] for each in found["keyspaces"]] == ["default"]
+    assert "healthy" in comity(cluster, "top", "--once")
+
+
+def test_logs_merges_events_of_all_nodes_in_time_order(cluster: Cluster) -> None:
+    events = [json.loads(line) for line in comity(cluster, "logs", "--json").splitlines()]
+    assert {event["node"] for event in events} == {1, 2, 3}
+    assert [event["at"] for event in events] == sorted(event["at"] for event in events)
+    assert comity(cluster, "logs", "--log-level", "error") == ""
+    assert "Connected to a quorum" in comity(cluster, "logs", "--since", "1h")
+
+
+def test_alert_can_be_silenced_and_unsilenced(cluster: Cluster) -> None:
+    assert "slow-disk is silenced until" in comity(cluster, "alerts", "--silence", "slow-disk", "--for", "1h")
+    assert list(json.loads(comity(cluster, "alerts", "--json"))["silences"]) == ["slow-disk"]
+    assert "slow-disk" not in comity(cluster, "alerts", "--unsilence", "slow-disk")
+    comity(cluster, "alerts", "--silence", "slow-disks", code=2)
+
+
+def test_debug_bundle_covers_all_nodes_and_omits_keys_and_secrets(cluster: Cluster, tmp_path: Path) -> None:
+    with cluster.node(1).client(5.0) as client:
+        client.config_set("slowlog-log-slower-than", 0)
+        client.set("patient:17", "secret diagnosis")
+        client.config_set("comity-alert-to", "http://me:hunter2@127.0.0.1:9/")
+        client.config_set("comity-alert-to", "")
+        client.config_set("comity-alert-to", "http://me:hunter2@127.0.0.1:9/")
+    comity(cluster, "debug", "bundle", "--output", "found.tar.gz", cwd=tmp_path)
+    with tarfile.open(tmp_path / "found.tar.gz") as archive:
+        files = {entry.name: archive.extractfile(entry).read().decode() for entry in archive}  # type: ignore[union-attr]
+    assert {name.split("/")[1] for name in files} == {"machine.json", "node-1", "node-2", "node-3"}
+    text = "".join(files.values())
+    assert "quorum reached" in text
+    assert not any(word in text for word in ("patient:17", "diagnosis", "hunter2"))
+
+
+def spans_of(received: Sequence[Any]) -> dict[str, tuple[str, str, str]]:
+    """Map each exported span ID to (trace ID, parent ID, name), and validate the messages against the OTLP
+    schema.
+    """
+    found = {}
+    for message in copy.deepcopy(list(received)):
+        for span in [
+            span
+            for part in message["resourceSpans"]
+            for scope in part["scopeSpans"]
+            for span in scope["spans"]
+        ]:
+            found[span["spanId"]] = (span["traceId"], span["parentSpanId"], span["name"])
+            for each in (span, *span["links"]):
+                for name in {"traceId", "spanId", "parentSpanId"} & each.keys():
+                    # OTLP/JSON encodes IDs in hexadecimal, but the protobuf JSON parser expects base64.
+                    each[name] = base64.b64encode(bytes.fromhex(each[name])).decode()
+        ParseDict(message, ExportTraceServiceRequest())
+    return found
+
+
+def test_proxied_cross_shard_transaction_exports_one_span_tree(
+    cluster: Cluster,
+) -> None:
+    trace, parent = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
+    with webhook_server() as (address, received):
+        with cluster.node(1).client(10.0) as client:
+            client.config_set("comity-traces-to", address)
+            for name in ("one", "two"):
+                client.execute_command("KEYSPACE", "CREATE", name, "REPLICAS", "1")
+        for node in cluster.nodes:
+            with node.client(10.0) as client, client.pipeline(transaction=False) as commands:
+                commands.execute_command("COMITY.TRACE", f"00-{trace}-{parent}-01")
+                commands.mset({"one:a": "1", "two:b": "2"}).execute()
+
+        def whole() -> list[str] | None:
+            names = [name for of, _, name in spans_of(received).values() if of == trace]
+            wanted = {"MSET": 3, "prepare": 6, "WAL write": 6}
+            return names if all(names.count(name) >= count for name, count in wanted.items()) else None
+
+        names = until("all steps of three transactions", whole)
+    found = {span: above for span, (of, above, _) in spans_of(received).items() if of == trace}
+    assert names.count("MSET") == 3
+    assert "proxy" in names
+    assert {above for above in found.values() if above not in found} == {parent}
+
+
+def test_probe_detects_node_that_serves_stale_reads(tmp_path: Path) -> None:
+    with Cluster(3, network=PatchedNodes(range(1, 4), tmp_path, STALE_READS)) as cluster:
+        cluster.start()
+        if cluster.wait_leader().number == 2:
+            cluster.node(2).kill()
+            cluster.wait_leader()
+            cluster.node(2).start()
+            cluster.wait_ready()
+        comity(cluster, "watch", "--rate", "100", "--seconds", "8", "--keep", str(tmp_path), code=1)
+        with cluster.node(3).client(10.0) as client:
+            seen = json.loads(client.execute_command("COMITY.CLUSTER"))
+    history = next(iter(tmp_path.glob("default-*.jsonl")))
+    analysis = analyse(open_history(str(history)).history, "register", models=["linearizable"])
+    assert analysis.models["linearizable"] is Status.VIOLATION
+    verdicts = [verdict for each in seen["nodes"] for verdict in each.get("sight", {}).get("verdicts", ())]
+    assert verdicts
+    assert not any(verdict["holds"] for verdict in verdicts)

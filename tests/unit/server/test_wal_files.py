@@ -1,0 +1,256 @@
+"""WAL segment files: a write to a full disk is rolled back and retryable, and other I/O errors are fatal."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from comity.node.runtime.turn import JournalWrite
+from comity.server.ballast import BallastFile
+from comity.server.wal_files import (
+    LARGE_FRAME_BYTES,
+    PREALLOCATE_BYTES,
+    DiskFailedError,
+    DiskFullError,
+    WalFiles,
+)
+
+
+def wal_write(data: bytes, segment: str = "1.wal") -> JournalWrite:
+    return JournalWrite(1, segment, data, creates=False)
+
+
+class SmallDisk:
+    """A fake `os.pwrite` that raises ENOSPC after `room` bytes."""
+
+    def __init__(self, room: int) -> None:
+        self.room = room
+        self.real = os.pwrite
+
+    def __call__(self, fd: int, data: bytes | memoryview, offset: int) -> int:
+        if not self.room:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        written = self.real(fd, bytes(data[: self.room]), offset)
+        self.room -= written
+        return written
+
+
+def test_appends_continue_across_segments_and_restarts(tmp_path: Path) -> None:
+    files = WalFiles(str(tmp_path))
+    files.append(wal_write(b"one"))
+    files.append(wal_write(b"two"))
+    files.append(wal_write(b"three", "2.wal"))
+    files.close()
+    files = WalFiles(str(tmp_path))
+    files.append(wal_write(b"four", "2.wal"))
+    files.remove(("1.wal", "0.wal"))
+    files.close()
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"2.wal": b"threefour"}
+
+
+def test_write_to_full_disk_is_rolled_back_and_retryable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = WalFiles(str(tmp_path))
+    files.append(wal_write(b"kept"))
+    disk = SmallDisk(5)
+    monkeypatch.setattr(os, "pwrite", disk)
+    for _ in range(2):
+        disk.room = 5
+        with pytest.raises(DiskFullError, match=r"1\.wal failed: No space left"):
+            files.append(wal_write(b"0123456789"))
+        assert (tmp_path / "1.wal").read_bytes() == b"kept"
+    disk.room = 100
+    files.append(wal_write(b"0123456789"))
+    assert (tmp_path / "1.wal").read_bytes() == b"kept0123456789"
+    files.close()
+
+
+def test_write_to_full_disk_uses_ballast_until_exhausted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = SmallDisk(0)
+    given: list[int] = []
+
+    class FakeBallast:
+        """A fake ballast file that can free space twice."""
+
+        def shrink(self, wanted: int) -> bool:
+            given.append(wanted)
+            disk.room = 8 if len(given) < 3 else 0
+            return len(given) < 3
+
+        def fill(self) -> bool:
+            return True
+
+    files = WalFiles(str(tmp_path), cast("BallastFile", FakeBallast()))
+    files.append(wal_write(b"kept"))
+    monkeypatch.setattr(os, "pwrite", disk)
+    files.append(wal_write(b"01234567"))
+    assert "No space left" in files.low_space_reason
+    files.append(wal_write(b"89"))
+    with pytest.raises(DiskFullError):
+        files.append(wal_write(b"and more"))
+    assert given == [8, 2, 8]
+    assert (tmp_path / "1.wal").read_bytes() == b"kept0123456789"
+    files.refill_ballast()
+    assert not files.low_space_reason
+    files.close()
+
+
+def test_enospc_from_fdatasync_rolls_back_whole_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = WalFiles(str(tmp_path))
+    files.append(wal_write(b"kept"))
+    with monkeypatch.context() as failing:
+
+        def full(fd: int) -> None:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+        failing.setattr(os, "fdatasync", full)
+        with pytest.raises(DiskFullError):
+            files.append(wal_write(b"0123456789"))
+    assert (tmp_path / "1.wal").read_bytes() == b"kept"
+    files.append(wal_write(b"0123456789"))
+    assert (tmp_path / "1.wal").read_bytes().rstrip(b"\0") == b"kept0123456789"
+    files.close()
+
+
+def test_emfile_on_opening_segment_is_retryable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = WalFiles(str(tmp_path))
+    files.append(wal_write(b"one"))
+    with monkeypatch.context() as failing:
+
+        def none_left(*_: object) -> int:
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+        failing.setattr(os, "open", none_left)
+        with pytest.raises(DiskFullError, match="Too many open files"):
+            files.append(wal_write(b"two", "2.wal"))
+    files.append(wal_write(b"two", "2.wal"))
+    files.close()
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"1.wal": b"one", "2.wal": b"two"}
+
+
+@pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
+def test_io_error_is_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    def broken(*_: object) -> int:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    files = WalFiles(str(tmp_path))
+    monkeypatch.setattr(os, call, broken)
+    with pytest.raises(DiskFailedError, match="Input/output error"):
+        files.append(wal_write(b"x"))
+    files.close()
+
+
+def test_failed_rollback_is_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def broken(*_: object) -> int:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    files = WalFiles(str(tmp_path))
+    files.append(wal_write(b"kept"))
+    monkeypatch.setattr(os, "pwrite", SmallDisk(2))
+    monkeypatch.setattr(os, "ftruncate", broken)
+    with pytest.raises(DiskFailedError, match="truncate"):
+        files.append(wal_write(b"0123456789"))
+    files.close()
+
+
+class FailedWriteBack:
+    """A fake `os.fdatasync` that, like Linux, reports a writeback error once per open file."""
+
+    def __init__(self) -> None:
+        self.failures = 0
+        self.reported: dict[int, int] = {}
+        self.real = os.fdatasync
+
+    def __call__(self, fd: int) -> None:
+        if self.reported.get(fd, 0) < self.failures:
+            self.reported[fd] = self.failures
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        self.real(fd)
+
+
+def test_writeback_error_during_preallocation_fails_next_append(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = FailedWriteBack()
+    monkeypatch.setattr(os, "fdatasync", disk)
+    files = WalFiles(str(tmp_path))
+    files.append(wal_write(bytes(PREALLOCATE_BYTES)))
+    assert files.needs_preallocation
+    disk.failures = 1
+    files.extend()
+    with pytest.raises(DiskFailedError):
+        files.append(wal_write(b"not durable"))
+
+
+def test_preallocation_is_truncated_when_its_sync_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = WalFiles(str(tmp_path))
+    files.append(wal_write(bytes(PREALLOCATE_BYTES)))
+    room = tmp_path / "1.wal"
+    with monkeypatch.context() as failing:
+
+        def full(fd: int) -> None:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+        failing.setattr(os, "fdatasync", full)
+        files.extend()
+    files.append(wal_write(b"next", "2.wal"))
+    assert room.stat().st_size == PREALLOCATE_BYTES, "only the last segment may end in zeros"
+
+
+def test_repeated_extend_preallocates_once(tmp_path: Path) -> None:
+    files = WalFiles(str(tmp_path))
+    files.append(wal_write(bytes(PREALLOCATE_BYTES)))
+    for _ in range(5):
+        files.extend()
+    assert (tmp_path / "1.wal").stat().st_size == 2 * PREALLOCATE_BYTES
+
+
+def test_preallocation_uses_fallocate_only_after_large_frames(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = WalFiles(str(tmp_path))
+    reserved: list[int] = []
+    reserve = os.posix_fallocate
+
+    def noted(fd: int, offset: int, length: int) -> None:
+        reserved.append(offset)
+        reserve(fd, offset, length)
+
+    monkeypatch.setattr(os, "posix_fallocate", noted)
+    files.append(wal_write(b"small"))
+    files.append(wal_write(b"x" * (PREALLOCATE_BYTES - 5)))
+    files.extend()
+    assert reserved == [PREALLOCATE_BYTES]
+    for _ in range(PREALLOCATE_BYTES // LARGE_FRAME_BYTES * 2):
+        files.append(wal_write(b"y" * (LARGE_FRAME_BYTES // 2)))
+    files.extend()
+    assert reserved == [PREALLOCATE_BYTES]
+    files.close()
+    assert (tmp_path / "1.wal").stat().st_size == 2 * PREALLOCATE_BYTES
+
+
+def test_partial_fallocate_is_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = WalFiles(str(tmp_path))
+    files.append(wal_write(bytes(PREALLOCATE_BYTES)))
+    reserve = os.posix_fallocate
+    with monkeypatch.context() as failing:
+
+        def half(fd: int, offset: int, length: int) -> None:
+            reserve(fd, offset, length // 2)
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+        failing.setattr(os, "posix_fallocate", half)
+        files.extend()
+    files.append(wal_write(b"next", "2.wal"))
+    assert (tmp_path / "1.wal").stat().st_size == PREALLOCATE_BYTES, "only the last segment may end in zeros"

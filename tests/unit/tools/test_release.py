@@ -1,0 +1,55 @@
+"""The release script, run in a temporary repository with a stub Makefile."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from subprocess import CalledProcessError
+
+import pytest
+from tools.release import BREAKING, CHANGELOG, VERSIONED, git, notes_for, release
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.mark.parametrize(
+    ("last", "notes", "version", "expected"),
+    [
+        ("0.1.0", "- new", "0.2", "not MAJOR.MINOR.PATCH"),
+        ("0.1.0", "", "0.2.0", "nothing under Unreleased"),
+        ("0.1.0", "- new", "0.1.0", "or 0.1.1$"),
+        ("0.1.0", BREAKING + "- gone", "0.1.1", "or 0.2.0$"),
+        ("1.4.2", BREAKING + "- gone", "1.5.0", "by 2.0.0$"),
+    ],
+)
+def test_version_that_does_not_match_changelog_is_rejected(
+    last: str, notes: str, version: str, expected: str
+) -> None:
+    with pytest.raises(ValueError, match=expected):
+        notes_for(version, f"## Unreleased\n\n{notes}\n\n## {last} (2026-01-01)\n\n- old\n")
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_a_release_is_tagged_only_when_all_checks_pass(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for path in VERSIONED:
+        path.parent.mkdir(parents=True)
+        shutil.copy(ROOT / path, path)
+    CHANGELOG.write_text("## Unreleased\n\n- new\n")
+    Path("Makefile").write_text("lint test-all test-install dist:\n\tgrep -q 77.0.0 src/comity/version.py\n")
+    for words in (
+        "init",
+        "config user.name test",
+        "config user.email test@localhost",
+        "add .",
+        "commit -m all",
+    ):
+        git(*words.split())
+    with pytest.raises(CalledProcessError):
+        release("76.0.0")
+    assert git("status", "--porcelain") + git("tag") == ""
+    release("77.0.0")
+    for path in (CHANGELOG, *VERSIONED):
+        assert "77.0.0" in git("show", f"v77.0.0:{path}")
