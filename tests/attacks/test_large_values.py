@@ -17,7 +17,7 @@ END = b"the end"
 LENGTH = 100_000_000
 LONGEST_REQUEST = (16 << 20) - 100
 MAX_MEMORY_MB = 700
-REQUEST_TIMEOUT_S = 120
+WAIT_S = 120
 
 
 def has(node: NodeProcess, key: str, end: bytes = END, length: int = LENGTH) -> bool:
@@ -38,22 +38,18 @@ def test_lagging_node_catches_up_on_value_larger_than_a_frame(
         assert leader.call("SETRANGE", "large", str(LENGTH - len(END)), END) == LENGTH
         for number in range(8):
             more = f"more:{number}"
-            until(
-                f"{more} written",
-                lambda: leader.call("SET", more, b"x" * 1_000_000) == b"OK",
-                REQUEST_TIMEOUT_S,
-            )
+            until(f"{more} written", lambda: leader.call("SET", more, b"x" * 1_000_000) == b"OK", WAIT_S)  # noqa: B023
 
         def compacted() -> bool:
             status = leader.status()
             return status is not None and status["groups"]["default"]["base"] > 2
 
-        until("the log is compacted", compacted, REQUEST_TIMEOUT_S)
+        until("the log is compacted", compacted, WAIT_S)
         late.start()
         until(
             "the value at the node that was away",
             lambda: late.status() and has(late, "large"),
-            REQUEST_TIMEOUT_S,
+            WAIT_S,
         )
         assert late.peak_memory_mb() < MAX_MEMORY_MB
         assert "the storage engine failed" not in late.err.read_text()
@@ -64,11 +60,11 @@ def test_largest_request_replicates_from_every_node(tmp_path: Path) -> None:
         for node in nodes.all:
             key = f"from:{node.number}"
             value = b"x" * (LONGEST_REQUEST - len(END)) + END
-            until(f"{key} written", lambda: node.call("SET", key, value) == b"OK", REQUEST_TIMEOUT_S)  # noqa: B023
+            until(f"{key} written", lambda: node.call("SET", key, value) == b"OK", WAIT_S)  # noqa: B023
             for other in nodes.all:
                 until(
                     f"{key} at node {other.number}",
                     lambda: has(other, key, length=LONGEST_REQUEST),  # noqa: B023
-                    REQUEST_TIMEOUT_S,
+                    WAIT_S,
                 )
         assert all(node.peak_memory_mb() < MAX_MEMORY_MB for node in nodes.all)
