@@ -44,7 +44,7 @@ class FakeHost:
         self.has_work = True
         self.turns: list[Turn] = []
         self.calls: list[tuple[Any, ...]] = []
-        self.jobs = SimpleNamespace(lacks_room=False)
+        self.jobs = SimpleNamespace(disk_full=False)
         self.client_input = self
         self.disk = SimpleNamespace(
             ran_low=lambda reason: self.calls.append(("low", reason)),
@@ -225,7 +225,7 @@ def test_host_is_notified_of_low_space_and_of_recovery(
 def test_storage_engine_out_of_space_releases_ballast(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
         host.turns = [Turn(jobs=[Job(1, "flush", lambda: None)])]
-        host.jobs.lacks_room = True
+        host.jobs.disk_full = True
         driver.start()
         await until(lambda: ("low", "the storage engine is out of disk space") in host.calls)
 

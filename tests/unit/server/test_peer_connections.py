@@ -47,7 +47,7 @@ class FakePeers:
         self.rejection_reason = ""
         self.rejected: dict[int, str] = {}
 
-    def objection(self, peer: int, incarnation: int, directory: str) -> str:
+    def directory_rejection(self, peer: int, incarnation: int, directory: str) -> str:
         return self.rejection_reason
 
     def introduced(
