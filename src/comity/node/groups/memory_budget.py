@@ -34,7 +34,7 @@ class MemoryBudget:
     """The shards that this node serves from its own replicas."""
 
     def excess(self, shard: Weighed) -> int:
-        """The bytes that a shard has to evict; zero or less if it has none to evict."""
+        """Return the number of bytes that `shard` must evict; zero or less if it need not evict."""
         room = self.limit - EMPTY_BYTES
         over = shard.weight - room // self.shards
         if over > 0 and len(self.local) == self.shards:
@@ -42,7 +42,7 @@ class MemoryBudget:
         return over
 
     def is_full(self, shard: Weighed) -> bool:
-        """Whether a shard that cannot evict has to reject new data."""
+        """Return True if `shard` is over the limit, so that it must reject new data unless it can evict."""
         if len(self.local) == self.shards:
             return self._total() > self.limit - EMPTY_BYTES
         return self.excess(shard) > 0

@@ -25,19 +25,23 @@ SHORT_INTERVAL_NS = SECOND_NS
 RETRY_NS = 15 * SECOND_NS
 """The delay after a failed compaction."""
 REST_FACTOR, MOST_REST_NS = 10, 30 * SECOND_NS
-"""Unless the disk is full, a compaction is followed by a pause of this many times its last step."""
+"""The pause after the last queued compaction, as a multiple of its last step's duration, and the longest such
+pause. There is no pause while the disk is full.
+"""
 
 WAL_BYTES = 2 << 20
-"""A WAL of this size is not worth shortening."""
+"""The size up to which the WAL is not shortened."""
 COPY_BYTES = 2 << 20
 """A replicated log up to this size is copied into a new segment, so that it pins no older one."""
 ROTATION_INTERVALS = 8
 """The WAL is left alone if the current write rate replaces it within this many intervals."""
 PASSES = 3
-"""Shortening the WAL takes a sync, the truncation of the replicated logs, and a rotation, in that order."""
+"""The number of timer runs needed to shorten the WAL: a sync, the truncation of the replicated logs, and a
+rotation, in that order.
+"""
 
 GARBAGE_BYTES = 256 << 10
-"""Less deleted data than this never causes a compaction."""
+"""The minimum amount of deleted data for which a group is compacted."""
 REWRITE_FACTOR, FULL_DISK_REWRITE_FACTOR = 8, 64
 """How many bytes of tables a compaction may rewrite for each byte that it frees."""
 
@@ -49,46 +53,49 @@ class _Usage:
     size: int
     peak: int
     absolute: bool
-    """False for registers, which only know how much they have grown since the node started."""
+    """False for a leaderless group, whose `size` is only its growth since the node started."""
 
 
 @dataclass(eq=False)
 class Reclaimer:
-    """Shortens the WAL and compacts the tables of groups that have shrunk or were dropped."""
+    """The background task that shortens the WAL and compacts the tables of shrunken or dropped groups."""
 
     jobs: StorageJobs
     tables: Tables | None = None
-    """None for an engine that has no files."""
+    """The storage engine's table files, or None for an engine that has no files."""
     copy_bytes: int = 0
     """The size up to which the next segment includes a copy of each replicated log."""
     _passes: int = 0
     _written: int = 0
-    """`Journal.bytes_written` at the previous wake."""
+    """The WAL's `bytes_written` when the timer last fired."""
     _usage: dict[int, _Usage] = field(default_factory=dict)
     _erased: int = 0
-    """How many of the journal's forgotten groups have been queued for compaction."""
+    """The number of dropped groups in the WAL's `forgotten` list that have been queued for compaction."""
     _ranges: dict[bytes, bytes] = field(default_factory=dict)
     """The ranges of engine keys to compact, as end -> start."""
     _compacting: bool = False
     _retry_ns: int = 0
     _swept: bool = False
-    """Whether garbage from before this start has been queued for compaction."""
+    """Whether a compaction of all groups has been queued, to remove garbage from before the node started."""
 
     def __post_init__(self) -> None:
         self.timer = self.jobs.context.timers.register(TimerId.RECLAIMER, self.wake)
 
     def attach(self, tables: Tables) -> None:
-        """Manage these tables. Call this right after the host has started and holds its groups."""
+        """Start managing `tables`, and queue a full compaction if they hold mostly garbage.
+
+        Call this right after the node has started and loaded its groups.
+        """
         self.tables = tables
         self._measure()
         live = sum(usage.size for usage in self._usage.values())
-        # Registers do not store their size, so it is unknown after a restart.
+        # Leaderless groups do not store their size, so it is unknown after a restart.
         known = all(group.has_log for group in self.jobs.replicas.values())
         if known and tables.table_bytes(*layout.ALL_GROUPS) > 2 * live + WAL_BYTES:
             self._sweep()
 
     def flush_begins(self) -> None:
-        """Record the sizes that the flush writes, and schedule a wake."""
+        """Record the group sizes that the flush writes, and set the timer."""
         if self.tables is not None:
             self._measure()
         elif self.jobs.journal.size <= WAL_BYTES:
@@ -96,7 +103,7 @@ class Reclaimer:
         self.timer.advance(self.jobs.context.now_ns + self._interval_ns)
 
     def wake(self) -> None:
-        """Take the next step for the WAL and for the tables."""
+        """Run the next step of shortening the WAL and of compacting the tables."""
         jobs = self.jobs
         self.timer.set(NEVER)
         if jobs.context.stopping:
@@ -220,8 +227,11 @@ class _Step:
     error: str = ""
 
     def run(self) -> None:
-        """Run in the engine's thread. The job queue must not retry a failed step: the flush that waits
-        behind it may hold the deletions that make room."""
+        """Compact the next part of the range, in the storage engine's thread.
+
+        An error other than corruption is recorded instead of raised, so that the job queue does not retry the
+        step. The flush queued behind it may contain the deletions that free disk space.
+        """
         try:
             self.start = self.compact(self.start, self.end)
         except EngineError as error:

@@ -10,17 +10,18 @@ from comity.store.keyed_store import CLIENT, KeyedStore, Put
 
 INDEX_BYTES = 16 << 20
 ENTRY_BYTES = 200
-"""The memory of an entry without its key."""
+"""The estimated memory use of an index entry, excluding its key."""
 SCAN_CELLS, SCAN_BYTES = 256, 4 << 20
-"""The size of one step of a scan."""
+"""The maximum number of records and of bytes that one step of a scan reads."""
 
 
 class DeadlineIndex:
-    """Keys in the order of their deadlines, within a memory limit.
+    """A min-heap of keys by expiry deadline, with a memory limit.
 
-    Nothing of it is stored: one scan of the cells rebuilds it after a start, and further scans find the keys
-    that did not fit. An entry may be too early, so the caller checks the cell. deadline_of: the first
-    deadline in a cell in Unix milliseconds, 0 for none.
+    The index is not persisted: a scan of the stored records rebuilds it after a restart, and further scans
+    find the keys that did not fit. An entry's deadline may be earlier than the key's current one, so the
+    caller must check the record. `deadline_of` returns a record's earliest deadline in Unix milliseconds, or
+    0 if it has none.
     """
 
     def __init__(self, cells: KeyedStore, deadline_of: Callable[[bytes], int]) -> None:
@@ -31,27 +32,26 @@ class DeadlineIndex:
         self._heap: list[tuple[int, bytes]] = []
         self._deadlines: dict[bytes, int] = {}
         self._omitted_ms = NEVER
-        """The earliest deadline that did not fit."""
+        """The earliest deadline among the keys left out because the index was full."""
         self._position: int | None = 0
-        """Where the scan continues; None when there is no scan."""
+        """The key hash at which the scan continues, or None if no scan is in progress."""
 
     @property
     def first_ms(self) -> int:
-        """The earliest deadline; NEVER for none."""
+        """Return the earliest deadline, including those of omitted keys, or NEVER if there is none."""
         return min(self._heap[0][0], self._omitted_ms) if self._heap else self._omitted_ms
 
     @property
     def first_key(self) -> bytes:
-        """The key of the first entry, which must exist."""
+        """Return the key of the earliest entry. The index must not be empty."""
         return self._heap[0][1]
 
     @property
     def scanning(self) -> bool:
-        """Whether a scan is in progress."""
         return self._position is not None
 
     def written(self, puts: Iterable[Put]) -> bool:
-        """Index the cells that a turn wrote. Returns whether any of them has a deadline."""
+        """Index the records written in one event-loop turn, and return True if any has a deadline."""
         found = False
         for name, cell in puts:
             if cell is not None and name[:1] == CLIENT and (deadline_ms := self.deadline_of(cell)):
@@ -60,7 +60,10 @@ class DeadlineIndex:
         return found
 
     def add(self, key: bytes, deadline_ms: int, *, force: bool = False) -> None:
-        """Index a key, unless it has an earlier entry. force: exceed the memory limit if necessary."""
+        """Index `key`, unless it already has an entry that is due no later.
+
+        If the index is full, the key is omitted unless `force` is set.
+        """
         if self._deadlines.get(key, NEVER) <= deadline_ms:
             return
         if self.size_bytes >= self.limit_bytes and not force:
@@ -71,11 +74,11 @@ class DeadlineIndex:
         heappush(self._heap, (deadline_ms, key))
 
     def has_due(self, before_ms: int) -> bool:
-        """Whether there is an entry at or before that time."""
+        """Return True if an entry's deadline is at or before `before_ms`."""
         return bool(self._heap) and self._heap[0][0] <= before_ms
 
     def pop(self) -> bytes | None:
-        """Remove the first entry and return its key; None if an earlier entry had replaced it."""
+        """Remove the earliest entry and return its key, or None if the entry has been superseded."""
         deadline_ms, key = heappop(self._heap)
         self.size_bytes -= len(key) + ENTRY_BYTES
         if self._deadlines.get(key) != deadline_ms:
@@ -84,12 +87,15 @@ class DeadlineIndex:
         return key
 
     def rescan(self) -> None:
-        """Start the scan from the first cell."""
+        """Restart the scan from the first stored record."""
         self._position, self._omitted_ms = 0, NEVER
 
     def scan(self, before_ms: int) -> None:
-        """Take one step of the scan, and start a scan if an omitted key is due. Due keys always enter the
-        index, so the scan waits while the index is full and has some."""
+        """Run one step of the scan, starting a new scan if an omitted key is due by `before_ms`.
+
+        Due keys enter the index even when it is full. To bound memory, the scan therefore pauses while the
+        index is full and contains due keys.
+        """
         if self._position is None:
             if self._omitted_ms > before_ms:
                 return

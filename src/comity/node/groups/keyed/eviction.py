@@ -22,16 +22,18 @@ from comity.store.keyed_store import CLIENT
 from comity.store.write_back_cache import weight_of
 
 STEP_CELLS, STEP_BYTES = 256, 4 << 20
-"""One step of a pass reads at most this much."""
+"""The maximum number of records and of bytes that one step of a pass reads."""
 STEP_NS = 10 * MILLISECOND_NS
 PAUSE_NS = 100 * MILLISECOND_NS
 """The shortest pause between passes while the shard is within its limit."""
 PAUSE_FACTOR = 3
-"""The pause is this many times as long as the pass, which bounds the CPU spent on a large shard."""
+"""The pause between passes, as a multiple of the pass's duration. It bounds the CPU spent on a
+large shard.
+"""
 
 
 class LeaderlessEviction:
-    """Keeps one replica of a leaderless shard near its `maxmemory`."""
+    """The background task that keeps one replica of a leaderless shard near its `maxmemory`."""
 
     def __init__(self, replica: KeyedReplica) -> None:
         self.replica = replica
@@ -47,16 +49,18 @@ class LeaderlessEviction:
         self._began_ns = 0
         self._resume_ns = 0
         self._measured = -1
-        """The record number of the store when the last pass began."""
+        """The store's applied record number when the last pass began. While it is unchanged, so is
+        the size.
+        """
 
     def configure(self, budget: MemoryBudget | None) -> None:
-        """Apply this budget from now on, or none."""
+        """Set the memory budget to enforce. None disables eviction."""
         self.budget, self._owed_bytes = budget, 0
         ranked = budget is not None and budget.policy.endswith(("lru", "lfu"))
         self.replica.uses = (self.replica.uses or AccessTracker()) if ranked else None
 
     def poll(self, now_ns: int, reachable: Collection[int]) -> int:
-        """Take the next step, if there is one. Returns the nanoseconds until the next call."""
+        """Run the next step of a pass if one is due, and return the nanoseconds until the next call."""
         replica, budget = self.replica, self.budget
         if budget is None or replica.closed_reason or replica.is_standby:
             return PAUSE_NS
@@ -82,11 +86,10 @@ class LeaderlessEviction:
         return STEP_NS
 
     def _part_of(self, excess: int, reachable: Collection[int]) -> int:
-        """The bytes of the shard's excess that this replica has to evict."""
+        """Return how many of the shard's `excess` bytes this replica must evict."""
         nodes, own = self.replica.core.current.nodes, self.replica.context.node
-        if self.replica.guarantees.replication_factor < len(
-            nodes
-        ):  # No replica has all keys, so each evicts some of its own.
+        if self.replica.guarantees.replication_factor < len(nodes):
+            # No replica has all keys, so each evicts some of its own.
             return -(-excess // len(nodes))
         first = next((node for node in nodes if node == own or node in reachable), None)
         return excess if first == own else 0
@@ -95,7 +98,9 @@ class LeaderlessEviction:
         return max(1, len(self.replica.core.current.nodes))
 
     def _scan(self, start: int) -> tuple[dict[bytes, int], int | None]:
-        """Read one step. Returns the weights of its live keys, and the hash at which the next step begins."""
+        """Read one step's records, and return the sizes of the live keys and the hash at which the next step
+        begins (None at the end).
+        """
         replica = self.replica
         found: dict[bytes, int] = {}
         read_bytes, last = 0, -1

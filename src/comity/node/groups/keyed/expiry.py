@@ -30,20 +30,29 @@ from comity.store.reclaim import Marker, Reclaim
 from comity.store.registers import Registers
 
 MARGIN_MS = 2000
-"""Data is reclaimed this long after its deadline: the clock difference at which `clocks-differ` fires."""
+"""The delay between a deadline and reclaiming the data. It equals the clock skew at which the `clocks-differ`
+alert fires.
+"""
 STAGGER_MS = 1000
-"""Where one replica reclaims a key for all, the next one waits this much longer."""
+"""The delay between successive replicas' attempts on a key, in protocols where one replica's removal reaches
+all the others.
+"""
 MARKER_MS = 60_000
-"""A gossip marker that has not become stable in this time is replaced: the replica may have started over."""
+"""The time after which a gossip marker that is still not stable is replaced, because the replica may have
+been reset and lost it.
+"""
 IDLE_NS = 1000 * MILLISECOND_NS
 BUSY_NS = 20 * MILLISECOND_NS
 WINDOW = 128
-"""The most keys in one step, and the most operations in flight."""
+"""The maximum number of keys reclaimed in one step, and of operations in flight."""
 WINDOW_BYTES = 8 << 20
 
 
 class Reclaimer:
-    """Reclaims the expired data of one replica. It has no timer and inspects no write until a TTL is used."""
+    """The background task that removes the expired keys and hash fields of one replica.
+
+    After an initial scan, it sets no timer and inspects no writes until the keyspace uses a TTL.
+    """
 
     def __init__(self, group: KeyedReplica) -> None:
         self.group = group
@@ -51,22 +60,30 @@ class Reclaimer:
         self.index = DeadlineIndex(group.machine, self._deadline)
         self.due_ns = 0
         self.watching = False
-        """Whether writes are indexed. It is set when this node coordinates a write with a TTL, a scan finds
-        one, or another replica asks for the time."""
+        """Whether writes are indexed. It is set when this node coordinates a write with a TTL, a scan finds a
+        TTL, or another replica requests this node's time.
+        """
         self._trimming = group.core if isinstance(group.core, TrimmingCore) else None
         self._stability = group.core if isinstance(group.core, StabilityCore) else None
         self._atomic = group.protocol.atomic and group.semantics.kind == "register"
         self._clocks: dict[int, int] = {}
-        """The replicas' answers to the last question for their time."""
+        """The wall-clock time, in milliseconds, that each replica has reported since the last round of
+        requests.
+        """
         self._asked_ns = -IDLE_NS
         self._marker: tuple[bytes, int] | None = None
-        """The token of the gossip marker in flight, and the time that is safe once it is stable."""
+        """The session token of the pending gossip marker, and the time up to which data may be reclaimed once
+        every replica has the marker.
+        """
         self._stable_ms = 0
         self._running: dict[bytes, int] = {}
-        """The keys with an operation in flight, and their sizes."""
+        """The keys with an operation in flight, and the sizes of their records."""
 
     def _deadline(self, cell: bytes) -> int:
-        """The first deadline in a cell, 0 for none. A damaged cell is reported when a client reads it."""
+        """Return the earliest deadline in a stored record, or 0 if it has none or is corrupt.
+
+        Corruption is reported when a client reads the key.
+        """
         group = self.group
         try:
             if self._trimming is not None:
@@ -78,7 +95,9 @@ class Reclaimer:
             return 0
 
     def written(self, puts: Iterable[Put]) -> None:
-        """Index the writes of a turn. The caller skips this until the keyspace is known to use TTLs."""
+        """Index the writes of one event-loop turn. The caller skips this until the keyspace is known to use
+        TTLs.
+        """
         self._watch()
         if self.index.written(puts):
             self._arm()
@@ -87,7 +106,9 @@ class Reclaimer:
         self.due_ns = min(self.due_ns, self.context.now_ns + IDLE_NS)
 
     def _watch(self, *, announce: bool = True) -> None:
-        """Index all writes from now on, find those that were missed, and have the other replicas do so."""
+        """Start indexing writes, and scan for earlier ones. With `announce`, make the other replicas do the
+        same.
+        """
         if not self.watching:
             self.watching = True
             self.rescan()
@@ -95,12 +116,14 @@ class Reclaimer:
                 self._ask_clocks()
 
     def rescan(self) -> None:
-        """Look for deadlines in all cells: the replica that knew of them may have left the view."""
+        """Scan all stored records for deadlines again, because the replica that indexed them may have left
+        the view.
+        """
         self.index.rescan()
         self.due_ns = self.context.now_ns
 
     def link_up(self, peer: int) -> None:
-        """Tell a replica again that the keyspace uses TTLs."""
+        """Notify a reconnected replica that the keyspace uses TTLs, by requesting its time."""
         if self.index.first_ms != NEVER and peer in self.group.core.current.nodes:
             self._ask_clock(peer)
 
@@ -134,7 +157,7 @@ class Reclaimer:
             self.context.send(peer, self.group.number, messages.KIND_CLOCK_REQUEST, b"")
 
     def _agreed_ms(self) -> int:
-        """A time that has passed on this node and on a majority of the replicas, less the margin."""
+        """Return a time that has passed on this node and on a majority of the replicas, minus `MARGIN_MS`."""
         nodes, own_ms = self.group.core.current.nodes, self.context.wall_ms
         times = sorted([own_ms if node == self.context.node else self._clocks.get(node, 0) for node in nodes])
         return min(own_ms, times[(len(times) - 1) // 2]) - MARGIN_MS if times else 0
@@ -142,7 +165,7 @@ class Reclaimer:
     # -- steps
 
     def wake(self) -> None:
-        """Take one bounded step, and set the time of the next."""
+        """Run one bounded step of scanning and reclaiming, and schedule the next."""
         index, context = self.index, self.context
         before_ms, busy = self._agreed_ms(), False
         index.scan(before_ms)
@@ -160,7 +183,10 @@ class Reclaimer:
             self.due_ns = NEVER if index.first_ms == NEVER else context.now_ns + IDLE_NS
 
     def _may_write(self) -> bool:
-        """Reclaiming pauses before the upgrade is finalized, during a migration, and while the disk lags."""
+        """Return True if this replica may reclaim data now.
+
+        Reclaiming pauses until an upgrade is finalized, during a migration, and while the disk lags.
+        """
         group, context = self.group, self.context
         return (
             (self._atomic or self._trimming is not None or self._stability is not None)
@@ -172,14 +198,16 @@ class Reclaimer:
         )
 
     def _stable(self, before_ms: int) -> int:
-        """The latest time for which this gossip replica has all earlier writes of all replicas."""
+        """Return the latest time, up to `before_ms`, for which this gossip replica has all earlier writes of
+        all replicas.
+        """
         assert self._stability is not None
         if self._marker is not None and self._stability.is_stable(self._marker[0]):
             self._stable_ms, self._marker = self._marker[1], None
         return min(before_ms, self._stable_ms)
 
     def _reclaim(self, before_ms: int) -> bool:
-        """Reclaim some keys that expired by that time. Returns whether the next step should follow soon."""
+        """Reclaim a batch of keys that expired by `before_ms`, and return True if more are due."""
         index, size = self.index, sum(self._running.values())
         for _ in range(WINDOW - len(self._running)):
             if size >= WINDOW_BYTES or not index.has_due(before_ms):
@@ -212,7 +240,9 @@ class Reclaimer:
             self._write(key, Reclaim(before_ms), partial(self._reclaimed, key))
 
     def _reclaimed(self, key: bytes, outcome: Outcome) -> None:
-        """Check the key again later: the operation may have failed, or left other fields with a TTL."""
+        """Index `key` again if it still has a deadline: the operation may have failed, or left other fields
+        with a TTL.
+        """
         del self._running[key]
         cell = self.group.machine.peek(CLIENT + key)
         if cell is not None and (deadline_ms := self._deadline(cell)):
@@ -220,7 +250,10 @@ class Reclaimer:
             self._arm()
 
     def _mark(self) -> None:
-        """Write a gossip marker if keys wait for one."""
+        """Write a gossip marker if expired keys are waiting for one.
+
+        Once the marker is stable, this replica has every write that the others accepted before receiving it.
+        """
         before_ms = self._agreed_ms()
         waits = self._marker is not None and before_ms < self._marker[1] + MARKER_MS
         if not waits and not self._running and self.index.has_due(before_ms):

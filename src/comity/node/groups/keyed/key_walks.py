@@ -1,4 +1,4 @@
-"""KEYS, SCAN, DBSIZE and RANDOMKEY as walks over the pages of a leaderless keyspace."""
+"""KEYS, SCAN, DBSIZE and RANDOMKEY as paged iterations over the keys of a leaderless keyspace."""
 
 from __future__ import annotations
 
@@ -15,24 +15,27 @@ RANDOM_CELLS = 16
 
 
 class KeyWalk:
-    """The progress of one command. The constructor raises `CommandError` for bad arguments."""
+    """The progress of one KEYS, SCAN, DBSIZE or RANDOMKEY command through the keys, in hash order.
+
+    The constructor raises `CommandError` for invalid arguments.
+    """
 
     def __init__(self, run: CommandGroup, number: int) -> None:
         self.run = run
         self.name = run.route.name
         self.position = 0
         self.count = PAGE_CELLS
-        """The number of cells to ask each replica for."""
+        """The number of stored records that each replica examines for one page."""
         self.pattern, self.type_name = b"*", b""
         self.number = 0
-        """Identifies the page that is being collected."""
+        """The request ID of the page being collected, or 0 between pages."""
         self.epoch = 0
         self.pages: dict[int, PageReply] = {}
         self.since_ns = run.arrived_ns
-        """When the walk last made progress."""
+        """The time at which the command arrived or last completed a page."""
         self.due_ns = run.arrived_ns
         self.request = 0
-        """The read that a gossip listing waits for."""
+        """The ID of the catch-up read that a listing in a gossip keyspace is waiting for, or 0."""
         self._found: list[bytes] = []
         self._total = self._bytes = 0
         self._wraps = False
@@ -52,7 +55,7 @@ class KeyWalk:
         matcher(self.pattern)
 
     def take(self, keys: list[ListedKey], following: int) -> bytes | None:
-        """Consume a merged page. Returns the reply, or None if the walk continues."""
+        """Consume a merged page, and return the command's reply, or None if more pages are needed."""
         self.position = following
         if self.name == "dbsize":
             self._total += len(keys)

@@ -1,8 +1,8 @@
 """Runs KEYS, SCAN, DBSIZE and RANDOMKEY in a leaderless keyspace.
 
 A `paxos` or `quorum` replica may lack acknowledged writes, so a listing merges the pages of enough replicas
-to meet every write quorum. At the level `eventual` it settles for the replicas that answer promptly. A
-`gossip` replica lists its own keys, once it has what a read of the same session would wait for.
+to intersect every write quorum. At consistency level `eventual`, the replicas that respond promptly suffice.
+A `gossip` replica lists only its own keys, once it has caught up with the client's session.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ MOST_WALKS = 1024
 
 
 class Listings:
-    """The walks that this node coordinates in one keyspace, and its answers to those of other nodes."""
+    """The coordinator of this node's key listings in one keyspace. It also serves pages to other nodes."""
 
     def __init__(self, group: KeyedReplica) -> None:
         self.group = group
@@ -37,20 +37,22 @@ class Listings:
         self.walks: dict[KeyWalk, None] = {}
         self._versioned = group.core if isinstance(group.core, VersionedCore) else None
         self._silent: set[int] = set()
-        """The replicas that an `eventual` listing does not wait for until they answer again."""
+        """The replicas that an `eventual` listing does not wait for until they respond again."""
 
     @property
     def merges(self) -> bool:
-        """Whether listings consult other replicas. Nodes of earlier releases do not know the messages."""
+        """Return True if listings query other replicas. Nodes of earlier releases do not support page
+        requests.
+        """
         return self._versioned is not None and self.context.format >= WITH_ENTRY_FORMATS
 
     @property
     def due_ns(self) -> int:
-        """When the first walk needs attention."""
+        """Return the earliest deadline of any listing in progress."""
         return min([walk.due_ns for walk in self.walks], default=NEVER)
 
     def begin(self, run: CommandGroup) -> None:
-        """Start a command."""
+        """Start a KEYS, SCAN, DBSIZE or RANDOMKEY command, or reject it if too many are in progress."""
         group, connection = self.group, run.connection
         if len(self.walks) >= MOST_WALKS:
             group.clients.answer(connection, OVERLOADED)
@@ -76,7 +78,7 @@ class Listings:
             self._end(walk, self.group.error_of(outcome))
 
     def wake(self) -> None:
-        """Advance the walks that are due, each by at most one page."""
+        """Advance each listing that is due by at most one page, and fail those that have timed out."""
         now_ns = self.context.now_ns
         for walk in [walk for walk in self.walks if walk.due_ns <= now_ns]:
             if now_ns - walk.since_ns >= self.context.bounds.request_deadline_ns:
@@ -85,7 +87,7 @@ class Listings:
                 self._collect(walk)
 
     def give_up(self) -> None:
-        """The keyspace has left this node."""
+        """Fail all listings in progress, because this node no longer serves the keyspace."""
         for walk in list(self.walks):
             self._fail(walk, NO_QUORUM)
 
@@ -96,12 +98,13 @@ class Listings:
     def _end(self, walk: KeyWalk, reply: bytes) -> None:
         del self.walks[walk]
         self.group.clients.deliver([walk.run], [reply])
-        self.group.clients.defer(walk.run.connection)  # A listing is long work: one per turn.
+        # Listings are expensive, so a connection runs at most one per turn.
+        self.group.clients.defer(walk.run.connection)
 
     # -- pages
 
     def _collect(self, walk: KeyWalk) -> None:
-        """Ask the replicas that have not sent the current page."""
+        """Read the current page locally, and request it from the replicas that have not sent it."""
         context, view = self.context, self.group.core.current
         retry = bool(walk.number) and walk.epoch == view.epoch
         if not retry:
@@ -134,7 +137,7 @@ class Listings:
         return self._versioned.covers(walk.pages)
 
     def _merge(self, walk: KeyWalk) -> None:
-        """Pass the page on if enough replicas have sent it."""
+        """Merge the replicas' pages and advance `walk`, if enough replicas have responded."""
         if not self._covered(walk):
             waits = any(node not in walk.pages and node not in self._silent for node in self._peers())
             if waits or not walk.pages or walk.run.level != EVENTUAL:
@@ -146,7 +149,9 @@ class Listings:
             self._end(walk, reply)
 
     def _page(self, request: PageRequest) -> PageReply | None:
-        """The local page; None if it does not count in the view of the question."""
+        """Return this replica's page, or None if the request is for another view or the replica cannot serve
+        listings yet.
+        """
         if request.epoch != self.group.core.current.epoch:
             return None
         if self._versioned is not None and not self._versioned.listable:
@@ -160,16 +165,16 @@ class Listings:
         return ListedKey(place, key, version, type_name, expires_ms)
 
     def on_request(self, peer: int, request: PageRequest) -> None:
-        """Send a page to the node that coordinates a walk."""
+        """Send the requested page to the node that coordinates a listing."""
         try:
             page = self._page(request)
         except CommandError:
-            return  # The pattern is too costly for one of these keys; the coordinator gives up.
+            return  # The pattern is too costly for one of these keys; the coordinator times out.
         if page is not None:
             self.context.send(peer, self.group.number, messages.KIND_PAGE_REPLY, messages.encode(page))
 
     def on_reply(self, peer: int, page: PageReply) -> None:
-        """Take a replica's page."""
+        """Add a replica's page to the listing that requested it. Stale pages are ignored."""
         self._silent.discard(peer)
         if page.incarnation != self.context.incarnation:
             return

@@ -15,11 +15,14 @@ END = 0
 """The position after the last page, as in a SCAN cursor."""
 
 Describe = Callable[[int, bytes, bytes], ListedKey]
-"""Makes an entry from a hash, a client's key and its cell."""
+"""A function that builds a page entry from a key's hash, the key, and its stored record."""
 
 
 def read_page(cells: KeyedStore, request: PageRequest, describe: Describe) -> PageReply:
-    """The matching keys from a position on, tombstones included. Raises `CommandError` for a bad pattern."""
+    """Return a page of the matching keys from `request.position` on, including tombstones.
+
+    Keys with the same hash are never split across pages. Raises `CommandError` for a bad pattern.
+    """
     matches, most = matcher(request.pattern), max(min(request.count, PAGE_CELLS), 1)
     keys: list[ListedKey] = []
     key_bytes = cell_bytes = 0
@@ -36,7 +39,11 @@ def read_page(cells: KeyedStore, request: PageRequest, describe: Describe) -> Pa
 
 
 def merge_pages(pages: Collection[PageReply], now_ms: int) -> tuple[list[ListedKey], int]:
-    """The keys whose newest version exists, as far as all pages reach, and the position of the next page."""
+    """Merge the replicas' pages, and return the live keys and the position of the next page.
+
+    The result covers only the hash range that all pages cover. A key is live if its newest version is neither
+    deleted nor expired.
+    """
     following = min([page.following for page in pages if page.following != END], default=END)
     newest: dict[bytes, ListedKey] = {}
     for page in pages:
