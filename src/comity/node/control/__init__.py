@@ -1,12 +1,12 @@
-"""Which keyspaces there are and who holds them, as the control group decides.
+"""The control plane: the metadata group decides which keyspaces exist and where their replicas are.
 
-`group.py` has the catalogue and puts changes to the control group's log. `keyspaces.py` brings this node in
-line with it, and reports. `governor.py` works where that log is led: it takes keyspaces into force and gives
-out views. `placement.py` has the logs that vote on their own members follow these.
+- `metadata_group.py` holds the catalogue and proposes changes to it.
+- `reconciler.py` runs on every node. It makes the node match the catalogue and reports to the leader.
+- `controller.py` runs on the metadata leader. It detects failures, issues views, and drives migrations and
+  rebalancing.
+- `reconfiguration.py` makes groups that manage their own membership follow their views.
 
-What must hold: the catalogue is a value, changed by functions of `keyspaces/`, one entry of the log at a
-time. No node serves a key under a definition that is not in force. A detector may be wrong, so nothing rests
-on it for safety.
-
-What belongs here next: maps of shards, balance, alerts.
+The catalogue is an immutable value. Functions in `comity.keyspaces` change it, one log entry at a time. No
+node serves a key under a definition that is not active. Failure detectors can be wrong, so safety never
+depends on them.
 """

@@ -1,9 +1,9 @@
-"""Whether this node has heard of every change of users: it asks the control group again and again.
+"""A lease that bounds how long a node may use stale ACLs.
 
-Whose rights are taken away may be connected to a node that is cut off from the others. So a node honours
-users only for `LEASE_NS` after it has begun to ask what the control group has decided, and was answered; and
-the answer to a change waits until every node goes by it, or such a time has passed (`governor`). All of that
-only where there are users: without them everybody may do everything anyway.
+A user whose permissions are revoked may be connected to a partitioned node. So a node authorizes users only
+for `LEASE_NS` from the start of its last successful linearizable read of the metadata group. The reply to an
+ACL change waits until every node has confirmed it or all older leases have expired (see `Controller`).
+Without users there is no lease, because every client has full access anyway.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from comity.replica import NEVER, Outcome, ReadAt
 
 LEASE_NS = 2500 * MILLISECOND_NS
 WAITED_OUT_NS = 3000 * MILLISECOND_NS
-"""So long after a change nobody goes by what was before, whoever was not heard of."""
+"""This long after an ACL change, every earlier lease has expired, even on unreachable nodes."""
 EACH_NS = 800 * MILLISECOND_NS
 PATIENCE_NS = 1000 * MILLISECOND_NS
 AGAIN_NS = 100 * MILLISECOND_NS
@@ -28,7 +28,7 @@ AGAIN_NS = 100 * MILLISECOND_NS
 
 @dataclass(eq=False)
 class AclLease:
-    """Asks, and tells `AccessControl`."""
+    """Renews the ACL lease by reading from the metadata group, and passes its expiry to `AccessControl`."""
 
     context: NodeContext
     control: ControlGroup
@@ -39,22 +39,26 @@ class AclLease:
         self._asked = 0
         self._began_ns = 0
         self._index = -1
-        """Up to there the log has to be applied; -1 while there is no answer."""
+        """The log index that must be applied before the lease is renewed; -1 while there is no read
+        result.
+        """
 
     def adopted(self) -> None:
-        """There is another catalogue."""
+        """Load the users of a new catalogue, and start or stop renewing the lease."""
         catalogue = self.control.catalogue
         self.access.adopt(catalogue.users)
         if not catalogue.users:
             self.due_ns = self.context.now_ns if self.control.first_users else NEVER
             self.access.trust(NEVER)
         elif self.due_ns == NEVER:
-            # Until the answer comes it may be long ago that this was decided.
+            # A node that has just started may have an old catalogue, so it gets no initial lease.
             self.due_ns = self.context.now_ns
             self.access.trust(self.context.now_ns + LEASE_NS if self.control.ready else self.context.now_ns)
 
     def wake(self) -> None:
-        """It is time to ask again, or the answer has not come."""
+        """Start a lease renewal, replacing any that has timed out. Without users, propose the
+        initial ones.
+        """
         now, default = self.context.now_ns, self.control.directory.default
         if now < self.due_ns:
             return
@@ -69,7 +73,7 @@ class AclLease:
         self.context.stirred[default.key] = None
 
     def _propose(self) -> None:
-        """Have the cluster begin with the users that this node was given."""
+        """Propose the users from this node's configuration as the cluster's initial users."""
         self.due_ns = self.context.now_ns + PATIENCE_NS
         if self.control.ready and self.control.leads:
             self.control.put(with_users(self.control.catalogue, self.control.first_users), lambda _: None)
@@ -83,7 +87,7 @@ class AclLease:
             self.context.timers.invalidate(TimerId.CATALOGUE)
 
     def consider(self) -> None:
-        """Each turn: what was asked may be applied by now."""
+        """Extend the lease once the read index of the renewal has been applied. Call once per turn."""
         if 0 <= self._index <= self.control.directory.default.machine.applied:
             self._index = -1
             self.due_ns = self._began_ns + EACH_NS

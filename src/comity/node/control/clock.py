@@ -1,4 +1,4 @@
-"""The wall clock that a node goes by: its system clock, checked against the other members.
+"""The node's wall clock: its system clock, checked against those of the other members.
 
 Log entries, hybrid timestamps and expiry all read `NodeContext.wall_ms`, and their time never goes back. So a
 node does not follow a step of its system clock until a majority of the members show the same time. Meanwhile
@@ -25,14 +25,16 @@ STEP_MS = 250
 TOLERANCE_MS = 1_000
 """Clocks agree if they are this close, plus the uncertainty of the measurement."""
 ROUND_TRIP_NS = 2 * SECOND_NS
-"""A slower reply is ignored, because it says too little about the peer's clock."""
+"""A slower reply is ignored, because its clock reading is too uncertain."""
 RETRY_NS = 200 * MILLISECOND_NS
 DISPUTED_NS = SECOND_NS
 """The interval between checks while no majority confirms the system clock."""
 REFRESH_NS = 60 * SECOND_NS
-"""The interval between checks otherwise."""
+"""The interval between checks while a majority confirms the system clock."""
 STARTUP_NS = SECOND_NS
-"""How long a new process waits for a link, and then for that peer's clock, before it uses its own."""
+"""How long a new process waits for a peer connection, and then for that peer's clock, before using
+its own.
+"""
 
 
 class Sample(NamedTuple):
@@ -41,17 +43,21 @@ class Sample(NamedTuple):
     base_ms: int
     error_ms: int = 0
     steps: int = 0
-    """How often that system clock had been stepped."""
+    """The number of times that the node's system clock had been stepped."""
     confirmed_base_ms: int | None = None
-    """The base that the node goes by, if a majority has confirmed it."""
+    """The offset from our monotonic clock of the time that the node uses, if a majority has confirmed that
+    time.
+    """
 
     def agrees(self, other: Sample) -> bool:
-        """Return whether both clocks can be right."""
+        """Return whether two clocks agree within the tolerance and their measurement errors."""
         return abs(self.base_ms - other.base_ms) <= TOLERANCE_MS + self.error_ms + other.error_ms
 
 
 def majority_base(own: Sample, others: Sequence[Sample], members: int) -> int | None:
-    """Return the base that a majority agrees with, preferring the node's own; None if there is none."""
+    """Return the clock offset that a majority agrees with, preferring the node's own; None if there
+    is none.
+    """
     samples = [own, *others]
     agreed = [each for each in samples if 2 * sum(map(each.agrees, samples)) > members]
     if own in agreed:
@@ -60,20 +66,20 @@ def majority_base(own: Sample, others: Sequence[Sample], members: int) -> int | 
 
 
 class ClusterClock:
-    """Keeps `NodeContext.clock_correction_ms` and `NodeContext.clock_unchecked` up to date."""
+    """Checks the system clock against the peers' clocks, and sets the correction in `NodeContext`."""
 
     def __init__(self, context: NodeContext, peers: Peers) -> None:
         self.context = context
         self.peers = peers
         self.timer = context.timers.register(TimerId.CLOCK, self.wake)
         self.system_base_ms = 0
-        """The base of the system clock when it was last stepped."""
+        """The system clock minus the monotonic clock, as of the last clock step."""
         self.steady = range(0)
-        """The bases that count as no step."""
+        """The offsets of the system clock that count as drift and not as a step."""
         self.has_majority = False
         """Whether a majority of the system clocks agree with the time in use."""
         self._confirmed = False
-        """Whether the time in use goes back to a majority, so that it is worth keeping without one."""
+        """Whether a majority once confirmed the time in use, so that it is kept when there is no majority."""
         self._started = False
         self._steps = 0
         self._samples: dict[int, Sample] = {}
@@ -100,7 +106,9 @@ class ClusterClock:
         self.wake()
 
     def wake(self) -> None:
-        """Choose the time, and ask the peers whose samples are missing or old."""
+        """Choose the wall time to use, and request new clock samples from peers whose samples are missing or
+        old.
+        """
         now_ns = self.context.now_ns
         self._choose()
         trusted = self.has_majority and not self.context.clock_correction_ms
@@ -121,7 +129,7 @@ class ClusterClock:
         return {*(self.peers.members or self.peers.links), self.context.node}
 
     def _reachable(self) -> list[int]:
-        """Return the linked peers that understand a `SystemClockRequest`."""
+        """Return the connected peers that understand a `SystemClockRequest`."""
         read = self.peers.read
         return [p for p in sorted(self.peers.up) if p in read and read[p].newest >= WITH_ENTRY_FORMATS]
 
@@ -186,7 +194,9 @@ class ClusterClock:
         self.context.send(peer, 0, messages.KIND_SYSTEM_CLOCK_REQUEST, messages.encode(request))
 
     def on_link(self, peer: int) -> None:
-        """Measure again, because the peer may have restarted with another clock."""
+        """Sample a reconnected peer's clock again, because the peer may have restarted with a
+        different time.
+        """
         if self._started:
             self._samples.pop(peer, None)
             self._asked_ns.pop(peer, None)

@@ -1,7 +1,7 @@
-"""The key that the nodes of a cluster show one another: the control group decides on one, once.
+"""Agreement on the shared secret with which the nodes of a cluster authenticate each other.
 
-Every node comes with a proposal, which its shell has drawn. The first leader that finds none in the catalogue
-puts its own there; since that is an entry of a log, all nodes have the same, whoever led when.
+Each node's I/O driver generates a random proposal. The first metadata leader that finds no key in the
+catalogue proposes its own. The key is committed through the log, so all nodes get the same one.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ AGAIN_NS = 1000 * MILLISECOND_NS
 
 @dataclass(eq=False)
 class ClusterKey:
-    """The key of the cluster, as this node knows it."""
+    """Proposes the cluster's shared secret if there is none, and passes the agreed one to the I/O driver."""
 
     context: NodeContext
     control: ControlGroup
     proposal: str
     """The key that this node proposes, "" for none."""
     told: str = ""
-    """The key that the shell was given, "" before that."""
+    """The key that was last passed to the I/O driver; empty before the first one."""
     _again_ns: int = 0
 
     @property
     def due_ns(self) -> int:
-        """When `consider` wants to be called although nothing else happens."""
+        """The time of the next proposal; NEVER if this node has none to make."""
         return self._again_ns if not self.told and self._missing else NEVER
 
     @property
@@ -44,15 +44,15 @@ class ClusterKey:
         return self.pending and self.control.ready and self.control.leads
 
     def consider(self) -> None:
-        """Decide on a key, if it is on this node to do so."""
+        """Propose this node's key, if it leads the metadata group and the catalogue has no key."""
         if self._missing and self.context.now_ns >= self._again_ns:
-            # Another change of the catalogue may come before it.
+            # Retry later, in case the proposal conflicts with another catalogue change.
             self._again_ns = self.context.now_ns + AGAIN_NS
             proposal = with_cluster_key(self.control.catalogue, self.proposal)
             self.control.put(proposal, lambda _: None)
 
     def take(self) -> str:
-        """The key, once where it is new; "" otherwise."""
+        """Return the cluster key if it has changed since the last call, and an empty string otherwise."""
         key = self.control.catalogue.cluster_key
         if key == self.told:
             return ""

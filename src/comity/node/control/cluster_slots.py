@@ -1,6 +1,6 @@
-"""Who owns which slot, for clients on the cluster port, and where they are sent with a command.
+"""Redis Cluster emulation: hash slot ownership, and redirects for clients on the cluster port.
 
-An ordinary client is never asked for slots: its node takes every command.
+Clients on the ordinary port are never redirected, because any node accepts any command.
 """
 
 from __future__ import annotations
@@ -32,12 +32,13 @@ NOTHING = {
     "keys": b"*0\r\n",
     "scan": b"*2\r\n$1\r\n0\r\n*0\r\n",
 }
-"""Cluster clients ask every owner of slots for all its keys, and add up what they hear. So one node, the
-owner of the first slot, answers for all keys that there are, and the others say this."""
+"""Empty replies to commands on all keys. Cluster clients send these to every slot owner and combine the
+results, so the owner of slot 0 answers for the whole cluster and the other nodes give these replies.
+"""
 
 
 class ClusterAddress(NamedTuple):
-    """Where a node speaks to cluster clients."""
+    """The address at which a node accepts Redis Cluster clients."""
 
     host: str
     port: int
@@ -45,24 +46,26 @@ class ClusterAddress(NamedTuple):
 
 @dataclass(eq=False)
 class SlotMap:
-    """The slot map as this node sees it."""
+    """This node's view of which nodes own each hash slot."""
 
     context: NodeContext
     config: HostConfig
     control: ControlGroup
     peers: Peers
     places: dict[int, ClusterAddress] = field(default_factory=dict)
-    """Of all members that have one, by node."""
+    """The cluster address of each member that has one."""
     living: frozenset[int] = frozenset()
-    """Those of them that are up."""
+    """The nodes in `addresses` that are up."""
     stretches: list[SlotRange] = field(default_factory=list)
     _owners: list[tuple[int, ...]] = field(default_factory=list)
-    """By slot, who has it."""
+    """The nodes that serve each slot, indexed by slot, with the owner first."""
     _looked: tuple[int, int] = (-1, -1)
     _version: int = -1
 
     def look(self) -> None:
-        """See whether anything has changed; once in a turn is enough."""
+        """Rebuild the slot map if addresses, liveness or the catalogue have changed. Checks at most once per
+        turn.
+        """
         now = (self.context.moment, self.context.version)
         if now == self._looked:
             return
@@ -82,7 +85,10 @@ class SlotMap:
         return node in self.peers.up and node not in self.peers.silent
 
     def _places(self) -> dict[int, ClusterAddress]:
-        """Their hosts are those at which ordinary clients reach them: a node may listen on all of its own."""
+        """Return each member's cluster address.
+
+        The host is taken from the member's client address, because a node may listen on a wildcard address.
+        """
         machines = {**self.control.catalogue.machines, self.context.node: self.config.machine}
         known, members = self.peers.addresses(), {*self.peers.members, self.context.node}
         found = {}
@@ -94,18 +100,20 @@ class SlotMap:
         return found
 
     def owners(self, slot: int) -> tuple[int, ...]:
-        """Who has a slot, the owner first."""
+        """Return the nodes that serve a slot, with the owner first."""
         self.look()
         return self._owners[slot]
 
     def id_of(self, node: int) -> bytes:
-        """What cluster clients call a node: always the same."""
+        """Return the stable Redis Cluster node ID of a node."""
         return name_of(f"{self.config.cluster}/{node}")
 
     # -- commands
 
     def denial(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> Denial | None:
-        """Why a client on the cluster port has to give a command elsewhere, None where it need not."""
+        """Return the MOVED, CROSSSLOT or empty reply for a command on the cluster port; None to run
+        it here.
+        """
         if route.only_first:
             slots = {slot_of(key) for key in args[route.first_key : route.first_key + 1]}
         elif route.name == "exec":
@@ -125,8 +133,10 @@ class SlotMap:
         return Denial(SLOT, b"", f"MOVED {slot} {place.host}:{place.port}")
 
     def _silence(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> Denial | None:
-        """What is said instead of an answer about all keys, None by who gives it. A scan that has begun goes
-        on wherever it comes."""
+        """Return the empty reply to a command on all keys, or None if this node must run the command.
+
+        The owner of slot 0 runs it. So does any node inside MULTI, or for a SCAN that has already started.
+        """
         begun = route.name == "scan" and args[1] != b"0"
         if begun or connection.queued is not None or self.owners(0)[0] == self.context.node:
             return None
@@ -134,12 +144,12 @@ class SlotMap:
 
 
 def name_of(text: str) -> bytes:
-    """40 hexadecimal digits that stand for it."""
+    """Return a hash of `text` as 40 hexadecimal digits, the format of a Redis Cluster ID."""
     return blake2b(text.encode(), digest_size=20).hexdigest().encode()
 
 
 def _slots(route: CommandInfo, args: list[bytes]) -> set[int]:
-    """The slots of everything that a command names."""
+    """Return the hash slots of a command's keys or shard channels."""
     keys: Iterable[bytes]
     if "shard_channels" in route.command.flags:
         keys = args[1:2] if "publishes" in route.command.flags else args[1:]
@@ -151,7 +161,7 @@ def _slots(route: CommandInfo, args: list[bytes]) -> set[int]:
 
 
 def _reads(connection: Connection, route: CommandInfo) -> bool:
-    """Whether a command changes nothing."""
+    """Return whether a command, or every queued command of an EXEC, is read-only."""
     if route.name == "exec":
         return all(_reads(connection, each) for each, _ in connection.queued or ())
     flags = route.command.flags

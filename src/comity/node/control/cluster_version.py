@@ -1,14 +1,14 @@
-"""The format that the nodes of the cluster write in: the control group decides on it, and never goes back.
+"""The cluster format version. The metadata group decides it, and it never decreases.
 
-Nodes are upgraded one by one, so for a while some read less than others. Every node writes in the format of
-the catalogue, so any can go back to the version before, until somebody finalizes the upgrade. From then on no
-link is made with a node that cannot read the new format (`comity.node.groups.peers`).
+During a rolling upgrade the nodes support different formats. Every node writes the catalogue's format, so any
+node can be rolled back until the operator finalizes the upgrade. After that, connections from nodes that
+cannot read the new format are rejected (`comity.node.groups.peers`).
 
-A new cluster has nothing to go back to, and an embedded store no port at which it could be told: there the
-leader moves to the newest format that each member has named in its hello. The leader waits only briefly
-for a member that has not started: a majority must be able to form a fully working cluster. A cluster that
-the first release began has format 1 like a new one. Its nodes know the difference from their logs, and
-tell it in their hello to nodes that join.
+A new cluster has nothing to roll back to, and an embedded store has no port for the finalize command. In both
+cases the leader moves to the newest format that all members announced in their handshakes. It waits only
+briefly for a member that has not started: a majority must be able to form a fully working cluster. A cluster
+created by the first release has format 1, like a new one. Its nodes can tell the difference from their logs,
+and pass it on in the handshake to nodes that join.
 """
 
 from __future__ import annotations
@@ -27,12 +27,14 @@ from comity.replica import NEVER
 
 AGAIN_NS = 1000 * MILLISECOND_NS
 LATE_MEMBER_NS = 2000 * MILLISECOND_NS
-"""How long the leader of a new cluster waits for the hello of a member, which may run an older version."""
+"""How long the leader of a new cluster waits for the handshake of a member, which may run an older
+release.
+"""
 
 
 @dataclass(eq=False)
 class ClusterVersion:
-    """The format of the cluster, as this node knows it."""
+    """Negotiates, finalizes and adopts the cluster format version."""
 
     context: NodeContext
     control: ControlGroup
@@ -45,13 +47,16 @@ class ClusterVersion:
     def __post_init__(self) -> None:
         self.newest = self.peers.config.formats.newest
         self.latest = False
-        """Whether there is nothing left to consider: this node writes the newest format that it can, and its
-        logs hold no entry of format 1."""
+        """Whether the upgrade is complete: this node writes its newest format and has no format 1 log
+        entries.
+        """
         self._format_1 = Format1Entries(self.context, self.control.directory, self.journal, self.peers.jobs)
         self._compacted = False
 
     def keep_format_1(self) -> None:
-        """Wait for `upgrade finalize` as the other members do, although this node is new."""
+        """Make a new node wait for `upgrade finalize`, because it is joining a cluster from the first
+        release.
+        """
         if self.context.format == FIRST and not self.journal.unnumbered:
             self.journal.change_format(FIRST, unnumbered=True)
             self._format_1.mark()
@@ -62,42 +67,48 @@ class ClusterVersion:
 
     @property
     def due_ns(self) -> int:
-        """When `consider` wants to be called although nothing else happens."""
+        """The time of the next compaction step or format proposal; NEVER if neither is needed."""
         due_ns = self._format_1.due_ns if self._compacting else NEVER
         return min(due_ns, max(self._again_ns, self._earliest_ns())) if self._next() else due_ns
 
     def _unasked(self) -> bool:
-        """Whether the cluster changes its format without a command: new clusters and embedded stores do."""
+        """Return whether the format is upgraded without a command, as in new clusters and embedded stores."""
         new = self.control.catalogue.format == FIRST and not self.journal.unnumbered
         return new or self.peers.config.embedded
 
     def _next(self) -> int:
-        """The newer format that all members read; 0 for none, or where this node does not decide."""
+        """Return the newer format to propose automatically; 0 if there is none, or this node is not the
+        leader.
+        """
         control = self.control
         newest = self._common() if self._unasked() and control.ready and control.leads else 0
         return newest if newest > control.catalogue.format else 0
 
     def _common(self) -> int:
-        """The newest format that this node and all members that have said hello read."""
+        """Return the newest format supported by this node and by all members whose handshake it has
+        received.
+        """
         read = self.peers.read
         members = (self.context.node, *self.control.members.everyone())
         return min(read[node].newest for node in members if node in read)
 
     def _earliest_ns(self) -> int:
-        """When the leader may change the format: at once if all members have said hello."""
+        """Return when the leader may change the format: at once if it has the handshakes of all members."""
         if all(node in self.peers.read for node in self.control.members.everyone()):
             return 0
         self._late_ns = min(self._late_ns, self.context.now_ns + LATE_MEMBER_NS)
         return self._late_ns
 
     def settled(self) -> bool:
-        """Whether the cluster has the format that it goes to by itself, or ever had. A new cluster has not
-        yet: until then it refuses what came with newer formats."""
+        """Return whether automatic format negotiation has finished. Once true, the result stays true.
+
+        Until then, a new cluster rejects features that need a newer format.
+        """
         self._settled = self._settled or not self._unasked() or self._common() <= self.context.format
         return self._settled
 
     def consider(self) -> None:
-        """Go on to a newer format, if it is on this node to do so."""
+        """Compact format 1 entries, and propose a newer format if an automatic upgrade is due."""
         if self._compacting:
             self._compacted = self._format_1.compact()
         self.latest = self._compacted and self.context.format == self.newest
@@ -114,8 +125,11 @@ class ClusterVersion:
             self.control.change(edit, f"format {newest}", holds, lambda _: None)
 
     def finalized(self, catalogue: Catalogue) -> Catalogue:
-        """The catalogue with the newest format of this node. Raises `KeyspaceError` unless every member reads
-        it. A member that is away may be on its way back to the version before, whatever it has said."""
+        """Return the catalogue upgraded to the newest format that this node supports.
+
+        Raises `KeyspaceError` unless every member is connected and supports that format. An unreachable
+        member may be in the middle of a rollback, whatever it last announced.
+        """
         if catalogue.format >= self.newest:
             return catalogue
         peers = self.peers
@@ -135,7 +149,7 @@ class ClusterVersion:
         return with_format(catalogue, self.newest)
 
     def adopt(self) -> None:
-        """Write in the format of the catalogue from now on."""
+        """Switch to the catalogue's format, or stop the node if it does not support that format."""
         found, own = self.control.catalogue.format, self.peers.config.formats
         if found <= self.context.format:
             return

@@ -1,8 +1,8 @@
-"""The control group's leader at work: it takes keyspaces into force, and gives out views.
+"""The cluster controller, which runs on the metadata leader and decides each group's next view.
 
-Every node reports to it what it has confirmed and where its replicas stand; who has not been heard of for
-a while is suspected. A view is changed one step at a time, and every step is an entry of the control group's
-log, so a governor that is deposed in the middle of anything leaves nothing half done.
+Every node reports the catalogue version that it has confirmed and the positions of its replicas. A node that
+stops reporting is suspected. Views change one step at a time, and each step is one entry in the metadata log,
+so a controller that is deposed leaves nothing half done.
 """
 
 from __future__ import annotations
@@ -46,22 +46,29 @@ HAND_OVER_NS = 10_000 * MILLISECOND_NS
 PHI = PhiOptions(
     interval_ns=200 * MILLISECOND_NS, min_std_ns=100 * MILLISECOND_NS, pause_ns=300 * MILLISECOND_NS
 )
-"""Reports are the heartbeats. A pause of collecting garbage or of a busy machine is no death: a node is held
-dead about a second after its last report."""
+"""Failure detector options. Node reports serve as heartbeats. To tolerate garbage collection pauses and busy
+machines, a node is declared dead only about a second after its last report.
+"""
 
 FRESH_NS = 300 * MILLISECOND_NS
-"""Who has reported so lately most likely lives: silence tells of a death only after a second."""
+"""A node that reported this recently is very likely alive. The failure detector takes a second to react."""
 BEHIND_NS = 30_000 * MILLISECOND_NS
-"""A node that always has much to apply joins all the same: only then can it be given less to do."""
+"""A joining replica is promoted after this long even if it still has an apply backlog, because its load can
+be reduced only after it has joined.
+"""
 JOIN_NS = 5000 * MILLISECOND_NS
-"""After so long the next group has others join, although those that join the one before lack something."""
+"""After this long another group may add replicas, even if those of the previous group are still
+catching up.
+"""
 RETRY_NS = 3000 * MILLISECOND_NS
-"""How long an unanswered change of the catalogue keeps the next one waiting."""
+"""How long an unanswered catalogue proposal blocks the next one."""
 
 
 @dataclass(eq=False)
 class Controller:
-    """Governs where this node leads the control group; on other nodes it sleeps."""
+    """Reconfigures groups in response to node reports. Active only while this node leads the
+    metadata group.
+    """
 
     context: NodeContext
     control: ControlGroup
@@ -72,25 +79,29 @@ class Controller:
     due_ns: int = NEVER
     reports: dict[int, NodeReport] = field(default_factory=dict)
     detector: PhiDetector | None = None
-    """While this node governs."""
+    """The failure detector; None unless this node is the active controller."""
     gray: GrayFailures = field(default_factory=GrayFailures)
     avoided: tuple[int, ...] = ()
     _heard_ns: dict[int, int] = field(default_factory=dict)
-    """When each node's last report came."""
+    """The arrival time of each node's last report."""
     _caught_up_ns: dict[int, dict[tuple[int, int], int]] = field(default_factory=dict)
-    """By leader, since when it says so of a group and a node."""
+    """For each reporting leader and (group, node) pair, when the leader first reported that replica as caught
+    up.
+    """
     _handed_over_ns: int = 0
     _joined_ns: int = -NEVER
-    """When replicas of a group began to be brought up to date, the last time."""
+    """When a group last began to add replicas."""
     _putting_ns: int = 0
     _patient_ns: int = 0
-    """Until then reports are waited for although there is nothing to govern: they may tell of machines."""
+    """A new controller runs until this time even with nothing to manage, because reports may bring machine
+    labels.
+    """
     _members: Members | None = None
-    """The members of the cluster for which every keyspace was looked at."""
+    """The cluster membership against which all groups were last checked. None forces a full check."""
     _confirmed: dict[int, int] = field(default_factory=dict)
-    """Node -> the newest version of the catalogue that it has ever confirmed."""
+    """The newest catalogue version that each node has ever confirmed."""
     _users_seen: tuple[int, int] = (0, 0)
-    """The version of the catalogue that changed users, and when this node saw it."""
+    """The catalogue version that last changed the users, and when this controller first saw it."""
 
     def __post_init__(self) -> None:
         self.balancing = Rebalancer(self.context, SplitMergePolicy(self.context, self.nodes))
@@ -107,28 +118,28 @@ class Controller:
         )
 
     def catalogue_changed(self) -> None:
-        """There may be something to do."""
+        """Schedule an immediate pass, because the new catalogue may require further changes."""
         self._putting_ns = 0
         self._wake_at(self.context.now_ns)
 
     def _wake_at(self, deadline_ns: int) -> None:
-        """Change the deadline from outside `wake`. It is part of the reconciler's timer."""
+        """Change the deadline from outside `on_timer`. The deadline is part of the reconciler's timer."""
         self.due_ns = deadline_ns
         self.context.timers.invalidate(TimerId.CATALOGUE)
 
     def on_report(self, peer: int, number: int, report: NodeReport) -> None:
-        """A message with a node's report."""
+        """Handle a `NodeReport` message from a peer."""
         self.heard(peer, report)
 
     def heard(self, node: int, report: NodeReport) -> None:
-        """A node's report."""
+        """Record a node's report, and schedule a pass if it contains something new."""
         if node not in self.control.members.everyone():
             return
         now = self.context.now_ns
         self._confirmed[node] = max(report.version, self._confirmed.get(node, 0))
         last = self.reports.get(node)
         if last is not None and (report.incarnation, report.sequence) <= (last.incarnation, last.sequence):
-            return  # Late, or twice: what the node said since counts.
+            return  # A duplicate, or older than the report that we have.
         self.reports[node] = report
         self._heard_ns[node] = now
         before = self._caught_up_ns.get(node, {})
@@ -143,11 +154,11 @@ class Controller:
             self._wake_at(min(self.due_ns, now))
 
     def wake(self, now_ns: int) -> None:
-        """Look at everything once, and change what has to be."""
+        """Run failure detection and propose at most one catalogue change, if the deadline has passed."""
         if now_ns < self.due_ns:
             return
         if not self.control.governed and not self.reports and now_ns >= self._patient_ns:
-            # Nobody reports.
+            # There is nothing to manage, so nodes send no reports. Sleep until the catalogue changes.
             self.detector = None
             self.due_ns = NEVER
             return
@@ -167,7 +178,9 @@ class Controller:
             self.control.put(after, self._put)
 
     def _begin(self, now_ns: int) -> None:
-        """To govern, from what nodes report from now on: until they had time to, everybody is alive."""
+        """Become the active controller: discard old reports, and assume all nodes alive until they can
+        report.
+        """
         self._patient_ns = now_ns + PATIENCE_NS
         self.reports.clear()
         self._heard_ns.clear()
@@ -181,7 +194,7 @@ class Controller:
         self.detector.start(now_ns)
 
     def _watch(self, now_ns: int) -> None:
-        """Find the nodes that are dead, and those that work so badly that they are better left out."""
+        """Detect dead nodes, and nodes with gray failures that placement should avoid."""
         detector = self.detector
         assert detector is not None
         members = self.control.members.everyone()
@@ -193,7 +206,7 @@ class Controller:
         detector.set_members(now_ns, members)
         detector.on_timer(now_ns)
         transitions = detector.drain(now_ns).transitions
-        for transition in transitions if self.control.governed else ():  # Else nobody has to report.
+        for transition in transitions if self.control.governed else ():  # Idle nodes need not report.
             status = transition.status.name.lower()
             self.context.note("member " + status, node=transition.node, incarnation=transition.incarnation)
         avoided = tuple(node for node in self.gray.avoid(now_ns) if node in members)
@@ -213,7 +226,7 @@ class Controller:
         self._wake_at(self.context.now_ns)
 
     def _next(self, catalogue: Catalogue) -> Catalogue | None:
-        """The next change of the catalogue, None where it will do."""
+        """Return the catalogue with the next required change applied, or None if no change is needed."""
         if catalogue.users_changed and self._users_known(catalogue):
             return definition.with_users_known(catalogue)
         change = self.moving.next(catalogue) or self._learn_of_machines(catalogue)
@@ -242,7 +255,7 @@ class Controller:
                 if keyspace.altered and not self.unconfirmed(keyspace.altered):
                     return definition.with_group_fields(catalogue, name, altered=0)
             elif not self.unconfirmed(keyspace.since):
-                # An earlier version was about to create it, or to drop it, when this one took over.
+                # An earlier release left this group half created or half dropped.
                 return definition.without_groups(catalogue, (keyspace.number,))
         self._members = members
         moving = (
@@ -250,12 +263,14 @@ class Controller:
         )
         if moving or catalogue.format < WITH_SHARDS:
             self.balancing.forget()
-            return None  # What is begun is to be over before there is more, and to be seen before a plan.
+            return None  # Finish ongoing changes first. The next plan needs load measured after them.
         return self.balancing.next(catalogue, tuple(filter(self.usable, members.voters)), self.protocols)
 
     def _may_join(self) -> bool:
-        """Whether one more group may have replicas brought up to date: all at once would disturb clients
-        more, and would not be over sooner."""
+        """Return whether another group may start adding replicas.
+
+        Catching up all groups at once would disturb clients more and finish no sooner.
+        """
         if self.context.now_ns - self._joined_ns >= JOIN_NS:
             return True
         views = [keyspace.view for keyspace in self.control.unsettled.values()]
@@ -264,7 +279,9 @@ class Controller:
         )
 
     def _learn_of_machines(self, catalogue: Catalogue) -> Catalogue | None:
-        """What nodes tell of themselves is in the catalogue, for everybody to go by."""
+        """Return the catalogue with one node's reported machine labels updated, or None if all are
+        current.
+        """
         if catalogue.format >= WITH_SHARDS:
             for node, report in self.reports.items():
                 if report.machine != catalogue.machines.get(node, UNLABELLED):
@@ -272,7 +289,7 @@ class Controller:
         return None
 
     def _users_known(self, catalogue: Catalogue) -> bool:
-        """Whether every node goes by the users of now, or by none."""
+        """Return whether every node has either confirmed the latest user change or lost its ACL lease."""
         members, confirmed = self.control.members.everyone(), self._confirmed
         if all(confirmed.get(node, 0) >= catalogue.users_changed for node in members):
             return True
@@ -281,26 +298,28 @@ class Controller:
         return catalogue.acl_enforced and self.context.now_ns - self._users_seen[1] > WAITED_OUT_NS
 
     def _protocol(self, number: int) -> AnyProtocol:
-        """That of a group."""
+        """Return the replication protocol of a group."""
         protocol: AnyProtocol = self.directory.serving(number).protocol
         return protocol
 
     def _present(self, node: int) -> bool:
-        """Whether a node is not held dead, and can be reached."""
+        """Return whether a node is considered alive and is connected to this node."""
         return self.alive(node) and (node == self.context.node or node in self.peers.up)
 
     def _silent_ns(self, node: int) -> int:
-        """The time since a node's last report, or since this node began to govern."""
+        """Return the time since a node's last report, or since this node became the controller."""
         return self.context.now_ns - self._heard_ns.get(node, self._patient_ns - PATIENCE_NS)
 
     def nodes(self, replicas: int) -> list[int]:
-        """Where a new group may be: at members that are there, where these are enough."""
+        """Return the candidate nodes for a new group: the healthy voters, or all voters if too few are
+        healthy.
+        """
         voters = self.control.members.voters
         present = [node for node in voters if self._present(node) and node not in self.avoided]
         return present if len(present) >= replicas else list(voters)
 
     def unconfirmed(self, version: int | None = None) -> list[int]:
-        """Members that have not confirmed a version of the catalogue, the newest by default."""
+        """Return the members that have not confirmed a catalogue version, by default the newest."""
         wanted = self.control.catalogue.version if version is None else version
         return [
             node
@@ -309,8 +328,11 @@ class Controller:
         ]
 
     def _still_members(self, keyspace: GroupSpec) -> tuple[int, ...]:
-        """The nodes that are to hold a keyspace: others replace those that are no members any more, and the
-        first, which leads where that can be, is one that works well."""
+        """Return the nodes that should replicate a group.
+
+        Nodes that have left the cluster are replaced. The first node is the preferred leader, so a node with
+        a gray failure is moved away from that position.
+        """
         members = self.control.members
         everyone = members.everyone()
         protocol = self.protocols[keyspace.replication]
@@ -329,14 +351,14 @@ class Controller:
         try:
             chosen_level(protocol, keyspace.options, len(nodes), keyspace.level)
         except KeyspaceError:
-            # Fewer could not give what is promised: until there are others it has to do.
+            # Fewer replicas could not provide the consistency level. Wait for new members.
             return keyspace.nodes
         return nodes
 
     # -- views
 
     def alive(self, node: int) -> bool:
-        """Whether a node is not held dead."""
+        """Return whether a node is a cluster member that the failure detector has not declared dead."""
         if node == self.context.node:
             return True
         if node not in self.control.members.everyone():
@@ -348,17 +370,20 @@ class Controller:
         return node == self.context.node or self.context.now_ns - heard_ns < FRESH_NS
 
     def usable(self, node: int) -> bool:
-        """Whether a node is alive and works as it should."""
+        """Return whether a node is alive and has no gray failure."""
         return self.alive(node) and node not in self.avoided
 
     def position(self, keyspace: GroupSpec, node: int) -> Position | None:
-        """Where a node's replica stands, as it said last."""
+        """Return the last reported position of a node's replica of a group."""
         report = self.reports.get(node)
         return None if report is None else report.groups.get(keyspace.number)
 
     def _caught_up(self, keyspace: GroupSpec, leader: int) -> Iterator[int]:
-        """Nodes whose log is complete, as its leader said, and applied, as they have said since: from then on
-        they serve their clients themselves."""
+        """Yield the nodes that are ready to serve a group.
+
+        The leader must have reported the node's log as complete, and the node must since have reported that
+        it has no apply backlog. The second condition is waived after `APPLY_BACKLOG_TIMEOUT_NS`.
+        """
         number, said = keyspace.number, self._caught_up_ns.get(leader, {})
         for node, said_ns in [(node, said_ns) for (group, node), said_ns in said.items() if group == number]:
             report, waits_ns = self.reports.get(node), self.context.now_ns - said_ns
@@ -367,7 +392,7 @@ class Controller:
                 yield node
 
     def _next_view(self, keyspace: GroupSpec) -> View | None:
-        """The next view of a keyspace, None where the one in force will do."""
+        """Return the next view of a group, or None if the current view needs no change."""
         protocol = self.protocols[keyspace.replication]
         if not is_log(protocol):
             return self._next_quorum_view(keyspace, protocol)
@@ -378,12 +403,15 @@ class Controller:
         )
 
     def _next_quorum_view(self, keyspace: GroupSpec, protocol: AnyProtocol) -> View | None:
-        """Registers: no node is left out for being away; a move ends when the state of all has moved."""
+        """Return the next view of a leaderless group.
+
+        Nodes are not removed for being down. A reconfiguration ends once the state has been transferred.
+        """
         view = keyspace.view
         members = self.control.members.everyone()
         if view.outgoing:
             if set(keyspace.nodes) != set(view.nodes) and any(node not in members for node in view.nodes):
-                # What was decided meanwhile is also at those it moves away from: it begins anew from there.
+                # A new node left the cluster. The outgoing nodes have all writes, so restart from them.
                 return View(view.epoch + 1, keyspace.nodes, outgoing=view.outgoing)
             if one_replica_suffices(protocol) and any(node not in members for node in view.outgoing):
                 staying = tuple(node for node in view.outgoing if node in members)
@@ -399,26 +427,29 @@ class Controller:
         return None
 
     def _settled(self, keyspace: GroupSpec, node: int) -> bool:
-        """Whether a node says that nothing of the view before is needed any more."""
+        """Return whether a node has reported that it no longer needs the group's previous view."""
         position = self.position(keyspace, node)
         return position is not None and position.settled >= keyspace.view.epoch
 
     def _next_voters_view(self, keyspace: GroupSpec) -> View | None:
-        """For a log that votes on its own members: who is to hold it follows it first; once all of them have
-        caught up they serve it, and vote once everybody knows that."""
+        """Return the next view of a log group that manages its own membership, such as a Raft group.
+
+        New nodes first join as learners. Once all have caught up they serve clients, and once every reachable
+        node knows that, they become voters.
+        """
         view = keyspace.view
         if view.epoch == 1 and all(self.position(keyspace, node) is None for node in view.nodes):
-            return None  # Until a quorum has voted, all of its founders may have to found it anew.
+            return None  # Until a quorum has voted, the initial replicas may have to bootstrap again.
         joining = tuple(node for node in keyspace.nodes if node not in view.nodes)
         if view.outgoing and any(self._settled(keyspace, node) for node in view.everyone()):
             return View(view.epoch + 1, view.nodes, view.joining)
         if view.outgoing and view.joining == view.nodes and any(map(self._present, self.unconfirmed())):
-            return None  # Clients of those who go are still answered there.
+            return None  # Some nodes may still route clients to the outgoing replicas.
         if joining != view.joining:
             return View(view.epoch + 1, view.nodes, joining, view.outgoing)
         if set(keyspace.nodes) == set(view.nodes):
             return None
-        # Until the log says that it has followed, those of before may be needed to decide anything.
+        # Until the log has adopted the new membership, a quorum may need the previous voters.
         before = tuple(dict.fromkeys((*view.outgoing, *view.nodes)))
         for node in before:
             position = self.position(keyspace, node)
@@ -428,19 +459,23 @@ class Controller:
         return None
 
     def _next_ordered_view(self, keyspace: GroupSpec) -> View | None:
-        """Dead nodes leave; then a caught-up node is appended; then one joins."""
+        """Return the next view of a group whose membership the controller manages, such as a chain.
+
+        In order of priority: remove failed nodes, append a node that has caught up, let a missing node join,
+        and remove nodes that have been replaced.
+        """
         view = keyspace.view
-        # Those who only work badly are left out where others remain to hold what they hold.
+        # Nodes with gray failures are removed only if at least two healthy replicas remain.
         usable = [node for node in view.nodes if self.usable(node)]
         alive = usable if len(usable) > 1 else [node for node in view.nodes if self.alive(node)]
         if not alive:
-            return None  # Only a member of this view has everything: one of them must come back.
+            return None  # Only members of this view have all writes, so one of them must return.
         joining = tuple(node for node in view.joining if self.usable(node) and node in keyspace.nodes)
         if len(alive) < len(view.nodes):
             if not any(map(self._fresh, alive)):
-                return None  # They may have died with the others, and would be left alone with everything.
+                return None  # The survivors may have failed too, and would then hold the only copy.
             if 2 * sum(map(self._fresh, self.control.members.voters)) <= len(self.control.members.voters):
-                return None  # This node is cut off: what it decided now would be carried out when it is back.
+                return None  # We may be partitioned, and a stale decision could commit on reconnection.
             if alive[0] != view.nodes[0] and keyspace.options.get("mode") == "async":
                 alive = self._furthest_first(keyspace, alive)
             return View(view.epoch + 1, tuple(alive), joining)
@@ -459,14 +494,16 @@ class Controller:
             return View(view.epoch + 1, view.nodes, (*joining, back[0]))
         staying = [node for node in view.nodes if node in keyspace.nodes]
         if not joining and 0 < len(staying) < len(view.nodes):
-            # Whoever was to take their place has, or is away.
+            # The replacements have either joined or are down.
             if staying[0] != view.nodes[0] and keyspace.options.get("mode") == "async":
                 staying = self._furthest_first(keyspace, staying)
             return View(view.epoch + 1, tuple(staying))
         return None
 
     def _furthest_first(self, keyspace: GroupSpec, nodes: list[int]) -> list[int]:
-        """The replica that has most takes over: what only the lost primary had is lost."""
+        """Put the most up-to-date replica first, as the new primary. Writes that only the old primary had are
+        lost.
+        """
 
         def held(node: int) -> tuple[int, int, int]:
             position = self.position(keyspace, node)
@@ -477,11 +514,11 @@ class Controller:
 
 
 def _moves(group: GroupSpec) -> bool:
-    """Whether others are to hold a group than do."""
+    """Return whether a group's current replicas differ from the desired ones, or are being changed."""
     view = group.view
     return bool(view.joining or view.outgoing) or set(view.nodes) != set(group.nodes)
 
 
 def _news(report: NodeReport) -> tuple[object, ...]:
-    """What a report says that something may follow from at once."""
+    """Return the fields of a report that the controller must react to at once when they change."""
     return report.version, report.incarnation, report.groups, report.moves, report.machine, report.behind

@@ -1,4 +1,4 @@
-"""Log entries from a cluster that the first release began, which wrote format 1.
+"""Handling of log entries that the first release wrote, in cluster format version 1.
 
 Format 1 had fewer limits on what a logged command may do, so its entries are applied with those limits. An
 entry does not name its format: a node knows it only from the segment of its own log that holds the entry.
@@ -23,25 +23,25 @@ AGAIN_NS = 100 * MILLISECOND_NS
 
 @dataclass(eq=False)
 class Format1Entries:
-    """The entries of format 1 in the logs of this node."""
+    """Tracks the format 1 entries in this node's logs, and compacts them away after an upgrade."""
 
     context: NodeContext
     directory: KeyRouter
     journal: WriteAheadLog
     jobs: StorageJobs
     due_ns: int = 0
-    """When `compact` looks again."""
+    """The earliest time of the next compaction attempt."""
 
     def _logs(self) -> list[LogReplica]:
         return [each for each in self.directory.replicas.values() if isinstance(each, LogReplica)]
 
     def mark(self) -> None:
-        """Tell each state machine up to which index its log has format 1."""
+        """Set on each state machine the last log index that was written in format 1."""
         for log in self._logs():
             log.machine.format_1_until = self.journal.format_1_until(log.number)
 
     def compact(self) -> bool:
-        """Take the next step towards dropping the entries. Returns whether all are gone."""
+        """Take the next step in compacting the format 1 entries away, and return whether all are gone."""
         if self.context.now_ns < self.due_ns:
             return False
         gone = True

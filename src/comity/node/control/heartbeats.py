@@ -1,10 +1,8 @@
-"""Signs of life: a node gives one every 100 ms to those with which it has keyspaces in common, however many
-these are, and every second to all others, so that a cluster may have many nodes.
+"""Node-level heartbeats: every 100 ms to peers that share a group with this node, every second to the rest.
 
-Quiet keyspaces rely on them (see `comity.protocols.raft.quiescence`): their leaders send no
-heartbeats. Silence is
-counted in signs that this node gave itself meanwhile, not in time: a process that was not scheduled has not
-heard the others either, though they spoke.
+The cost does not depend on the number of groups. Quiesced groups rely on these heartbeats, because their
+leaders send none (see `comity.protocols.raft.quiescence`). A peer's silence is counted in this node's own
+heartbeat rounds and not in elapsed time, so that a process that was paused does not suspect its peers.
 """
 
 from __future__ import annotations
@@ -20,23 +18,23 @@ from comity.replica import NEVER
 from comity.replica.logged import next_on_grid
 
 SIGN_NS = 100 * MILLISECOND_NS
-"""The grid of heartbeats, so that both leave in one frame."""
+"""The heartbeat interval. It is aligned with the groups' own heartbeats, so that both share one frame."""
 MISSED = 10
-"""After so many signs of its own without one of the other, a node holds it silent."""
+"""A peer is marked silent after this many consecutive heartbeat rounds without a message from it."""
 SELDOM = 10
-"""Only each so many-th sign goes to nodes that have nothing in common with this one."""
+"""Peers that share no group with this node get a heartbeat only once in this many rounds."""
 SELDOM_MISSED = 3
 
 
 @dataclass(eq=False)
 class NodeHeartbeats:
-    """Gives signs of life, and tells the cores here who has stopped to, or begun again."""
+    """Sends node heartbeats, and notifies the local replicas when a peer falls silent or recovers."""
 
     context: NodeContext
     directory: KeyRouter
     peers: Peers
     near: frozenset[int] | None = None
-    """Nodes that have keyspaces in common with this one; None for all."""
+    """The nodes that share a group with this node. None means all nodes."""
     _signs: int = 0
     _due_ns: int = 0
     _signed_ns: int = 0
@@ -45,17 +43,25 @@ class NodeHeartbeats:
 
     @property
     def due_ns(self) -> int:
-        """When `wake` wants to be called. The default keyspace alone is never quiet; where there is another,
-        nodes that do not hold it speak as well: who is not heard and hears others is held deaf."""
+        """The time of the next heartbeat round; NEVER with only the default keyspace, which is never
+        quiesced.
+
+        With any other keyspace, even nodes without a replica send heartbeats, or their peers would suspect
+        them.
+        """
         return self._due_ns if len(self.directory.by_name) > 1 else NEVER
 
     def place(self, near: frozenset[int]) -> None:
-        """Others have keyspaces in common with this node. They may hear of it later."""
+        """Set the nodes that share a group with this one. New ones get a grace period to learn of
+        the change.
+        """
         self._missed.update(dict.fromkeys(near - (self.near or frozenset()), -MISSED))
         self.near = near
 
     def wake(self) -> None:
-        """Give a sign, and count who gave none since the last one."""
+        """Send a round of heartbeats, and count a miss for each peer not heard from since its
+        previous round.
+        """
         now, peers = self.context.now_ns, self.peers
         self._signs += 1
         to_all = not self._signs % SELDOM

@@ -1,9 +1,9 @@
-"""Replicates the name of each member's data directory through the control group.
+"""Replicates the name of each member's data directory through the metadata group.
 
 A member that restarts on an empty directory has forgotten its votes and acknowledgements, so the other nodes
 must not count it (`Peers.directory_rejection`). Each node records a member's directory name in its log at
 first contact. The leader also copies the names into the catalogue, so that a node that has never met a member
-still recognizes it. An entry is never changed or removed: a node number is not reused with another directory.
+still recognizes it. An entry is never changed or removed: a node ID is not reused with another directory.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ RETRY_NS = SECOND_NS
 
 @dataclass(eq=False)
 class DirectoryIdentities:
-    """Keeps the catalogue's directory names and this node's own records in step."""
+    """Synchronizes the members' data directory names between the catalogue and this node's own records."""
 
     context: NodeContext
     control: ControlGroup
     peers: Peers
     pending: bool = False
-    """Whether this node may know a name that the catalogue lacks."""
+    """Whether this node may know a data directory name that the catalogue lacks."""
     _retry_ns: int = 0
 
     def adopt(self) -> None:
-        """Take over the names in a new catalogue, and check the connected peers against it."""
+        """Load the data directory names of a new catalogue, and check the connected peers against them."""
         self.peers.adopt_directories(self.control.catalogue.directories)
         self.update_pending()
 
@@ -50,7 +50,7 @@ class DirectoryIdentities:
         self._retry_ns = 0
 
     def consider(self) -> None:
-        """Propose the missing names, if this node leads the control group."""
+        """Propose the missing data directory names, if this node leads the metadata group."""
         if self.context.now_ns < self._retry_ns or not (self.control.ready and self.control.leads):
             return
         self._retry_ns = self.context.now_ns + RETRY_NS

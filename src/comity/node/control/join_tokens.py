@@ -1,7 +1,7 @@
-"""Who may join a cluster that has users: a node that shows its invitation, once.
+"""Single-use join tokens, which a new node needs in order to join a cluster that has users.
 
-`comity member add` makes one. The control group keeps its hash until the node has shown it; from then on the
-node is known by its data directory, so that nobody else can come with the same words.
+`comity member add` creates a token, and the catalogue stores its hash. Once the node has presented the token,
+the hash is replaced by the name of the node's data directory, so that the token cannot be reused.
 """
 
 from __future__ import annotations
@@ -14,22 +14,24 @@ from comity.keyspaces.catalogue import Catalogue, with_join_tokens
 from comity.node.control.metadata_group import ControlGroup
 
 JOINED = "="
-"""Stands before the name of the data directory of a node that has shown its invitation."""
+"""The prefix that marks a stored value as a joined node's data directory name, and not a token hash."""
 
 
 def hashed(invitation: str) -> str:
-    """What is kept of an invitation."""
+    """Return the SHA-256 hash that the catalogue stores in place of a join token."""
     return sha256(invitation.encode()).hexdigest()
 
 
 @dataclass(eq=False)
 class JoinTokens:
-    """Looks at nodes that dial."""
+    """Checks the join tokens of connecting peers."""
 
     control: ControlGroup
 
     def objection(self, node: int, directory: str, invitation: str) -> str:
-        """Why a node that dials is not the one that was invited; "" where it is, or nobody was."""
+        """Return why a connecting node is rejected; empty if its token or data directory matches, or none is
+        needed.
+        """
         kept = self.control.catalogue.join_tokens.get(node)
         if kept is None:
             return ""
@@ -50,7 +52,9 @@ class JoinTokens:
         return ""
 
     def _joined(self, node: int, directory: str) -> None:
-        """The invitation was shown: it is worth nothing any more."""
+        """Replace a used token with the name of the node's data directory, if this node is the metadata
+        leader.
+        """
         joined = JOINED + directory
 
         def edit(catalogue: Catalogue) -> Catalogue:

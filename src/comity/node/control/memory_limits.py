@@ -18,16 +18,18 @@ from comity.replica import NEVER
 
 
 class MemoryLimits:
-    """The budgets on one node. The targets of a migration get none until they serve their keys."""
+    """Assigns `maxmemory` budgets to local replicas. A migration target gets none until it serves
+    its keys.
+    """
 
     def __init__(self, context: NodeContext, directory: KeyRouter) -> None:
         self.context = context
         self.directory = directory
         self.due_ns = NEVER
-        """When `wake` has to be called."""
+        """The time of the next eviction poll."""
         self._leaderless: dict[Replica, LeaderlessEviction] = {}
         self._log_shards: list[Eviction] = []
-        """Logs that share a budget: writes to one of them can require another to evict."""
+        """The log shards that share a budget: writes to one of them can require another to evict."""
 
     def adopt(self, catalogue: Catalogue) -> None:
         """Assign the budgets again after the catalogue, which includes the settings, has changed."""
@@ -56,7 +58,7 @@ class MemoryLimits:
         self.due_ns = self.context.now_ns if self._leaderless or self._log_shards else NEVER
 
     def wake(self, now_ns: int, reachable: Collection[int]) -> None:
-        """Poll the replicas that do not notice by themselves that they have to evict."""
+        """Poll the replicas that cannot detect by themselves that they have to evict keys."""
         for eviction in self._log_shards:
             if eviction.log.is_leader and eviction.excess() > 0:
                 self.context.stirred[eviction.log.key] = None
@@ -64,7 +66,7 @@ class MemoryLimits:
         self.due_ns = now_ns + min(waits_ns, default=PAUSE_NS)
 
     def _budgets(self, catalogue: Catalogue) -> Iterator[tuple[int, MemoryBudget]]:
-        """Pairs of a group's number and its budget. A later pair overrides an earlier one."""
+        """Yield pairs of a group ID and its memory budget. A later pair overrides an earlier one."""
         settings = self.context.settings
         for setting in sorted(settings.given, key=lambda name: name.count(":")):
             name, _, plain = setting.rpartition(":")
@@ -75,7 +77,7 @@ class MemoryLimits:
             yield from ((number, budget) for number in groups)
 
     def _groups(self, catalogue: Catalogue, name: str) -> Sequence[int]:
-        """The groups that a setting with this prefix limits. No prefix stands for `default`."""
+        """Return the groups that the setting `name:maxmemory` limits. An empty name stands for `default`."""
         placed = catalogue.shard_maps()
         if not name:
             kept = [number for other in catalogue.dropped_with_keys for number in placed[other].groups]

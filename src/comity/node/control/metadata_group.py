@@ -1,7 +1,7 @@
-"""The control group as this node sees it: the catalogue it has decided on, and changes that are put to it.
+"""This node's copy of the catalogue, and proposals to change it.
 
-The control group is the log of the `default` keyspace; the catalogue is a value in its state. A change is a
-new catalogue, which the log takes only where nothing else has changed it since.
+The metadata group is the log of the `default` keyspace, and the catalogue is a value in its state machine. A
+change is a compare-and-swap of the whole catalogue: it succeeds only if the version is still the same.
 """
 
 from __future__ import annotations
@@ -24,35 +24,37 @@ from comity.replica import NEVER, Members
 from comity.store.commands.catalogue import NAME
 
 ATTEMPTS = 20
-"""How often a change is tried anew because another came before it."""
+"""The maximum number of attempts for a catalogue change that conflicts with other changes."""
 
 WAITING_CHANGES = 100
 SOON_NS = 900 * MILLISECOND_NS
 
 
 class Change(msgspec.Struct, eq=False):
-    """A client's wish to change the catalogue."""
+    """A requested catalogue change whose caller has not been answered yet."""
 
     edit: Edit
     what: str
     holds: Callable[[Catalogue], bool]
-    """Whether it is in force."""
+    """Returns whether the change has taken effect in a catalogue."""
     done: Callable[[bytes], None]
-    """Given the reply."""
+    """Called once with the RESP reply."""
     due_ns: int
     begun: Callable[[Catalogue], bool] | None
-    """Whether what may take long is under way, and goes on by itself."""
+    """For a long-running change, returns whether it has started and will continue in the background."""
     refused: Callable[[Catalogue], str]
-    """Why it never will be in force, "" as long as it may."""
+    """Returns the reason why the change has failed for good, or an empty string if it may still succeed."""
     soon_ns: int
-    """Until then it may be done."""
+    """A long-running change is awaited until this time. After it, having started is enough for an
+    OK reply.
+    """
     seen: bool = False
-    """Whether this node goes by a catalogue with the change."""
+    """Whether the catalogue is known to include the edit. Always true unless the change is long-running."""
     attempts: int = 0
 
 
 class ControlGroup:
-    """Holds the catalogue, and puts changes of it to the log."""
+    """Holds this node's copy of the catalogue, and proposes changes to the metadata group."""
 
     def __init__(
         self,
@@ -64,33 +66,37 @@ class ControlGroup:
         self.refresh = refresh
         """Brings `catalogue` up to date with the applied log. A change that conflicted is retried on it."""
         self.first_users = first_users
-        """The users of a new cluster, as long as its catalogue has none."""
+        """The users that a new cluster starts with. They are proposed while the catalogue has none."""
         self.context = context
         self.directory = directory
         self.catalogue = catalogue.EMPTY
-        """As this node has adopted it."""
+        """The catalogue that this node has most recently adopted."""
         self.unsettled: dict[str, GroupSpec] = {}
-        """The keyspaces of it about which something may be left to do, see `is_settled`."""
+        """The groups that may still need action from the controller, by name. See `is_settled`."""
         self.version = 0
-        """Of this catalogue."""
+        """The version of the adopted catalogue."""
         self.ready = False
-        """Whether it is as new as anything that was committed before this node started."""
+        """Whether the adopted catalogue includes everything that was committed before this node started."""
         self.waiting: list[Change] = []
-        """Changes that are not in force yet."""
+        """The requested changes whose callers have not been answered yet."""
 
     @property
     def leads(self) -> bool:
-        """Whether this node leads the control group, and so governs."""
+        """Whether this node leads the metadata group, and therefore runs the controller."""
         return self.directory.default.is_leader
 
     @property
     def driver(self) -> dict[int, tuple[int, int]]:
-        """The node itself as who sees to moves out of the control group, if it leads it."""
+        """The worker assignment for migrations out of the metadata group: this node if it leads,
+        else empty.
+        """
         return {0: (self.context.node, self.context.incarnation)} if self.leads else {}
 
     @property
     def governed(self) -> bool:
-        """Whether there is anything to govern; else nobody reports."""
+        """Whether the catalogue contains anything for the controller to manage. If not, nodes send no
+        reports.
+        """
         catalogue = self.catalogue
         return bool(
             catalogue.keyspaces
@@ -107,7 +113,9 @@ class ControlGroup:
         return self.directory.default.core.members
 
     def put(self, after: Catalogue, then: Callable[[list[bytes]], None]) -> None:
-        """Have the control group replace the catalogue of now by this one; `then` gets its answer."""
+        """Propose replacing the current catalogue with `after`, and pass the metadata group's reply to
+        `on_reply`.
+        """
         after = catalogue.with_spaces(after, self.context.draw)
         after = msgspec.structs.replace(after, version=self.catalogue.version + 1)
         command = [NAME, b"%d" % self.version, catalogue.encode(after)]
@@ -122,8 +130,11 @@ class ControlGroup:
         begun: Callable[[Catalogue], bool] | None = None,
         refused: Callable[[Catalogue], str] = lambda _: "",
     ) -> None:
-        """Change the catalogue. done is called with the reply: once the change holds, or when it cannot be,
-        or when the deadline has passed, with what is known. begun, refused: see `Change`."""
+        """Apply `edit` to the catalogue, retrying on conflicts.
+
+        `done` receives the reply once the change has taken effect, failed or timed out. `description` names
+        the change in the timeout error. The other arguments are described in `PendingChange`.
+        """
         if len(self.waiting) >= WAITING_CHANGES:
             done(
                 resp.error(
@@ -160,7 +171,7 @@ class ControlGroup:
         self._end(change, reply)
 
     def was_dropped(self, number: int) -> bool:
-        """Whether there was a group of that number, and is none any more."""
+        """Return whether a group with this ID once existed and has been removed."""
         numbers = range(catalogue.FIRST_GROUP_ID, catalogue.FIRST_GROUP_ID + self.catalogue.numbers)
         return number in numbers and all(
             keyspace.number != number for keyspace in self.catalogue.keyspaces.values()
@@ -168,7 +179,7 @@ class ControlGroup:
 
     @property
     def due_ns(self) -> int:
-        """When somebody who waits is to be told something."""
+        """The earliest time at which a pending change needs a reply."""
         now_ns = self.context.now_ns
         return min(
             [
@@ -190,7 +201,7 @@ class ControlGroup:
             elif change.seen and (reason := change.refused(self.catalogue)):
                 self._end(change, resp.error(f"ERR {reason}"))
             elif under_way and self.context.now_ns >= change.soon_ns:
-                self._end(change, resp.OK)  # It goes on without anybody waiting for it.
+                self._end(change, resp.OK)  # The change continues in the background.
             elif self.context.now_ns >= change.due_ns:
                 missing = unconfirmed()
                 words = f"; not confirmed by nodes {', '.join(map(str, missing))}" if missing else ""

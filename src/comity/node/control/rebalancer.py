@@ -1,8 +1,8 @@
-"""Balance as the governor sees it: groups go where there is less to do, a few at a time.
+"""Load-based rebalancing: the controller moves groups to less loaded nodes, a few at a time.
 
-Each node tells now and then how busy it is, and how many commands each group had there. What follows from
-that is for `comity.placement.balance` to say; here it is decided when. CONFIG SET comity-balance no has all
-stand still.
+Each node periodically reports its CPU utilization and the command rate of each group.
+`comity.placement.balance` computes the plan; this module decides when to plan and carries the plan out.
+`CONFIG SET comity-balance no` turns rebalancing off.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ TELL_NS = 5000 * MILLISECOND_NS
 REST_NS = 30_000 * MILLISECOND_NS
 REST_MAX_NS = 3_600_000 * MILLISECOND_NS
 AT_ONCE = 2
-"""So many groups are on their way at a time."""
+"""The maximum number of groups that are moved at the same time."""
 
 
 class LoadMeter:
-    """What this node has to do."""
+    """Measures this node's CPU utilization, and the command rate and size of each local replica."""
 
     def __init__(self, context: NodeContext, directory: KeyRouter, spent_ns: Callable[[], int]) -> None:
         self.context = context
@@ -40,7 +40,9 @@ class LoadMeter:
         self._commands: dict[int, int] = {}
 
     def tell(self) -> Load | None:
-        """As of the last seconds, now and then."""
+        """Return the load since the previous sample; None for the first sample, or if the next is not due
+        yet.
+        """
         now_ns = self.context.now_ns
         passed_ns = now_ns - self._last_ns
         if passed_ns < TELL_NS:
@@ -64,39 +66,43 @@ class LoadMeter:
 
 @dataclass(eq=False)
 class Rebalancer:
-    """What the governor does about nodes that have more to do than others."""
+    """Plans and starts the group moves that even out load between nodes."""
 
     context: NodeContext
     parting: SplitMergePolicy
     _loads: dict[int, Load] = field(default_factory=dict)
-    """What each node has told since anything was changed."""
+    """The latest load of each node, measured entirely after the last placement change."""
     _first: set[int] = field(default_factory=set)
-    """Who has told something since then that was in part about before."""
+    """The nodes that have sent a sample since the last change. The first is discarded, as it spans the
+    change.
+    """
     _steps: list[Step] = field(default_factory=list)
-    """What is planned and not known to be begun."""
+    """The planned moves that have not appeared in the catalogue yet."""
     _rests: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """By group, until when it stays where it was put, and for how long that is."""
+    """The end time and the duration of each moved group's cooldown, during which it is not moved again."""
     _planned: int = 0
-    """How many steps that were when they were planned."""
+    """The number of moves in the original plan, for progress messages."""
     _looks_again: bool = False
-    """Whether what came of the last plan is still to be seen, and mended."""
+    """Whether the next plan is a follow-up that corrects the result of the previous one."""
 
     def hear(self, node: int, load: Load) -> None:
-        """A node tells what it had to do lately."""
+        """Record a node's load sample, unless it is the first since a placement change."""
         if node in self._first:
             self._loads[node] = load
         self._first.add(node)
 
     def forget(self) -> None:
-        """What was told is about how things were."""
+        """Discard all load samples, because a placement change has made them stale."""
         self._loads.clear()
         self._first.clear()
 
     def next(
         self, catalogue: Catalogue, nodes: tuple[int, ...], protocols: Mapping[str, AnyProtocol]
     ) -> Catalogue | None:
-        """The next change of a catalogue that is settled, None where all is well. nodes: that can have
-        groups."""
+        """Return the catalogue with the next moves, split or merge started, or None if none is needed.
+
+        The catalogue must have no reconfiguration in progress. `nodes` are the nodes that may hold replicas.
+        """
         if len(nodes) < 2 or self.context.settings.text("comity-balance") == "no":
             self._steps.clear()
             return None
@@ -116,11 +122,11 @@ class Rebalancer:
     def _placed(
         self, catalogue: Catalogue, nodes: tuple[int, ...], protocols: Mapping[str, AnyProtocol]
     ) -> list[GroupLoad]:
-        """All groups, with what they have to do."""
+        """Return the placement and the command rate of every group, as input for the planner."""
         commands: Counter[int] = Counter()
         for load in self._loads.values():
             commands.update(load.commands)
-        here = self.context.node  # This node leads the control group, and that stays.
+        here = self.context.node  # This node leads the metadata group, which is never moved.
         first = GroupLoad(DEFAULT, (here, *(node for node in nodes if node != here)), (), commands[0])
         placed = [first]
         for group in catalogue.keyspaces.values():
@@ -135,8 +141,10 @@ class Rebalancer:
         return placed
 
     def _begun(self, catalogue: Catalogue, nodes: tuple[int, ...]) -> Catalogue | None:
-        """The catalogue with the next steps of the plan. Those are left out whose group is elsewhere by now:
-        they are done, or somebody has asked for something else."""
+        """Return the catalogue with the next planned moves started, or None if none is left.
+
+        A move is dropped if its group's placement has changed: it is done, or an operator has overridden it.
+        """
         self.forget()
         groups = catalogue.keyspaces
         self._steps = [
@@ -158,8 +166,10 @@ class Rebalancer:
         return changed if self._steps else None
 
     def _rest(self, group: str) -> None:
-        """What one node has less to do another may have too much: so a group that was put somewhere stays for
-        a while, and each time for twice as long, until it has stayed for so long again."""
+        """Start a cooldown for a moved group, so that it does not oscillate between nodes.
+
+        The cooldown doubles with each move, and resets once the group has stayed for twice its cooldown.
+        """
         now_ns = self.context.now_ns
         self._rests = {name: rest for name, rest in self._rests.items() if now_ns < sum(rest)}
         lasts_ns = min(2 * self._rests[group][1], REST_MAX_NS) if group in self._rests else REST_NS

@@ -1,9 +1,8 @@
-"""The catalogue of keyspaces on this node: adopted as the control group decides, confirmed, changed.
+"""Reconciles this node with the catalogue, and reports its state to the controller.
 
-The catalogue that is applied here decides which keyspaces there are. `CatalogueReconciler.consider`
-brings the replicas
-of this node in line, and tells the leader once nothing is served under an older catalogue. A node that starts
-serves nothing of the catalogue until it has applied everything that was committed before.
+The locally applied catalogue decides which keyspaces exist. The reconciler creates, updates and drops local
+replicas to match it, and confirms a version to the leader once no request from an older version is in flight.
+After a start, the node serves no catalogue keyspace until it has applied everything committed before.
 """
 
 from __future__ import annotations
@@ -48,15 +47,15 @@ from comity.replica import NEVER, AddMember, Members, Operation, Outcome, ReadAt
 
 REPORT_NS = 200 * MILLISECOND_NS
 LOOK_AGAIN_NS = 5000 * MILLISECOND_NS
-"""How often logs led here are compared with their views although the catalogue has nothing new about them."""
+"""How often all locally led groups are compared with their views, even without a catalogue change."""
 ASK_AGAIN_NS = 100 * MILLISECOND_NS
 STEADY_NS = 10_000 * MILLISECOND_NS
-"""Who has been there for so long can be given something to lead."""
+"""A peer must have been connected for this long before leadership is transferred to it."""
 
 
 @dataclass(eq=False)
 class CatalogueReconciler:
-    """The keyspaces of one node beside those it was started with."""
+    """Makes this node's replicas and routing match the catalogue, and drives the other control components."""
 
     context: NodeContext
     config: HostConfig
@@ -91,12 +90,12 @@ class CatalogueReconciler:
         self.trust = AclLease(context, control, self.access)
         self.format = ClusterVersion(context, control, self.disk.journal, self.peers)
         self.confirmed = 0
-        """The newest catalogue under which everything is served here."""
+        """The newest catalogue version for which no request from an older version is still in flight here."""
         self._from_the_start = [served for served in directory.replicas.values() if served.number]
         self._adopted_ns = 0
         self._reader = definition.CatalogueDecoder()
         self._touched: set[int] = set()
-        """The numbers of keyspaces that changed since the last confirmation."""
+        """The IDs of the groups that changed since the last confirmed catalogue version."""
         self._look_ns = 0
         self._member = True
         self._members = Members(())
@@ -111,15 +110,16 @@ class CatalogueReconciler:
     # -- becoming ready
 
     def start(self) -> None:
-        """Adopt the catalogue that the disk has, then ask for the newest one."""
+        """Adopt the catalogue stored on disk, then find out how far the metadata log is committed."""
         if self.config.charters_only:
-            self.access.adopt({b"default": b"off"})  # Who the users are is in the catalogue: there are none.
+            # Users are stored in the catalogue, and this node has none.
+            self.access.adopt({b"default": b"off"})
             return
         self.adopt()
         self._ask()
 
     def _ask(self) -> None:
-        """Ask up to where the control group's log was committed before now."""
+        """Request a read index from the metadata group. The node is ready once it has applied that index."""
         default, now = self.directory.default, self.context.now_ns
         self._asked = self.context.request()
         self.context.timers.invalidate(TimerId.CATALOGUE)
@@ -139,7 +139,9 @@ class CatalogueReconciler:
     # -- adopting
 
     def consider(self) -> None:
-        """Each turn: take over what was applied, confirm what can be, govern if this node leads."""
+        """Adopt a newly applied catalogue, update readiness, and confirm the version if possible. Call once
+        per turn.
+        """
         if self.config.charters_only:
             return
         machine = self.directory.default.machine
@@ -160,7 +162,7 @@ class CatalogueReconciler:
         self._go_on()
 
     def _go_on(self) -> None:
-        """Whatever is not settled yet may be now."""
+        """Advance the components that have unfinished work."""
         if self.control.waiting:
             self.control.answer_waiting(self.governor.unconfirmed)
         if not self.secret.told:
@@ -207,7 +209,7 @@ class CatalogueReconciler:
         return due
 
     def wake(self) -> None:
-        """Time has passed."""
+        """Run the timers of all control components that are due."""
         now = self.context.now_ns
         if now >= self.liveness.due_ns:
             self.liveness.wake()
@@ -221,14 +223,16 @@ class CatalogueReconciler:
             self._ask()
         if now >= self._report_ns:
             if not self._member:
-                self.directory.hand_over()  # It hears of no view any more that it would have to follow.
+                self.directory.hand_over()  # A removed node gets no more views, so it must not lead.
             self._follow_views()
             self._report()
         self.governor.wake(now)
         self._go_on()
 
     def _quiet(self) -> bool:
-        """Whether everything is answered that was asked under an older definition of what has changed."""
+        """Return whether the changed groups have answered every request that predates the current
+        catalogue.
+        """
         asked: list[ActiveGroup] = [self.directory.default]
         for number in self._touched:
             asked += self.directory.handles_of(number)
@@ -291,7 +295,7 @@ class CatalogueReconciler:
         self.holdings.clients.held.release()
         self.peers.deliver_early(definition.FIRST_GROUP_ID + self.control.catalogue.numbers - 1)
         if before is definition.EMPTY:
-            self.peers.members_changed()  # Those that the disk had may know other members.
+            self.peers.members_changed()  # The stored catalogue may name other members.
         self.context.note("catalogue adopted", version=version, keyspaces=len(keyspaces))
         urgent = any(
             len(move.workers) < len(move.sources) for move in self.control.catalogue.migrations.values()
@@ -300,16 +304,18 @@ class CatalogueReconciler:
         self.governor.catalogue_changed()
 
     def _stand_aside(self, move: Migration) -> None:
-        """Others have sealed a source without this node: what it had begun there must not come to
-        anything."""
+        """Fail pending requests to the leaderless sources of a migration that were frozen without
+        this node.
+        """
         for source in move.sources:
             for served in self.directory.handles_of(source):
                 if served.number and not served.has_log:
                     served.fail_pending()
 
     def _recall(self, before: Catalogue) -> None:
-        """What was asked of groups that are sealed now, or not any more, and is not on its way, goes where
-        the keys are."""
+        """Reroute the unsent requests of groups that were frozen, unfrozen or lost keys since catalogue
+        `before`.
+        """
         for number in sorted(_losing(before, self.control.catalogue)):
             self._touched.add(number)
             for served in self.directory.handles_of(number):
@@ -318,14 +324,15 @@ class CatalogueReconciler:
             self.on_keys_moved(number)
 
     def _bring_in_line(self, keyspace: GroupSpec) -> None:
+        """Create or update the local replica or proxy of one group, so that it matches its definition."""
         if keyspace.replication not in self.protocols:
             self.holdings.mark_unsupported(keyspace)
             return
         node, number = self.context.node, keyspace.number
         here = node in keyspace.view.everyone()
         served = self.directory.replicas.get(number)
-        # What the disk has of it is looked after by its core as long as the keyspace lives: logs are
-        # compacted, and should it come back, it is known what this node has promised.
+        # A replica with stored data is kept for as long as its group exists, even outside the view. Its log
+        # still needs compaction, and its votes must be remembered in case it rejoins.
         fresh = served is None and number not in self.directory.remotes
         if served is None and (
             here or node in keyspace.nodes or (fresh and self.holdings.has_stored(number))
@@ -334,10 +341,10 @@ class CatalogueReconciler:
         elif served is not None and served.view is not None and served.view.epoch < keyspace.view.epoch:
             served.apply_view(keyspace.view)
         if served is not None and not served.uses_views:
-            # Who does not follow the log yet can answer nobody, and neither can those who leave it soon.
+            # A learner cannot serve clients yet, and an outgoing log replica should no longer serve them.
             here = node in (*keyspace.view.nodes, *(keyspace.view.outgoing if served.keyed else ()))
         if served is not None and served.is_leader and keyspace.nodes[0] != node:
-            self._look_ns = 0  # Another is to lead it, see `follow`.
+            self._look_ns = 0  # Another node is the preferred leader, see `follow_view`.
         if served is not None and here:
             self.holdings.serve_locally(served)
         else:
@@ -356,7 +363,9 @@ class CatalogueReconciler:
             group.configure(keyspace.options, len(keyspace.nodes))
 
     def members_changed(self) -> None:
-        """A node that was removed hears no more of the catalogue: it closes the keyspaces."""
+        """Handle a cluster membership change. A removed node gets no catalogue updates, so it stops
+        serving.
+        """
         node, members = self.context.node, self.directory.default.core.members
         member = node in members.everyone()
         if members != self._members:
@@ -366,8 +375,11 @@ class CatalogueReconciler:
             self._reopen(self.control.catalogue.keyspaces.values())
 
     def objection(self, operation: Operation) -> str:
-        """Why a membership may not change so: who is added has lost what it once acknowledged, or who is
-        removed and works has what too few others have. "" if it may."""
+        """Return why a membership change must be rejected, or an empty string if it is safe.
+
+        A node cannot be added if it lacks a required join token or has lost acknowledged data. A healthy node
+        cannot be removed if a group would be left with too few healthy replicas.
+        """
         if isinstance(operation, AddMember):
             node, catalogue = operation.member.node, self.control.catalogue
             known = node in self.directory.default.core.members.everyone() or node in catalogue.join_tokens
@@ -391,7 +403,7 @@ class CatalogueReconciler:
         return ""
 
     def _needed(self, keyspace: GroupSpec, leaving: Sequence[int]) -> str:
-        """Why a keyspace cannot do without members that are to leave and work, "" if it can."""
+        """Return why a group still needs a healthy node in `leaving`, or an empty string if it does not."""
         view, owner = keyspace.view, keyspace.keyspace
         protocol = self.directory.serving(keyspace.number).protocol
         working = self.peers.up | {self.context.node}
@@ -404,7 +416,7 @@ class CatalogueReconciler:
             )
         members = self.directory.default.core.members.everyone()
         for nodes in (view.nodes, view.outgoing):
-            # Who is gone, or dead, decides nothing.
+            # Removed and unreachable nodes do not count towards a quorum.
             staying = [node for node in nodes if node in working and node in members and node not in leaving]
             enough = bool(staying) if one_replica_suffices(protocol) else 2 * len(staying) > len(nodes)
             if nodes and not enough and any(node in leaving for node in nodes):
@@ -416,7 +428,7 @@ class CatalogueReconciler:
         return ""
 
     def _reopen(self, keyspaces: Iterable[GroupSpec]) -> None:
-        """Which of these keyspaces are served, and why not the others."""
+        """Open or close the given groups for clients, and rebuild the routing table from the catalogue."""
         for keyspace in keyspaces:
             for served in self.directory.handles_of(keyspace.number):
                 served.close(self._closed(keyspace))
@@ -438,7 +450,7 @@ class CatalogueReconciler:
             log.set_notifications(log.number not in arriving)
 
     def _place(self, name: str, shards: Shards) -> GroupHandle:
-        """Who has the keys of a keyspace, for the directory."""
+        """Return the handle to which the router sends the keys of a keyspace."""
         move, held = self.control.catalogue.migrations.get(name), self.directory.migrating
         sealed = move.sources if move is not None and move.stage == FROZEN else ()
         groups = [held if number in sealed else self.directory.serving(number) for number in shards.groups]
@@ -452,6 +464,7 @@ class CatalogueReconciler:
         return ShardedKeyspace(self.context, name, shards, groups)
 
     def _closed(self, keyspace: GroupSpec) -> str:
+        """Return the error with which a group rejects commands, or an empty string if it is open."""
         if not self.control.ready:
             return STARTING
         if not self._member:
@@ -463,7 +476,7 @@ class CatalogueReconciler:
         return ""
 
     def _follow_views(self) -> None:
-        """Logs led here that vote on their own members are brought to those that the catalogue names."""
+        """Move each locally led group that manages its own membership one step towards its view."""
         if not self.control.ready:
             return
         control, now = self.control, self.context.now_ns
@@ -483,6 +496,7 @@ class CatalogueReconciler:
         self.context.timers.invalidate(TimerId.CATALOGUE)
 
     def _report(self) -> None:
+        """Send this node's report to the metadata leader, and schedule the next one."""
         catalogue = self.control.catalogue
         known = catalogue.machines.get(self.context.node, UNLABELLED) == self.config.machine
         self._report_ns = self.context.now_ns + REPORT_NS if self.control.governed or not known else NEVER
@@ -510,12 +524,12 @@ class CatalogueReconciler:
             self._report_ns = self.context.now_ns + REPORT_NS
 
     def _behind(self) -> tuple[int, ...]:
-        """Logs that are here, and much of them not applied yet."""
+        """Return the IDs of the unsettled groups whose local replica has a large apply backlog."""
         replicas = (self.directory.replicas.get(each.number) for each in self.control.unsettled.values())
         return tuple([served.number for served in replicas if served is not None and served.lags])
 
     def _positions(self) -> dict[int, messages.Position]:
-        """Where the replicas stand of keyspaces about which something may be left to do."""
+        """Return the position of the local replica of each unsettled group."""
         positions = {}
         for keyspace in self.control.unsettled.values():
             number, view = keyspace.number, keyspace.view
@@ -538,13 +552,14 @@ class CatalogueReconciler:
 
 
 def _places(catalogue: Catalogue) -> object:
-    """What decides who has which keys."""
+    """Return the parts of a catalogue that determine key routing, for comparison."""
     return catalogue.shard_maps(), catalogue.dropped_with_keys, _left(catalogue)
 
 
 def _losing(before: Catalogue, now: Catalogue) -> set[int]:
-    """The groups that may not have all keys any more that they had. This node may have missed what lies
-    between."""
+    """Return the groups whose key ownership may differ between two catalogues, which need not be
+    consecutive.
+    """
     numbers = {number for number, _ in _left(before).symmetric_difference(_left(now))}
     had, have = ({DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()} for catalogue in (before, now))
     for name in had.keys() | have.keys():
@@ -554,7 +569,9 @@ def _losing(before: Catalogue, now: Catalogue) -> set[int]:
 
 
 def _left(catalogue: Catalogue) -> set[tuple[int, int]]:
-    """The groups that take nothing more about keys that have left them, or are about to, and since when."""
+    """Return the migration sources that are frozen or cut over, each with the version at which that stage
+    began.
+    """
     return {
         (source, move.since)
         for move in catalogue.migrations.values()

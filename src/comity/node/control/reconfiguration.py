@@ -1,10 +1,9 @@
-"""Keyspaces that vote on their own members, brought to the nodes that the catalogue names.
+"""Membership changes for groups that manage their own membership, such as Raft groups.
 
-The governor gives such a keyspace views as it does the others: first one with the nodes to come as joining,
-then, once they have caught up, one in which they serve in the place of those who go, and at last one in which
-they vote in their place. Whoever leads the keyspace's log follows these views, one membership change at a
-time: who is joining becomes a learner, and the nodes of a view become its voters by joint consensus. What is
-decided stays the log's own business; a view that is followed late, twice or never endangers nothing.
+The controller issues three views in turn: the new nodes join; once caught up, they serve clients in place of
+the outgoing nodes; finally they replace them as voters. The group's leader follows the views, one membership
+change at a time. Joining nodes become learners, and the view's nodes become voters through joint consensus.
+The group's own log remains authoritative, so following a view late, twice or never is safe.
 """
 
 from __future__ import annotations
@@ -25,9 +24,11 @@ from comity.replica import (
 
 
 def follow(served: LogReplicaBase, keyspace: GroupSpec, cluster: Members, steady: Collection[int]) -> None:
-    """As the leader of its log, take the next step towards the view in force, if one is left to take; then
-    let the first of the keyspace's nodes lead it, where that is steadily there. While others are still being
-    brought up to date it need not, and a group without a leader would cost its clients more than ever."""
+    """Start the next membership change towards the group's view, if this replica is the leader.
+
+    Once the membership matches, transfer leadership to the preferred (first) node if it is among the stably
+    connected peers. The transfer waits for new replicas, because a leadership gap costs more during catch-up.
+    """
     if served.is_leader and not served.admin_operations:
         operation = next_step(served.core.members, keyspace, cluster)
         first = keyspace.nodes[0]
@@ -39,7 +40,7 @@ def follow(served: LogReplicaBase, keyspace: GroupSpec, cluster: Members, steady
 
 
 def next_step(members: Members, keyspace: GroupSpec, cluster: Members) -> Operation | None:
-    """The change of a keyspace's members that comes next; None where they are as its view says."""
+    """Return the next membership change towards the group's view, or None if there is none to make now."""
     if members.joint:
         return None
     view = keyspace.view
@@ -49,7 +50,7 @@ def next_step(members: Members, keyspace: GroupSpec, cluster: Members) -> Operat
         if member is not None and (node not in here or members.member(node) != member):
             return AddMember(member)
     if members.voters != tuple(sorted(view.nodes)) and view.joining == view.nodes:
-        return None  # Those who go have clients to answer first.
+        return None  # The outgoing replicas must finish serving their clients first.
     if members.voters != tuple(sorted(view.nodes)):
         strangers = [node for node in view.nodes if node not in here]
         return ReplaceMembers(tuple(sorted(view.nodes))) if not strangers else None
@@ -60,4 +61,4 @@ def next_step(members: Members, keyspace: GroupSpec, cluster: Members) -> Operat
 
 
 def _ignore(outcome: Outcome) -> None:
-    """A refused change is tried again; a finished one shows in the members."""
+    """Discard the outcome: a rejected change is retried, and a successful one shows in the membership."""

@@ -1,8 +1,8 @@
-"""Shards that are too large or too busy are parted in two, and neighbours joined that nobody needs apart.
+"""Automatic splitting of large or hot shards, and merging of small idle neighbours.
 
-This is so where a keyspace is partitioned by hash: its commands count with keys in several shards. A slot
-that is hot by itself is found by parting whatever shard has it, until it is alone. Never are there fewer
-shards than somebody has asked for.
+This applies only to hash-partitioned keyspaces, whose commands already expect keys in several shards. A
+single hot slot is isolated by repeatedly splitting the shard that contains it. Merging never goes below the
+number of shards that the operator requested.
 """
 
 from __future__ import annotations
@@ -22,25 +22,24 @@ from comity.node.runtime.messages import Load
 from comity.placement import HASH, Shards
 
 BUSY = 0.7
-"""A shard that takes a node more of its time, by itself, is parted."""
+"""A shard is split if it alone uses more than this fraction of a node's CPU time."""
 QUIET_NS = 60_000 * MILLISECOND_NS
-"""Neighbours that have had nothing to do for so long are joined,"""
+"""Two adjacent shards may be merged after both have been idle for this long."""
 SMALL = 4
-"""where together they have no more than such a part of the most."""
+"""Two shards are merged only if their total size is at most the shard size limit divided by this number."""
 
 
 @dataclass(eq=False)
 class SplitMergePolicy:
-    """What the governor does about the number of shards."""
+    """Decides when the controller splits or merges shards."""
 
     context: NodeContext
     nodes: migrations.Members
     _idle: dict[int, int] = field(default_factory=dict)
-    """Groups that have nothing to do, and since when."""
+    """The time since which each idle group has received no commands."""
 
     def next(self, catalogue: Catalogue, loads: Mapping[int, Load], members: int) -> Catalogue | None:
-        """The catalogue in which a shard that is too large or too busy is being parted, or neighbours joined
-        that nobody needs apart; None where all are as they should be."""
+        """Return the catalogue with one split or merge started, or None if no shard needs one."""
         most = self.context.settings.number("comity-shard-bytes")
         placed = catalogue.shard_maps()
         if self._idle:
@@ -63,13 +62,13 @@ class SplitMergePolicy:
             try:
                 begun = migrations.begin(wished, name, self.nodes, {}, reason)
             except KeyspaceError:
-                continue  # There is no room for more.
+                continue  # For example, the shard limit has been reached.
             self.context.note("divided anew", keyspace=name, reason=reason)
             return definition.with_decision(begun, self.context.wall_ms, f"{name}: {reason}")
         return None
 
     def _quiet(self, shards: Shards, loads: Mapping[int, Load]) -> list[int]:
-        """The groups that have had nothing to do for a while."""
+        """Update the idle times, and return the groups that have been idle for at least `MERGE_IDLE_NS`."""
         now_ns = self.context.now_ns
         for group in shards.groups:
             if any(load.commands.get(group) for load in loads.values()):

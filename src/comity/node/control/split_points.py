@@ -1,4 +1,4 @@
-"""Where a keyspace that is partitioned by range is divided: at keys that leave as many on each side."""
+"""Chooses split points that divide a range-partitioned keyspace into shards with equal numbers of keys."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ from comity.node.groups.router import KeyRouter
 from comity.placement import Shards
 
 LOOKED_AT = 16
-"""Keys for each of the new shards: so evenly are they divided."""
+"""The number of keys sampled per new shard. More samples give a more even split."""
 MOST_BYTES = 256
-"""So much of a key says where a shard begins: everybody keeps it."""
+"""Split points are truncated to this length, because every node stores them in the catalogue."""
 
 
 def starts(directory: KeyRouter, name: str, shards: Shards, count: int) -> tuple[bytes, ...]:
-    """Where all but the first of so many shards ought to begin, as far as the replicas here know. Raises
-    `KeyspaceError`."""
+    """Return the `count - 1` split points for `count` shards, sampled from the local replicas.
+
+    Raises `KeyspaceError` if this node lacks a replica of some shard, or there are too few keys.
+    """
     orders = []
     for number in shards.groups:
         replica = directory.replicas.get(number)

@@ -1,8 +1,8 @@
-"""Keyspaces that a node's settings name: the leader of the control group creates those that are missing.
+"""Keyspaces declared in the node's configuration. The metadata leader creates those that are missing.
 
-Settings are read once, when a node starts, and so they are looked at once: a keyspace that this node has
-seen in the catalogue since is settled, and may be changed or dropped by command. Until then its keys are
-refused here, or they would go to `default` and be out of reach once it is created.
+The configuration is read only at startup. Once this node has seen a declared keyspace in the catalogue,
+commands may alter or drop it. Until then its keys are rejected, because they would be stored in `default` and
+become unreachable when the keyspace is created.
 """
 
 from __future__ import annotations
@@ -23,33 +23,35 @@ from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
 
 AGAIN_NS = 1000 * MILLISECOND_NS
-"""Between two attempts: what is missing, such as members, may come."""
+"""The interval between attempts to create a keyspace. A failure, such as too few members, may be
+temporary.
+"""
 
 
 @dataclass(eq=False)
 class StaticKeyspaces:
-    """The keyspaces that this node's settings name."""
+    """Creates the keyspaces that this node's configuration declares, and reports mismatches."""
 
     context: NodeContext
     control: ControlGroup
     protocols: Mapping[str, AnyProtocol]
     settings: Mapping[str, KeyspaceSpec]
     nodes: Members
-    """Where new groups may be."""
+    """Returns the candidate nodes for a new group."""
     admission: Admission
 
     def __post_init__(self) -> None:
         self.missing: dict[bytes, None] = dict.fromkeys(name.encode() for name in self.settings)
-        """Names that are not in the catalogue yet."""
+        """The declared keyspaces that this node has not seen in the catalogue yet."""
         self.errors: dict[str, str] = {}
-        """By name, why a keyspace is not there, or not what the settings ask for."""
+        """The reason why each failed keyspace is missing or differs from its declaration."""
         self._queue: list[str] = []
         self._trying = False
         self._again_ns = 0
 
     @property
     def due_ns(self) -> int:
-        """When `consider` wants to be called although nothing else happens."""
+        """The time of the next creation attempt; NEVER if this node has none to make."""
         if not self.missing or self._trying or not self._may:
             return NEVER
         return self.context.now_ns if self._queue else self._again_ns
@@ -60,14 +62,14 @@ class StaticKeyspaces:
 
     @property
     def closed(self) -> str:
-        """Why keys of keyspaces that are missing are refused."""
+        """The error for commands on keys of a declared keyspace that does not exist yet."""
         names = ", ".join(name.decode() for name in self.missing)
         return (
             f"TRYAGAIN keyspaces in this node's configuration are not created yet: {names}; see comity status"
         )
 
     def settle(self) -> None:
-        """Compare with the catalogue of now, which is not an old one."""
+        """Mark declared keyspaces that now exist, and record mismatches. The catalogue must be up to date."""
         for name in [name.decode() for name in self.missing]:
             if not self.control.catalogue.has(name):
                 continue
@@ -81,7 +83,7 @@ class StaticKeyspaces:
                 )
 
     def consider(self) -> None:
-        """Create the next one that is missing, if it is on this node to do so."""
+        """Create the next missing keyspace, if this node leads the metadata group."""
         if not self.missing or self._trying or not self._may:
             return
         if not self._queue:
@@ -124,7 +126,7 @@ class StaticKeyspaces:
             self.context.note("keyspace of the settings failed", keyspace=name, reason=reason)
 
     def status(self) -> dict[str, dict[str, str]]:
-        """For /status: what became of each keyspace of the settings."""
+        """Return the state of each declared keyspace, for /status."""
         said = {}
         for name in self.settings:
             catalogue = self.control.catalogue
@@ -139,7 +141,7 @@ class StaticKeyspaces:
 
 
 def unless_there(name: str, edit: Edit) -> Edit:
-    """The same change where there is no such keyspace, none where there is."""
+    """Wrap a catalogue edit so that it does nothing if the named keyspace exists or is being created."""
 
     def careful(catalogue: Catalogue) -> Catalogue:
         known = catalogue.has(name) or name in catalogue.desired or name in catalogue.migrations

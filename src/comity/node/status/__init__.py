@@ -1,1 +1,1 @@
-"""When somebody is to be told, and that he is told once: `rules` says when, `alarm` sees to it."""
+"""Node and cluster status, alerts, and collection of traces from all nodes."""

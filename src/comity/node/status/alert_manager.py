@@ -1,9 +1,8 @@
-"""Sees to it that somebody is told of what is wrong, and told once.
+"""Evaluates the alert rules, and sends deduplicated notifications.
 
-Whoever leads the control group looks at all nodes every few seconds. What is wrong for long enough becomes an
-entry in the catalogue, and then it is told; that it was told is an entry, too. So a leader that comes next
-goes on where the last one was, and at worst tells again what that one had no time to note. The one thing that
-no leader can tell is that there is none: each node does that by itself.
+The metadata leader checks the status of all nodes every few seconds. A condition that persists is recorded in
+the catalogue, then notified, then marked as notified. A new leader therefore continues where the previous one
+stopped, and at worst repeats a notification. Each node raises the alert for a missing leader by itself.
 """
 
 from __future__ import annotations
@@ -25,16 +24,16 @@ from comity.node.status.cluster import ClusterStatus
 
 LOOK_NS = 5 * SECOND_NS
 ENDS_NS = 30 * SECOND_NS
-"""What was not found for so long is over."""
+"""An alert is resolved once its condition has been absent for this long."""
 LEADERLESS_NS = 30 * SECOND_NS
 MOST = 200
-"""Alerts at a time."""
+"""The maximum number of active alerts."""
 LEADERLESS = "no-control-group"
 
 
 @dataclass(eq=False)
 class AlertManager:
-    """Of one node."""
+    """Raises, notifies and resolves alerts. Only the metadata leader evaluates the rules."""
 
     context: NodeContext
     control: ControlGroup
@@ -42,33 +41,35 @@ class AlertManager:
     tell: Callable[[str, bytes, Callable[[bool], None]], None]
     """Sends a notification, see `DriverHooks.send_alert`."""
     _found_ns: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """By alert, since when it is found, and when it was found last."""
+    """The first and the latest time at which each alert's condition was detected."""
     _said: dict[int, tuple[NodeStatus, ...]] = field(default_factory=dict)
-    """By node, its last two words: the newest may have come late, and the next be lost."""
+    """The last two distinct statuses of each node, from which the rules compute rates."""
     _texts: Mapping[str, str] = field(default_factory=dict)
-    """What is wrong now."""
+    """The message of each alert whose condition held in the latest evaluation."""
     _looked_ns: int = 0
     _changing: bool = False
-    """Whether the catalogue is."""
+    """Whether a catalogue change for alerts is in flight."""
     _telling: set[str] = field(default_factory=set)
-    """Alerts that somebody is being told of."""
+    """The alerts whose notification is being sent."""
     _told: set[str] = field(default_factory=set)
-    """Those that somebody was told of, and the catalogue does not know it yet."""
+    """The alerts that were notified but are not marked as such in the catalogue yet."""
     _led_ns: int = 0
-    """When there was last a leader."""
+    """When this node last knew of a metadata leader."""
     _alone: bool = False
-    """Whether this node has told that there is none."""
+    """Whether this node has sent the alert for the current absence of a leader."""
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.ALERTS, self.wake)
 
     def start(self) -> None:
-        """Begin to look."""
+        """Schedule the first evaluation."""
         self._led_ns = self.context.now_ns
         self.timer.set(self.context.now_ns + LOOK_NS)
 
     def wake(self) -> None:
-        """Look."""
+        """Check for a missing leader. On the leader, also evaluate the rules and send pending
+        notifications.
+        """
         now_ns = self.context.now_ns
         self.timer.set(now_ns + LOOK_NS)
         self._look_for_a_leader(now_ns)
@@ -84,7 +85,7 @@ class AlertManager:
             last = self._said.get(node, ())[-1:]
             if not last or last[0].at_ms != sight.at_ms:
                 self._said[node] = (*last, sight)
-        if self._looked_ns:  # Before, most have not answered yet.
+        if self._looked_ns:  # Skip the first round, in which most peers have not responded yet.
             self._find(now_ns, self._wrong(self._picture(now_ns, fresh)))
             self._settle(now_ns)
         self._looked_ns = now_ns
@@ -93,7 +94,7 @@ class AlertManager:
                 self._tell(name, alert)
 
     def _look_for_a_leader(self, now_ns: int) -> None:
-        """Every node by itself."""
+        """Send an alert if this node has known no metadata leader for `NO_LEADER_TIMEOUT_NS`."""
         leader = self.control.directory.default.leader
         if leader:
             self._led_ns, self._alone = now_ns, False
@@ -104,10 +105,10 @@ class AlertManager:
             self._send(f"{LEADERLESS} cluster", text, self.context.wall_ms, firing=True)
 
     def _find(self, now_ns: int, found: Mapping[str, str]) -> None:
-        """Note since when what is wrong now is so."""
+        """Update the first and latest detection times of the conditions that currently hold."""
         known = self.control.catalogue.alerts
         for name in known:
-            self._found_ns.setdefault(name, (now_ns, now_ns))  # The leader before has found it.
+            self._found_ns.setdefault(name, (now_ns, now_ns))  # It may have been raised by a previous leader.
         for name in found:
             since_ns, last_ns = self._found_ns.get(name, (now_ns, now_ns))
             interrupted = name not in known and now_ns - last_ns > 2 * LOOK_NS
@@ -115,8 +116,10 @@ class AlertManager:
         self._texts = found
 
     def _settle(self, now_ns: int) -> None:
-        """Have the catalogue say what has begun, what is over, and what was told. One change at a time: the
-        next look finds what is left."""
+        """Record new, resolved and notified alerts in the catalogue.
+
+        Only one change is in flight at a time. The next evaluation picks up whatever is left.
+        """
         known = self.control.catalogue.alerts
         patience = {rule.name: rule.patience_s * SECOND_NS for rule in RULES}
         begun = {
@@ -176,7 +179,7 @@ class AlertManager:
                 continue
             try:
                 found |= {f"{rule.name} {subject}": text for subject, text in rule.find(picture).items()}
-            except Exception as error:  # noqa: BLE001 - who looks for faults must not be one
+            except Exception as error:  # noqa: BLE001  # A faulty rule must not stop the node.
                 self.context.defect(error, rule=rule.name)
         return found
 
@@ -184,7 +187,7 @@ class AlertManager:
         self.timer.advance(self.context.now_ns + SECOND_NS // 10)
 
     def _tell(self, name: str, alert: Alert) -> None:
-        """Of one that is in the catalogue."""
+        """Send the notification for an alert in the catalogue, and remember whether it was delivered."""
         self._telling.add(name)
         self.context.note("alert", alert=name, text=alert.text)
 

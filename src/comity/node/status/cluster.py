@@ -1,7 +1,7 @@
-"""How the whole cluster is, as any node can tell it: for the dashboard and for `comity top`.
+"""Cluster-wide status for the dashboard and `comity top`, available from any node.
 
-Nobody is asked while nobody looks. Where somebody does, this node asks its peers, now and then, and tells
-what it has heard of them; so the first answer has less in it than the next.
+Peers are polled only on demand. A query triggers rate-limited status requests and is answered from the cached
+responses, so the first answer is less complete than later ones.
 """
 
 from __future__ import annotations
@@ -35,24 +35,24 @@ from comity.observe.messages import message_of
 from comity.placement import HASH, WHOLE, Shards
 
 ASK_NS = 700 * MILLISECOND_NS
-"""A peer is asked again no sooner."""
+"""The minimum interval between status requests to the same peer."""
 FRESH_NS = 30_000 * MILLISECOND_NS
-"""What a peer has said is told no longer."""
+"""A peer's cached status is ignored once it is this old."""
 TOLD_EVENTS = 200
-"""To a peer that asks, of those that are new to it."""
+"""The maximum number of new events in one status response."""
 TOLD_SLOW = 16
 TOLD_REQUESTS = 20
 SHOWN = 200
-"""Characters of a slow command."""
+"""Slow commands are truncated to this many characters."""
 MOST_VERDICTS = 1000
 REMEDIES = {rule.name: re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", rule.remedy) for rule in RULES}
-"""What to do, as text without links."""
+"""The remedy for each alert rule, as plain text without Markdown links."""
 COUNTS = len(BUCKETS_NS) + 2
-"""Of a histogram: its sum, its buckets, and what was slower."""
+"""The length of an encoded histogram: the sum, the buckets, and the overflow bucket."""
 
 
 class Resources(msgspec.Struct, frozen=True):
-    """What a shell knows of its process and of its disk."""
+    """The resource usage of the process and its disk, as measured by the I/O driver."""
 
     spent_ns: int = 0
     lacked_ns: int = 0
@@ -64,7 +64,7 @@ class Resources(msgspec.Struct, frozen=True):
 
 @dataclass(eq=False)
 class ClusterStatus:
-    """That of this node, and of its peers as far as they were asked."""
+    """Builds this node's status, and caches the statuses and events of its peers."""
 
     context: NodeContext
     version: str
@@ -77,21 +77,21 @@ class ClusterStatus:
     """Returns the resource usage of this process, as measured by the I/O driver."""
     backup: Callable[[], Progress | None]
     verdicts: dict[str, Verdict] = field(default_factory=dict)
-    """By keyspace, what `comity watch` has told this node."""
+    """The latest result that the consistency probe (`comity watch`) reported for each keyspace."""
     _seen: dict[int, tuple[int, NodeStatus]] = field(default_factory=dict)
-    """By peer, when it has told what."""
+    """The arrival time and content of each peer's latest status."""
     _heard: deque[Event] = field(default_factory=lambda: deque(maxlen=2 * KEPT))
-    """Events of all nodes, as this one came to know them."""
+    """The recent events of all nodes, in order of arrival."""
     _count: int = 0
-    """How many these were since this node started."""
+    """The number of events collected since this node started. Clients use it as a cursor."""
     _newest: dict[int, int] = field(default_factory=dict)
-    """By node, the time of the last of them."""
+    """The timestamp of the newest collected event of each node."""
     _asked_ns: dict[int, int] = field(default_factory=dict)
 
     # -- this node
 
     def mine(self, since: int = 0) -> NodeStatus:
-        """How it is here. since: events are told that came later."""
+        """Return this node's status, including the events with a timestamp after `since`."""
         context, metrics, spent = self.context, self.context.metrics, self.resources()
         ready, health = self.health()
         return NodeStatus(
@@ -124,11 +124,11 @@ class ClusterStatus:
             yield SlowCommand(slow.wall_s, slow.took_us, words[:SHOWN], slow.address)
 
     def ineffective_settings(self) -> dict[str, list[str]]:
-        """By keyspace, a sentence for each setting that has no effect there."""
+        """Return for each keyspace one sentence per setting that has no effect on it."""
         return ineffective_settings(self.context.settings, self.control.catalogue, self.directory)
 
     def judge(self, verdict: Verdict) -> None:
-        """Take what `comity watch` has found."""
+        """Record a result of the consistency probe, and log an event if it shows a new violation."""
         if verdict.keyspace in self.verdicts or len(self.verdicts) < MOST_VERDICTS:
             before = self.verdicts.get(verdict.keyspace)
             self.verdicts[verdict.keyspace] = verdict
@@ -143,7 +143,7 @@ class ClusterStatus:
     # -- peers
 
     def look(self) -> None:
-        """Somebody wants to know: ask those who were not asked just now."""
+        """Request the status of each connected peer, at most once per `POLL_INTERVAL_NS`."""
         now_ns = self.context.now_ns
         for peer in self.peers.up:
             if now_ns - self._asked_ns.get(peer, -ASK_NS) >= ASK_NS:
@@ -152,19 +152,19 @@ class ClusterStatus:
                 self.context.send(peer, 0, messages.KIND_LOOK, messages.encode(question))
 
     def on_look(self, peer: int, number: int, request: StatusRequest) -> None:
-        """A peer asks."""
+        """Send this node's status to the peer that requested it."""
         sight = self.mine(request.since)
         self.context.send(peer, 0, messages.KIND_SIGHT, messages.encode(sight))
 
     def on_sight(self, peer: int, number: int, sight: NodeStatus) -> None:
-        """A peer has answered."""
+        """Validate and cache a peer's status."""
         if any(len(counts) != COUNTS for counts in (sight.sync, *sight.latency.values())):
             raise msgspec.ValidationError("the latency histogram has different buckets")
         self._seen[peer] = (self.context.now_ns, sight)
         self._hear(peer, sight.events)
 
     def _hear(self, node: int, events: Iterable[Event]) -> None:
-        """Of one node, in their order; what was known is not new."""
+        """Append one node's events, given in timestamp order, skipping those already collected."""
         last = self._newest.get(node, 0)
         new = [event for event in events if event.at > last]
         if new:
@@ -173,7 +173,9 @@ class ClusterStatus:
             self._count += len(new)
 
     def fresh(self) -> dict[int, tuple[int, NodeStatus]]:
-        """By node, when it has said what, but for what was too long ago; this one says it now."""
+        """Return the arrival time and status of each peer with a recent status, and this node's current
+        status.
+        """
         now_ns = self.context.now_ns
         found = {peer: seen for peer, seen in self._seen.items() if now_ns - seen[0] < FRESH_NS}
         return {**found, self.context.node: (now_ns, self.mine(self._newest.get(self.context.node, 0)))}
@@ -181,8 +183,11 @@ class ClusterStatus:
     # -- the cluster
 
     def cluster(self, since: int = 0) -> dict[str, Any]:
-        """All that is known here, for JSON. since: `heard` of an answer of before; events are told that this
-        node has heard of later, in no order."""
+        """Poll the peers, and return the cached status of the whole cluster as JSON-compatible data.
+
+        `since` is the `heard` cursor of an earlier result. Only events collected after it are included,
+        unsorted.
+        """
         self.look()
         now_ns, sights = self.context.now_ns, self.fresh()
         mine = sights[self.context.node][1]
@@ -222,7 +227,7 @@ class ClusterStatus:
         }
 
     def _keyspaces(self, catalogue: Catalogue) -> Iterable[dict[str, Any]]:
-        """Each with its shards, and where they begin."""
+        """Yield a description of each keyspace, including its shards and their lower bounds."""
         groups = {group.number: group for group in catalogue.keyspaces.values()}
         placed, default = catalogue.shard_maps(), self.directory.default
         for name in [
@@ -260,7 +265,9 @@ class ClusterStatus:
 
 
 def _event(event: Event) -> dict[str, Any]:
-    """For JSON. at: as text, for it is too large a number for JavaScript."""
+    """Convert an event for JSON. The timestamp is a string, because it is too large for a
+    JavaScript number.
+    """
     return {
         "at": str(event.at),
         "message": message_of(event.name, event.fields),
@@ -269,7 +276,7 @@ def _event(event: Event) -> dict[str, Any]:
 
 
 def _told(seen: tuple[int, NodeStatus] | None, now_ns: int) -> dict[str, Any]:
-    """What a node has said, but its events, and how long ago."""
+    """Convert a cached node status for JSON, adding its age and omitting its events."""
     if seen is None:
         return {}
     at_ns, sight = seen
@@ -279,7 +286,7 @@ def _told(seen: tuple[int, NodeStatus] | None, now_ns: int) -> dict[str, Any]:
 
 
 def _group(served: Replica) -> GroupStatus:
-    """A group as it is here."""
+    """Return the status of a local replica."""
     status = served.status()
     last, peers = status.get("last", 0), status.get("peers", {})
     return GroupStatus(

@@ -18,7 +18,7 @@ from comity.placement import HASH
 def ineffective_settings(
     settings: DynamicConfig, catalogue: Catalogue, directory: KeyRouter
 ) -> dict[str, list[str]]:
-    """For each keyspace that has such settings, one sentence per setting."""
+    """Return for each affected keyspace one sentence per setting that has no effect on it."""
     found: dict[str, list[str]] = {}
     if not settings.given:
         return found
@@ -45,7 +45,9 @@ def ineffective_settings(
 def _nodes_without_replica(
     catalogue: Catalogue, directory: KeyRouter, voters: Collection[int]
 ) -> dict[str, set[int]]:
-    """For each log-replicated keyspace, the nodes that lack a replica of at least one of its shards."""
+    """Return for each log-replicated keyspace the voters that lack a replica of at least one of its
+    shards.
+    """
     found: dict[str, set[int]] = {}
     for group in catalogue.keyspaces.values():
         if directory.serving(group.number).has_log and (others := set(voters).difference(group.nodes)):

@@ -1,4 +1,4 @@
-"""What a node says of itself: whether it can serve, and everything that `comity status` shows."""
+"""This node's readiness check, and the data that `comity status` shows."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from comity.node.storage.wal import WriteAheadLog
 
 @dataclass(eq=False)
 class LocalStatus:
-    """Looks at the parts of one node."""
+    """Reports the health and status of this node's components."""
 
     context: NodeContext
     config: HostConfig
@@ -34,12 +34,12 @@ class LocalStatus:
 
     @property
     def open(self) -> bool:
-        """Whether other machines reach ports of this node, and everybody there may do everything."""
+        """Whether the node is reachable from other machines and grants full access without a password."""
         default = self.access.users[DEFAULT]
         return self.config.insecure and default.unrestricted and default.user.nopass
 
     def health(self) -> tuple[bool, str]:
-        """Whether this node can serve every keyspace, and why not."""
+        """Return whether this node can serve every keyspace, and a message that explains its state."""
         trouble = self._trouble()
         if not trouble:
             return (
@@ -77,7 +77,7 @@ class LocalStatus:
         )
 
     def status(self) -> dict[str, Any]:
-        """For /status and COMITY.STATUS."""
+        """Return the node's status as JSON-compatible data, for /status and COMITY.STATUS."""
         healthy, text = self.health()
         context, config, journal = self.context, self.config, self.journal
         return {

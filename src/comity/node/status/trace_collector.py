@@ -1,4 +1,4 @@
-"""The steps of one trace from all nodes: they are asked when somebody wants to see it."""
+"""Collects the spans of one trace from all nodes, on demand."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import Span, SpansRequest, SpansResponse
 
 REMEMBERED = 8
-"""Traces that somebody has wanted to see."""
+"""The number of requested traces whose remote spans are cached."""
 MOST_TOLD = 1000
-"""Steps of a trace, by each node."""
+"""The maximum number of spans that one node returns for a trace."""
 
 
 class TraceCollector:
-    """What this node knows of traces, and what others have told it."""
+    """Fetches the spans of a trace from peers, and merges them with the local spans."""
 
     def __init__(self, context: NodeContext, linked: Collection[int]) -> None:
         self.context = context
         self.linked = linked
-        """Nodes that can be asked."""
+        """The peers that are currently connected."""
         self._told: dict[str, dict[int, list[Span]]] = {}
-        """By trace and node."""
+        """The spans received from peers, by trace ID and node."""
 
     def ask(self, name: str) -> None:
-        """Somebody wants to see a trace: the others are asked, and tell soon."""
+        """Request the spans of a trace from all connected peers. The responses arrive asynchronously."""
         self._told.setdefault(name, {})
         if len(self._told) > REMEMBERED:
             del self._told[next(iter(self._told))]
@@ -37,19 +37,21 @@ class TraceCollector:
             self.context.send(peer, 0, messages.KIND_SPANS_ASKED, question)
 
     def trace(self, name: str) -> list[dict[str, Any]]:
-        """The steps of a trace as far as they are known, in the order in which they began, for JSON."""
+        """Return the spans of a trace that are known so far, ordered by start time, as
+        JSON-compatible data.
+        """
         told = self._told.get(name, {})
         spans = [*self.context.spans.of(name), *(span for each in told.values() for span in each)]
         found: list[dict[str, Any]] = msgspec.to_builtins(sorted(spans, key=lambda span: span.began_us))
         return found
 
     def on_asked(self, peer: int, number: int, request: SpansRequest) -> None:
-        """A peer wants to know."""
+        """Send the local spans of a trace to the peer that requested them."""
         name = request.trace
         told = SpansResponse(name, self.context.spans.of(name)[-MOST_TOLD:])
         self.context.send(peer, 0, messages.KIND_SPANS_TOLD, messages.encode(told))
 
     def on_told(self, peer: int, number: int, told: SpansResponse) -> None:
-        """A peer has answered."""
+        """Cache the spans that a peer returned, unless the trace has been evicted."""
         if told.trace in self._told:
             self._told[told.trace][peer] = told.spans

@@ -1,4 +1,4 @@
-"""Copies the CLIENT ONCE table of a group to the targets of a migration, as `COMITY.REMEMBER` commands."""
+"""Copies a group's CLIENT ONCE deduplication table to migration targets, as `COMITY.REMEMBER` commands."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class ClientExport:
-    """The progress of one such copy.
+    """An incremental export of a group's deduplication table.
 
     `prefix` is the key prefix of the keyspace that migrates, if the table is read from or written to a group
     that serves another keyspace. Otherwise it is empty.
@@ -29,9 +29,10 @@ class ClientExport:
         """The value of `SessionTable.uses` at the last export."""
 
     def commands(self, clients: SessionTable, forgotten: Sequence[bytes] = ()) -> Iterator[list[bytes]]:
-        """The whole table on the first call, and later what has changed since the previous call.
+        """Yield commands for the whole table on the first call, and later for the changes since the previous
+        call.
 
-        `forgotten` holds the traces that were flushed since the first call.
+        `forgotten` holds the records of expired sessions that were flushed to storage since the first call.
         """
         first = self._uses < 0
         records, self._uses = clients.since(self._uses), clients.uses

@@ -1,7 +1,7 @@
-"""Moves as the governor sees them: when each begins, goes on, or has to begin anew.
+"""The controller's side of migrations: starts them, advances their stages, and restarts them after failures.
 
-What a stage waits for is reported by the drivers of its sources. Each step is one entry of the control
-group's log, so whoever governs next goes on from there.
+The workers report when a stage is done. Each step is one entry in the metadata log, so a new controller
+continues where the previous one stopped.
 """
 
 from __future__ import annotations
@@ -21,19 +21,20 @@ from comity.node.runtime.messages import MigrationProgress, NodeReport
 from comity.protocols.engine.contract import Space
 
 SEALED_NS, MOST_SEALED_NS = 400 * MILLISECOND_NS, 3200 * MILLISECOND_NS
-"""Clients wait while a source is sealed: after so long it is opened again, and tried later. Where that was
-too little, as on a machine that has much else to do, it gets twice the time."""
+"""The initial and maximum duration of a freeze. Clients wait while a source is frozen, so after the timeout
+it is unfrozen. The next attempt gets twice as long, in case the machine is just slow.
+"""
 PAUSE_NS, MOST_PAUSE_NS = 1000 * MILLISECOND_NS, 30_000 * MILLISECOND_NS
 WAITED_OUT_NS = 6000 * MILLISECOND_NS
-"""So long after keys have left, whoever asked for them before has been told what is known."""
+"""This long after the cutover, every request that was routed to the old groups has been answered."""
 SHUT_NS = 3500 * MILLISECOND_NS
-"""So long a drop tries to raise the fence in an engine."""
+"""How long a drop keeps trying to fence an external backend."""
 DOWN_NS = 3000 * MILLISECOND_NS
 """A drop stops waiting for a node that is unreachable and has not reported for this long."""
 
 
 class MigrationState:
-    """What this governor knows of a move beside what the catalogue says."""
+    """The controller's in-memory timers and back-off state for one migration."""
 
     def __init__(self, since: int, now_ns: int) -> None:
         self.since = since
@@ -41,47 +42,47 @@ class MigrationState:
         self.pause_ns = PAUSE_NS
         self.sealed_ns = SEALED_NS
         self.again_ns = 0
-        """No seal before."""
+        """The source is not frozen again before this time."""
         self.anew_ns = 0
-        """It does not begin anew before."""
+        """The migration is not restarted again before this time."""
         self.wait_ns = 100 * MILLISECOND_NS
         self.fences: dict[Space, bool] = {}
-        """Those that an engine was asked to raise, and whether it has."""
+        """The fences requested from an external backend, each with whether it has been confirmed."""
 
     def raised(self, space: Space, _: object) -> None:
-        """A fence is up."""
+        """Record that the external backend has confirmed a fence."""
         self.fences[space] = True
 
     def not_raised(self, space: Space, _: object) -> None:
-        """It has to be asked for again."""
+        """Forget a failed fence request, so that it is retried."""
         del self.fences[space]
 
 
 @dataclass(eq=False)
 class MigrationCoordinator:
-    """All moves, and the wishes that wait for theirs."""
+    """Advances the running migrations, and starts those that are queued."""
 
     context: NodeContext
     reports: Mapping[int, NodeReport]
     present: Callable[[int], bool]
-    """Whether a node is there, as far as can be told at once."""
+    """Returns whether a node is alive and connected."""
     nodes: migrations.Members
-    """Where new groups may be."""
+    """Returns the candidate nodes for a new group."""
     unconfirmed: Callable[[int], list[int]]
     protocol: Callable[[int], AnyProtocol]
-    """Of a group."""
+    """Returns the replication protocol of a group."""
     lacking: Mapping[int, str] = field(default_factory=dict)
-    """See `KeyRouter.unsupported`."""
+    """The groups whose protocol is not installed on this node, see `KeyRouter.unsupported`."""
     silent_ns: Callable[[int], int] = lambda _: 0
-    """The time since a node last reported."""
+    """Returns the time since a node last reported."""
     _looked: dict[str, MigrationState] = field(default_factory=dict)
 
     def forget(self) -> None:
-        """To govern anew."""
+        """Discard all in-memory state, because this node has just become the controller."""
         self._looked.clear()
 
     def next(self, catalogue: Catalogue) -> Catalogue | None:
-        """The next change of the catalogue, None where there is nothing to do."""
+        """Return the catalogue with one migration started or advanced, or None if there is nothing to do."""
         for name in [name for name in self._looked if name not in catalogue.migrations]:
             del self._looked[name]
         for name, move in catalogue.migrations.items():
@@ -106,8 +107,9 @@ class MigrationCoordinator:
         self.context.note("move " + what, keyspace=name, **fields)
 
     def _step(self, catalogue: Catalogue, name: str, move: Migration) -> Catalogue | None:
+        """Return the catalogue with one migration advanced, restarted or aborted, or None if it must wait."""
         if move.after is not None and any(source in self.lacking for source in move.sources):
-            return None  # Only its protocol knows when all keys have left: this waits for another governor.
+            return None  # The source's protocol is not installed here, so leave this to another controller.
         now = self.context.now_ns
         looked = self._looked.get(name)
         if looked is None:
@@ -133,7 +135,7 @@ class MigrationCoordinator:
         awaited: list[int] = []
         if move.after is None and move.stage != CLEARING:
             awaited = [] if done or move.retained_sources else self._serving(move)
-            # Nothing is lost that is not to be: it does not take those who had it to agree.
+            # A drop discards the data anyway, so it does not need the workers to finish.
             done = done or move.stage == COPYING or not self._serving(move)
         if move.stage == COPYING:
             if done and now >= looked.again_ns:
@@ -173,8 +175,11 @@ class MigrationCoordinator:
         return None
 
     def _shut(self, catalogue: Catalogue, move: Migration, looked: MigrationState) -> bool:
-        """Whether dropped keys are closed to nodes that are away: an engine would go on serving them.
-        One that does not answer is not waited for long."""
+        """Fence a dropped keyspace's external backends, and return whether the drop may proceed.
+
+        Without the fence, a backend would keep serving nodes that have not seen the drop. An unresponsive
+        backend is given up on after `FENCE_TIMEOUT_NS`.
+        """
         if not self.unconfirmed(move.since) or self.context.now_ns - looked.since_ns > SHUT_NS:
             return True
         groups = [each for each in catalogue.keyspaces.values() if each.space and each.number in move.sources]
@@ -187,8 +192,10 @@ class MigrationCoordinator:
         return all(looked.fences[space] for space in urls)
 
     def _ends_alone(self, move: Migration, source: int, waited_out: bool) -> bool:
-        """Whether a source that nobody sees to can go. Others may yet ask a log what has become of
-        transactions."""
+        """Return whether a source without a worker can be removed.
+
+        A log is kept for a grace period, because other groups may still ask it for transaction outcomes.
+        """
         return source not in move.retained_sources and (waited_out or not is_log(self.protocol(source)))
 
     def _seal(self, catalogue: Catalogue, name: str, move: Migration) -> Catalogue:
@@ -207,14 +214,18 @@ class MigrationCoordinator:
         return migrations.freeze(catalogue, name, absent, fenced)
 
     def _serving(self, move: Migration) -> list[int]:
-        """Members that may still take something for the sources of a move. Who is away could get nothing into
-        registers that were fenced."""
+        """Return the members that may still accept requests for the sources of a migration.
+
+        Unreachable nodes do not count for leaderless sources, because the fence rejects their writes.
+        """
         logs = any(is_log(self.protocol(source)) for source in move.sources)
         return [node for node in self.unconfirmed(move.since) if logs or self.present(node)]
 
     def _absent(self, catalogue: Catalogue, move: Migration) -> list[int]:
-        """Holders of registers that are away, where the others know all that counts, or it does not
-        matter."""
+        """Return the unreachable replicas of leaderless sources that the freeze need not wait for.
+
+        A replica can be skipped if a majority has every acknowledged write, or if the migration is forced.
+        """
         absent = []
         for group in catalogue.keyspaces.values():
             protocol = self.protocol(group.number)
@@ -225,7 +236,7 @@ class MigrationCoordinator:
         return sorted(set(absent))
 
     def _told(self, move: Migration) -> dict[int, MigrationProgress]:
-        """By source, what its driver says of the stage of now."""
+        """Return each worker's reported progress in the current stage, by source group."""
         told = {}
         for source, (node, incarnation) in move.workers.items():
             report = self.reports.get(node)
@@ -235,7 +246,7 @@ class MigrationCoordinator:
         return told
 
     def _lost(self, move: Migration, told: Mapping[int, MigrationProgress]) -> str:
-        """Why a move cannot go on as it is, "" where it can."""
+        """Return why a migration must be restarted, or an empty string if it can continue."""
         for source, (node, incarnation) in move.workers.items():
             report = self.reports.get(node)
             if not self.present(node) or (report is not None and report.incarnation > incarnation):
@@ -248,7 +259,7 @@ class MigrationCoordinator:
         return ""
 
     def _drivers(self, move: Migration) -> dict[int, tuple[int, int]]:
-        """Nodes that could see to sources that nobody sees to any more."""
+        """Return new worker assignments for the sources whose worker is missing or can no longer run."""
         found = {}
         for source in move.sources:
             driver = move.workers.get(source)
@@ -258,8 +269,9 @@ class MigrationCoordinator:
         return found
 
     def _leader(self, source: int, driver: int) -> tuple[int, int] | None:
-        """Who can see to a group, as far as nodes have reported it lately, its driver before others; None
-        where nobody has."""
+        """Return a reachable node and its incarnation that can migrate a source, preferring the current
+        worker.
+        """
         leading = [
             (node, report.incarnation)
             for node, report in self.reports.items()
@@ -269,12 +281,14 @@ class MigrationCoordinator:
 
 
 def _overtakes(wished: DesiredState, begun: DesiredState) -> bool:
-    """Whether a wish does not wait for a copy, which may never end."""
+    """Return whether a new request preempts the running copy, which may never finish. Force and drop do."""
     return (wished.force and not begun.force) or (wished.drop and not begun.drop)
 
 
 def _floors(move: Migration, told: Mapping[int, MigrationProgress]) -> dict[int, tuple[bytes, ...]]:
-    """By target, what has to be seen there before anything is read."""
+    """Return for each target the session tokens that a read must wait for, so that it sees the
+    copied keys.
+    """
     return {
         target: tuple(each.floors[target] for each in told.values() if target in each.floors)
         for target in move.targets

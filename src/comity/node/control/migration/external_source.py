@@ -1,8 +1,8 @@
-"""Keys that leave another engine, and the spaces that they leave behind.
+"""The migration source for an external backend, and cleanup of the namespaces that are left behind.
 
-The driver first raises the fence to the beginning of the move. From then on only nodes can write that know of
-the move, and they put a mark beside each key that they change. The seal raises the fence once more. No node
-is asked or waited for: what a paused one writes too late, the engine refuses.
+The worker first raises the backend's fence to the version at which the migration began. From then on, only
+nodes that know of the migration can write, and they store a dirty marker with each key that they change. The
+freeze raises the fence again. No node is waited for: the backend rejects late writes from a paused node.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ ERASED_AT_ONCE = 4
 
 
 class EngineSource(Source):
-    """One call at a time, each of which may be made again."""
+    """A migration source that scans an external backend, with one idempotent call in flight at a time."""
 
     served: ExternalGroup
 
@@ -54,20 +54,20 @@ class EngineSource(Source):
         self.context = served.context
         self.space = Space(served.core.space.name, since)
         self._fenced = -1
-        """The epoch below which the engine takes nothing, as far as is known."""
+        """The highest confirmed fence: the backend rejects writes from lower epochs."""
         self._seal = 0
         self._at_once = 0
         self._places = {VALUES: VALUES}
-        """Where to go on in each area that is being gone through."""
+        """The resume position of each scan in progress, over the values or the dirty markers."""
         self._looked = -1
-        """Behind which fence the last way through the marks began."""
+        """The fence epoch at which the last scan of the dirty markers began."""
         self._keys: dict[bytes, None] = {}
         self._marks: list[Row] = []
         self._read: Leaving = []
         self._learned = self._free_ns = 0
 
     def next(self, most: int) -> Leaving:
-        """Some keys that are left, as they are now."""
+        """Return the keys read since the last call, and start the next backend call if none is in flight."""
         found, self._read = self._read, []
         self.brought += len(found)
         if self.context.now_ns >= self._free_ns:
@@ -124,7 +124,7 @@ class EngineSource(Source):
             return
         self.again([row.place[PLACE_BYTES:] for row in rows])
         self._learned += len(rows)
-        if not self._seal:  # A mark that is put again has another version, and stays.
+        if not self._seal:  # Deletes are conditional on the version, so a marker that was rewritten survives.
             self._marks = [row._replace(value=None) for row in rows]
 
     def _hand_out(self, rows: list[Row]) -> None:
@@ -141,21 +141,23 @@ class EngineSource(Source):
                 )
 
     def again(self, keys: list[bytes]) -> None:
-        """These have to be handed out once more."""
+        """Queue these keys to be read and copied again."""
         self._keys.update(dict.fromkeys(keys))
 
     def rewind(self) -> None:
-        """All have to."""
+        """Restart the scan of all values."""
         self._places[VALUES] = VALUES
 
     @property
     def rests(self) -> bool:
-        """Whether there is nothing to hand out until it looks again."""
+        """Whether the fence is confirmed, all scans have finished, and every key has been handed out."""
         left = self._places or self._keys or self._marks or self._read
         return not left and self._fenced == self.space.epoch
 
     def look(self) -> int:
-        """Go through the marks once more; how many that has brought the last time."""
+        """Start another scan of the dirty markers, and return the number of keys that the previous scan
+        found.
+        """
         if self.sealed:
             return 0
         learned = self._learned if self._looked >= 0 else NEVER
@@ -163,32 +165,33 @@ class EngineSource(Source):
         return max(learned, bool(self._seal))
 
     def seal(self, since: int, absent: Sequence[int]) -> None:
-        """Have the engine take nothing that came by an older map."""
+        """Raise the fence, so that the backend rejects writes routed under an older catalogue."""
         self.space, self._seal = Space(self.space.name, since), since
 
     def open(self) -> None:
-        """The fence stays: nodes go by a newer map."""
+        """Cancel the freeze. The fence can stay, because nodes now write under a newer catalogue version."""
         super().open()
         self._seal = 0
 
 
 def open_space(space: Space, engine: Engine) -> int:
-    """Raise the fence of a space that is there; how many rows can be in one call."""
-    engine.read(space, [VALUES])  # One that the engine has lost must not come to look empty.
+    """Raise the fence of an existing namespace, and return the backend's limit on rows per call."""
+    # Fail if the backend has lost the namespace: a fence would make it look empty.
+    engine.read(space, [VALUES])
     engine.fence(space)
     return engine.abilities.keys_at_once
 
 
 @dataclass(eq=False)
 class NamespaceCleaner:
-    """The governor's: empties spaces that no group has any more, for as long as that takes."""
+    """Erases the namespaces in external backends that no group uses any more. Runs in the controller."""
 
     context: NodeContext
     _due_ns: dict[str, int] = field(default_factory=dict)
     _erased: set[str] = field(default_factory=set)
 
     def next(self, catalogue: Catalogue) -> Catalogue | None:
-        """The catalogue without those that are empty, None where there are none."""
+        """Continue erasing, and return the catalogue without the namespaces that are now empty, or None."""
         left = catalogue.leftovers
         self._erased &= left.keys()
         self._due_ns = {name: self._due_ns.get(name, 0) for name in left}

@@ -1,8 +1,8 @@
-"""Keys that leave a keyspace of registers: no replica knows all of them, so all that hold it are asked.
+"""The migration source for a leaderless group. No replica knows all keys, so the worker asks every replica.
 
-Each remembers which keys were written there since it was first asked, and tells them bit by bit; the driver
-reads them as a client would that wants to know for certain. Once nothing is taken any more, what was under
-way is over at each of them, and all it knows is told, the driver has everything.
+From the first request on, each replica tracks the keys written to it, and returns them in pages along with a
+scan of its existing keys. The worker reads each key at the strongest consistency level. The copy is complete
+once the group is frozen, and each replica has finished its pending operations and returned all its keys.
 """
 
 from __future__ import annotations
@@ -34,23 +34,25 @@ ASK_AGAIN_NS = 60 * MILLISECOND_NS
 SILENT_NS = 300 * MILLISECOND_NS
 REMEMBERED = 30_000
 WAITING = 10_000
-"""While so many keys wait to be read, no holder is asked for more."""
+"""No more pages are requested while this many keys are waiting to be read."""
 
 
 class DirtyKeyFeed:
-    """What one holder has to tell the driver of a move."""
+    """One replica's paged feed of existing and newly written keys, for a migration worker."""
 
     def __init__(self, served: KeyedReplica, move: int) -> None:
         self.served = served
         self.move = move
         self.said = DirtyKeysResponse(move, 0, [], more=True)
-        """The last answer: it is given again where it was not heard."""
+        """The last response, which is sent again if the request is retransmitted."""
         self.changed = served.machine.track_writes()
         self._position: int | None = 0
         self._rewound = False
 
     def tell(self, number: int, since: int, rewound: bool = False) -> DirtyKeysResponse:
-        """The next keys, or the same again."""
+        """Return the page with sequence number `number`: dirty keys first, then the next keys of the full
+        scan.
+        """
         if number == self.said.number:
             return self.said
         if rewound and not self._rewound:
@@ -84,33 +86,35 @@ class DirtyKeyFeed:
 
 @dataclass(eq=False)
 class DirtyKeyFeeds:
-    """What this node has to tell drivers of moves."""
+    """The dirty-key feeds of this node's leaderless replicas that are migration sources."""
 
     context: NodeContext
     directory: KeyRouter
     _givers: dict[int, DirtyKeyFeed] = field(default_factory=dict)
-    """By the number of the source."""
+    """The feeds, by the ID of their source group."""
     _leaving: set[int] = field(default_factory=set)
-    """The sources of all moves."""
+    """The IDs of the source groups of all migrations."""
 
     def adopt(self, catalogue: Catalogue) -> None:
-        """Let go of what no move has use for any more."""
+        """Close the feeds of groups that are no longer migration sources."""
         self._leaving = {source for move in catalogue.migrations.values() for source in move.sources}
         for number in [number for number in self._givers if number not in self._leaving]:
             self._givers.pop(number).served.machine.stop_tracking_writes()
 
     def on_asked(self, peer: int, number: int, request: DirtyKeysRequest) -> None:
-        """A driver wants to know what there is."""
+        """Handle a remote migration worker's request for a page of keys."""
         self.ask(number, request, partial(self._answer, peer, number))
 
     def _answer(self, peer: int, number: int, told: DirtyKeysResponse) -> None:
         self.context.send(peer, number, messages.KIND_LEAVING_TOLD, messages.encode(told))
 
     def ask(self, number: int, asked: DirtyKeysRequest, then: Callable[[DirtyKeysResponse], None]) -> None:
-        """Tell the next keys of a source."""
+        """Pass the requested page of keys of a source group to `on_page`, opening the feed on the first
+        request.
+        """
         served = self.directory.replicas.get(number)
         if not isinstance(served, KeyedReplica) or number not in self._leaving:
-            return  # It is asked again, should this node not have heard of the move yet.
+            return  # This node may not know of the migration yet. The worker will retry.
         giver = self._givers.get(number)
         if giver is None or giver.served is not served or giver.move != asked.move:
             if asked.number != 1:
@@ -121,8 +125,8 @@ class DirtyKeyFeeds:
         if served.protocol.semantics != "lattice" or not (told.over or told.keys or told.number == 1):
             then(told)
             return
-        # Of a lattice the driver has to have received what was written here before it reads these keys: the
-        # token says it.
+        # With CRDTs, the worker must have received this replica's writes before it reads these keys. A
+        # session token from a local read ensures that.
 
         def answered(outcome: Outcome) -> None:
             token = outcome.token if isinstance(outcome, Answered) else b""
@@ -135,23 +139,23 @@ class DirtyKeyFeeds:
 
 
 class SourceReplica(msgspec.Struct, eq=False):
-    """A replica that is being asked."""
+    """The worker's paging state for one replica of the source group."""
 
     number: int = 0
-    """Of the last question."""
+    """The sequence number of the last request."""
     heard: int = 0
-    """Of the last answer."""
+    """The sequence number of the last response."""
     first_ns: int = 0
-    """When it was asked that."""
+    """When the last request was first sent."""
     asked_ns: int = 0
     since: int = NEVER
-    """The seal that it was asked about, see `RegisterSource.since`."""
+    """The freeze version sent in the last request, see `KeyedSource.freeze_version`."""
     more: bool = True
     over: bool = False
 
 
 class RegisterSource(Source):
-    """One replica, which asks all others."""
+    """A migration source that collects keys from all replicas of a leaderless group."""
 
     served: KeyedReplica
 
@@ -167,29 +171,33 @@ class RegisterSource(Source):
     ) -> None:
         super().__init__(served, prefix, on_ready)
         self.patient = patient
-        """Whether it waits for those who may have what nobody else has."""
+        """Whether to wait for unresponsive replicas that may hold the only copy of a write."""
         self.context = served.context
         self.move = move
         self.givers = givers
         self.holders: dict[int, SourceReplica] = {}
         self.token = b""
         self.since = NEVER
-        """The version of the catalogue as of which nothing is taken any more."""
+        """The catalogue version that froze the source; NEVER while it is not frozen."""
         self.absent: Sequence[int] = ()
         self._keys: dict[bytes, None] = {}
         self._met: OrderedDict[bytes, None] = OrderedDict()
-        """The last keys that a holder has come by on its way through all: others come by the same ones."""
+        """The keys most recently seen in the replicas' full scans, used to skip duplicates from other
+        replicas.
+        """
         self._reading: dict[bytes, bool] = {}
-        """With whether it is to be read again: of two reads at once the older could be answered last."""
+        """The keys being read, each with whether to read it again. Concurrent reads could finish out of
+        order.
+        """
         self._read: Leaving = []
         self._learned = 0
         self._rewound = False
         self._ask()
 
-    # -- asking the holders
+    # -- listing keys
 
     def _ask(self, *, everybody: bool = False) -> None:
-        """Ask those who have more, and again who has not answered."""
+        """Request the next page from replicas that have more keys, and retransmit unanswered requests."""
         now_ns, nodes = self.context.now_ns, self.served.core.current.nodes
         for node in nodes:
             holder = self.holders.setdefault(node, SourceReplica())
@@ -209,7 +217,7 @@ class RegisterSource(Source):
                 self.context.send(node, self.served.number, messages.KIND_LEAVING_ASKED, body)
 
     def told(self, node: int, told: DirtyKeysResponse) -> None:
-        """A holder's answer."""
+        """Queue the keys in a replica's response for reading, ignoring stale and duplicate responses."""
         holder = self.holders.get(node)
         if holder is None or told.move != self.move or told.number != holder.number or told.lost:
             if holder is not None and told.lost:
@@ -230,7 +238,11 @@ class RegisterSource(Source):
             self.token = self.served.join_tokens(self.token, told.token)
 
     def _needed(self) -> list[SourceReplica]:
-        """Those who have to answer: before it is sealed a majority, where that knows all that counts."""
+        """Return the replicas whose responses are required.
+
+        Before the freeze, slow replicas are skipped if the migration is forced, or if a responsive majority
+        has every acknowledged write.
+        """
         nodes = self.served.core.current.nodes
         holders = [
             self.holders.setdefault(node, SourceReplica()) for node in nodes if node not in self.absent
@@ -246,9 +258,9 @@ class RegisterSource(Source):
     # -- reading
 
     def next(self, most: int) -> Leaving:
-        """Some keys that are left, as they are now."""
+        """Start reading queued keys, and return up to `limit` keys whose reads have completed."""
         if self.served.protocol.semantics == "lattice" and not all(holder.heard for holder in self._needed()):
-            self._ask()  # A key that one has told of may be newer at another.
+            self._ask()  # A key reported by one replica may have a newer value at another.
             return []
         unheard = any(holder.more or holder.heard < holder.number for holder in self._needed())
         if unheard and len(self._keys) < WAITING:
@@ -265,7 +277,7 @@ class RegisterSource(Source):
             return
         served = self.served
         level = served.guarantees.levels[0]
-        # Where reads and writes need not meet, all that hold a key are asked.
+        # If read and write quorums need not overlap, read from all replicas.
         quorum = (
             served.guarantees.replication_factor
             if level == EVENTUAL and served.protocol.semantics != "lattice"
@@ -285,25 +297,27 @@ class RegisterSource(Source):
             self.trouble = outcome.reply[1:].strip().decode("utf-8", "replace")
 
     def again(self, keys: list[bytes]) -> None:
-        """These have to be handed out once more."""
+        """Queue these keys to be read and copied again."""
         self._keys.update(dict.fromkeys(keys))
 
     def rewind(self) -> None:
-        """All have to."""
+        """Restart the full scan on every replica."""
         self._rewound = True
         self._met.clear()
         self._ask(everybody=True)
 
     @property
     def rests(self) -> bool:
-        """Whether there is nothing to hand out until it looks again."""
+        """Whether all required replicas have returned their last page, and every key has been handed out."""
         heard = all(holder.heard == holder.number and not holder.more for holder in self._needed())
         return heard and not (self._keys or self._reading or self._read)
 
     def look(self) -> int:
-        """Ask everybody once more; how many keys that has brought since the last time."""
+        """Poll the replicas for new writes, and return the number of keys reported since the
+        previous call.
+        """
         learned, self._learned = self._learned, 0
-        # What was over under a seal that was broken is not under the next.
+        # A replica that was idle under an earlier, cancelled freeze must confirm the current one.
         self.sealed = self.since < NEVER and all(
             holder.over and holder.since == self.since for holder in self._needed()
         )
@@ -312,12 +326,14 @@ class RegisterSource(Source):
         return learned
 
     def seal(self, since: int, absent: Sequence[int]) -> None:
-        """Clients wait already: learn when nothing is under way any more."""
+        """Start polling for the replicas to finish pending operations. The routers already hold back new
+        ones.
+        """
         if self.since != since:
             self.since, self.absent = since, absent
             self.look()
 
     def open(self) -> None:
-        """It is not sealed after all."""
+        """Cancel the freeze."""
         super().open()
         self.since = NEVER

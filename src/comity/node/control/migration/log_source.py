@@ -1,4 +1,4 @@
-"""Where keys leave from, as their driver sees it; and how they do where a log orders what is done to them."""
+"""The interface through which a migration worker reads a source group, and its implementation for logs."""
 
 from __future__ import annotations
 
@@ -15,82 +15,85 @@ from comity.store.layout import Cell
 from comity.store.migration_cursor import MigrationCursor
 
 Leaving = list[tuple[bytes, list[list[bytes]]]]
-"""Keys, each with the commands that have another group hold what it holds."""
+"""Keys, each with the commands that recreate its value in another group."""
 
 
 class Source(abc.ABC):
-    """The keys of one group that are on their way out, while they are written."""
+    """Supplies the keys of a migrating group to a worker, while clients keep writing to them."""
 
     def __init__(self, served: LocalReplica, prefix: bytes, on_ready: Callable[[int], None]) -> None:
         self.served = served
         self.prefix = prefix
-        """Of all keys that leave."""
+        """The prefix of the keys to migrate; empty for all keys."""
         self.sealed = False
-        """Whether nothing changes any more."""
+        """Whether the freeze has taken effect, so that no more writes are accepted."""
         self.trouble = self.impossible = ""
-        """Why it cannot go on; why it would not help to begin anew."""
+        """`error` makes the controller restart the migration, and `fatal_error` makes it abort the
+        migration.
+        """
         self.brought = 0
-        """How many keys were handed out."""
+        """The number of keys handed to the worker, including repeats."""
         self.on_ready = on_ready
         """Called with a delay in nanoseconds, after which more keys may be available."""
 
     @abc.abstractmethod
     def next(self, most: int) -> Leaving:
-        """Some keys that are left, as they are now."""
+        """Return about `limit` keys that still need copying, with their current values."""
 
     @abc.abstractmethod
     def again(self, keys: list[bytes]) -> None:
-        """These have to be handed out once more."""
+        """Queue these keys to be copied again."""
 
     def postpone(self, keys: list[bytes]) -> None:
-        """Hand out these keys again, which were not sent because an earlier version was on its way."""
+        """Requeue keys that were not sent because an earlier version was still in flight."""
         self.again(keys)
 
     def send_changes(self, in_flight: Container[bytes]) -> None:
-        """Hand out the changes of large values if possible, but no commands for keys that are in flight."""
+        """Switch to incremental patches for large values if supported, and skip the keys in `in_flight`."""
 
     @abc.abstractmethod
     def rewind(self) -> None:
-        """All have to; once, while it `rests`."""
+        """Start a second pass over all keys. Called at most once, while the source is drained."""
 
     @property
     @abc.abstractmethod
     def rests(self) -> bool:
-        """Whether there is nothing to hand out until it looks again."""
+        """Whether there are no keys to hand out until the next `collect_changes`."""
 
     @abc.abstractmethod
     def look(self) -> int:
-        """Learn of what has changed; how many keys are left now."""
+        """Queue the keys written since the previous call, and return the number of changed keys."""
 
     @abc.abstractmethod
     def seal(self, since: int, absent: Sequence[int]) -> None:
-        """Have nothing change any more. since: the version of the catalogue that says so. absent: nodes that
-        are not waited for."""
+        """Stop accepting writes, as of catalogue version `since`. Replicas in `absent` are not waited for."""
 
     def open(self) -> None:
-        """It is not sealed after all."""
+        """Cancel the freeze."""
         self.sealed = False
 
     @property
     def decided(self) -> bool:
-        """Whether no transaction has voted there of which nobody knows yet whether it is committed."""
+        """Whether the source has no prepared transaction whose outcome is still unknown."""
         return True
 
     @property
     def forgotten(self) -> bool:
-        """Whether nobody will ask any more what has become of one."""
+        """Whether the source holds no transaction record that another group may still ask about."""
         return True
 
     def clients(self, export: ClientExport) -> Iterator[list[bytes]]:
-        """Commands by which a log knows what clients that number their requests were answered here."""
+        """Return commands that copy the source's deduplication table to a target log."""
         return iter(())
 
     def end(self) -> None:
-        """Nobody asks any more."""
+        """Release the source's resources when its worker stops."""
 
 
 class LogSource(Source):
-    """A replica of a log: once it has applied the seal it knows all that will ever be in it."""
+    """A migration source that reads a local log replica, whose state is final once it has applied
+    the freeze.
+    """
 
     def __init__(self, served: LogReplicaBase, prefix: bytes, on_ready: Callable[[int], None]) -> None:
         super().__init__(served, prefix, on_ready)
@@ -98,14 +101,14 @@ class LogSource(Source):
         self.departure = MigrationCursor(self.machine.context, prefix)
         self.machine.migration_cursors.append(self.departure)
         self._sealing = 0
-        """The seal that the log was asked for and has not answered; 0 for none."""
+        """The catalogue version of the freeze command in flight; 0 if there is none."""
         self._in_flight: Container[bytes] | None = None
         """The keys that must wait for an earlier version to arrive. None while values are sent whole."""
         self._senders: dict[bytes, PatchSender] = {}
         """The large values of which a target has a copy, or a part of one."""
 
     def next(self, most: int) -> Leaving:
-        """Some keys that are left, as they are now."""
+        """Return the next keys from the migration cursor, with the commands that copy them."""
         if self.departure.emptied:
             self.trouble = "all keys were deleted or replaced during the migration"
             return []
@@ -133,48 +136,48 @@ class LogSource(Source):
         return commands
 
     def send_changes(self, in_flight: Container[bytes]) -> None:
-        """Hand out the changes of large values, but no commands for keys that are in flight."""
+        """Switch to incremental patches for large values, and skip the keys in `in_flight`."""
         self._in_flight = in_flight
 
     def postpone(self, keys: list[bytes]) -> None:
-        """Hand out these keys again. Their journals still have the changes that were not sent."""
+        """Requeue keys that were not sent. Their patch senders still have the unsent changes."""
         self.departure.requeue(keys)
 
     def again(self, keys: list[bytes]) -> None:
-        """Hand out these keys again from the start, because the state of their copies is unknown."""
+        """Copy these keys again in full, because the state of their copies is unknown."""
         for key in keys:
             if key in self._senders:
                 self._senders.pop(key).close()
         self.departure.requeue(keys)
 
     def rewind(self) -> None:
-        """All have to."""
+        """Restart the scan of all keys."""
         self.departure.rewind()
 
     @property
     def rests(self) -> bool:
-        """Whether there is nothing to hand out until it looks again."""
+        """Whether the scan has finished and no changed keys are queued."""
         return self.departure.walked and self.departure.is_drained
 
     def look(self) -> int:
-        """Learn of what has changed; how many keys are left now."""
+        """Queue the keys written since the previous call, and return the number of changed keys."""
         return self.departure.collect_changes()
 
     @property
     def decided(self) -> bool:
-        """Whether no transaction has voted there of which nobody knows yet whether it is committed."""
+        """Whether the log has no prepared transaction whose outcome is still unknown."""
         return not self.machine.context.txns.votes
 
     @property
     def forgotten(self) -> bool:
-        """Whether nobody will ask any more what has become of one."""
+        """Whether the log holds no transaction record that another group may still ask about."""
         return not self.machine.context.txns.has_pending
 
     def seal(self, since: int, absent: Sequence[int]) -> None:
-        """Have the log take nothing that came by an older map."""
+        """Append a freeze command, after which the log rejects writes routed under an older catalogue."""
 
         def sealed(replies: list[bytes]) -> None:
-            if self._sealing == since:  # Else this is about one that was broken meanwhile.
+            if self._sealing == since:  # Otherwise the reply belongs to a freeze that was cancelled.
                 self.sealed, self._sealing = replies == [resp.OK], 0
 
         if self._sealing == since:
@@ -184,16 +187,18 @@ class LogSource(Source):
             self._sealing = 0
 
     def open(self) -> None:
-        """It is not sealed after all."""
+        """Cancel the freeze, and ignore the reply to any freeze command in flight."""
         super().open()
         self._sealing = 0
 
     def clients(self, export: ClientExport) -> Iterator[list[bytes]]:
-        """All that there are; and when this is asked again, those that have come since."""
+        """Return commands that copy the deduplication table: all of it at first, and later only the
+        changes.
+        """
         return export.commands(self.machine.context.clients, self.departure.forgotten)
 
     def end(self) -> None:
-        """Nobody asks any more."""
+        """Unregister the migration cursor, and stop tracking changes to large values."""
         self.machine.migration_cursors.remove(self.departure)
         for sender in self._senders.values():
             sender.close()

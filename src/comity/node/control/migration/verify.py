@@ -1,5 +1,4 @@
-"""Whether a target holds what it was brought: keys that go into another engine, or come out of one, are
-compared before the switch."""
+"""Verifies copied keys before the cutover, for migrations into or out of an external backend."""
 
 from __future__ import annotations
 
@@ -8,12 +7,12 @@ from comity.store.commands.migration import decode_give_reply
 from comity.store.registers import Registers, payload_of
 
 SKEW_MS = 10_000
-"""What expires within so long may be gone by the clock of another node."""
+"""The allowance for clock skew: a key that expires within this time may already be gone on another node."""
 TRIES = 5
 
 
 class CopyVerifier:
-    """Of one driver."""
+    """Compares the keys that one migration worker has copied with the target's values."""
 
     def __init__(self) -> None:
         self.compared = 0
@@ -21,7 +20,7 @@ class CopyVerifier:
         self._missed: dict[bytes, int] = {}
 
     def differing(self, keys: Leaving, replies: list[bytes], now_ms: int) -> Leaving:
-        """Those that a target does not have so, by its replies to COMITY.GIVE."""
+        """Return the keys whose value at the target differs, given the target's replies to COMITY.GIVE."""
         there = {
             commands[0][1]: commands
             for commands in (decode_give_reply(each) for each in replies if each[:1] == b"$")
@@ -39,13 +38,17 @@ class CopyVerifier:
         return found
 
     def _content(self, commands: list[list[bytes]], now_ms: int) -> bytes:
-        """What they make, however it is divided into parts."""
+        """Return the value and expiry that copy commands produce, in a form that is independent of
+        chunking.
+        """
         key, change = commands[0][1], self._scratch.change
         value = change(payload_of(2, commands, key), None, 1)[0]
         return change(payload_of(2, [[b"DUMP", key], [b"PEXPIRETIME", key]], key), value, now_ms + SKEW_MS)[1]
 
     def objection(self, keys: list[bytes]) -> str:
-        """These were just brought and are not there: what is wrong, where that has happened too often."""
+        """Count a failed verification for each key. Return an error once one has failed
+        `MAX_ATTEMPTS` times.
+        """
         for key in keys:
             self._missed[key] = self._missed.get(key, 0) + 1
             if self._missed[key] >= TRIES:

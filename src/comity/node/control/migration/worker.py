@@ -1,8 +1,8 @@
-"""The drivers of moves: whoever sees to a source brings its keys to the targets, see
-`comity.keyspaces.migrations`.
+"""Migration workers: each copies the keys of one source group to the target groups.
 
-A key that has changed since it was brought is brought again; so little is left when the source is sealed.
+A key that changes after it was copied is copied again, so little is left to do when the source is frozen.
 Between two logs, a large collection is copied in chunks, and afterwards only its edits are sent.
+`comity.keyspaces.migrations` describes the stages.
 """
 
 from __future__ import annotations
@@ -41,23 +41,25 @@ from comity.store.commands.migration import GIVE, GONE, as_element_commands
 from comity.store.errors import CommandError
 
 LEAST, MOST = 16, 512
-"""Keys in one go: as many as are brought in about `QUICK_NS`, for clients wait behind them."""
+"""The limits of the batch size, in keys. It adapts to `TARGET_LATENCY_NS`, because clients queue
+behind it.
+"""
 QUICK_NS = 10 * MILLISECOND_NS
 CALM_NS = 4 * MILLISECOND_NS
-"""Where it takes longer, others have work to do: as much time is left to them."""
+"""A batch slower than this indicates a busy target, so the worker pauses for as long as the batch took."""
 MOST_BYTES = 1 << 20
-"""Of what is on its way to the targets."""
+"""The limit on the bytes in flight to the targets."""
 FAR = 128
-"""At least so many where another engine takes part: it is the way that takes the time."""
+"""The minimum batch size when an external backend is involved, where round trips dominate the cost."""
 FEW = 64
-"""So many changed keys are soon brought once the source is sealed."""
+"""The source may be frozen once no more than this many changed keys are left to copy."""
 ROUNDS = 20
-"""So often what has changed is brought before it is sealed anyway."""
+"""After this many catch-up rounds the source is frozen, however many changed keys are left."""
 LOOK_NS = 20 * MILLISECOND_NS
 
 
 class InflightCopy(msgspec.Struct, eq=False):
-    """Commands on their way to a group. keys: which it brings. then: told when all are answered."""
+    """A batch of commands in flight to a group. It copies `keys`, and `on_done` receives all its replies."""
 
     target: GroupHandle
     connection: Connection
@@ -74,7 +76,9 @@ SourceFactory = Callable[[Callable[[int], None]], Source]
 
 
 class MigrationWorker:
-    """Sees to one source of a move."""
+    """Copies the keys of one source group to the targets of a migration, and cleans up the source
+    afterwards.
+    """
 
     def __init__(
         self,
@@ -89,51 +93,55 @@ class MigrationWorker:
         source = open_source(self.stir)  # The source may call back at once, which needs the fields above.
         self.directory = directory
         self.spaces = spaces
-        """Of targets in another engine."""
+        """The namespace of each target that is stored in an external backend."""
         self.compares = bool(spaces) or is_external(source.served.protocol)
         self.comparison: CopyVerifier | None = None
-        """Once all keys were brought, where it compares."""
+        """Verifies the copy after the first full pass. Used only if an external backend is involved."""
         self.source = source
         self.name = name
         self.move = move
         self.done = False
-        """Whether the stage can end."""
+        """Whether this worker has finished the current stage."""
         self.trouble = self.impossible = ""
         self.floors: dict[int, bytes] = {}
         self.under_way = self.bytes = self.rounds = 0
         self.at_once = self.least = FAR if self.compares else LEAST
         self.travelling: dict[bytes, bool] = {}
-        """Keys on their way that a newer value could overtake, and whether there is one: it has to wait."""
+        """The keys in flight to targets that may reorder writes, each with whether a newer value is
+        waiting.
+        """
         self.rests_ns = 0
-        """Until then no keys are sent."""
+        """No keys are sent before this time, unless the source is frozen."""
         self.export: ClientExport | None = None
         self.clients: Iterator[list[bytes]] = self._client_commands()
-        """What the targets are still to be told of clients that number their requests."""
+        """The commands that are still to be sent to copy the CLIENT ONCE deduplication table."""
         self.told_last = False
-        """Whether that was what has come until it was sealed."""
+        """Whether the final export of the deduplication table, after the freeze, has been started."""
         self.answered: set[int] = set()
-        """Targets that can take keys."""
+        """The targets that have answered a probe and can accept keys."""
         self.refused: dict[int, int] = {}
-        """Those that could not yet, with when they are asked again."""
+        """The time of the next probe for each target that is not ready yet."""
         self.blind_only: set[int] = set()
         """Targets whose protocol rejects DEL because it accepts only blind writes."""
         self.over = False
         self.said = (0, False, "")
-        """What the governor was last told of at once: the stage, whether it can end, and what is wrong."""
+        """The state last reported to the controller: the stage's version, whether it is done, and
+        any error.
+        """
         for number in move.targets:
             (self._make_space if spaces else self._greet)(number)
 
     def end(self) -> None:
-        """Another node sees to it, or nobody has to."""
+        """Stop this worker, because the migration has ended or was assigned to another node."""
         self.over = True
         self.source.end()
 
     def stir(self, after_ns: int = 0) -> None:
-        """There is something to go on with."""
+        """Schedule the next step no later than `after_ns` from now."""
         self.due_ns = min(self.due_ns, self.context.now_ns + after_ns)
 
     def progress(self) -> MigrationProgress:
-        """For the governor."""
+        """Return this worker's progress, for the report to the controller."""
         trouble = self.trouble or self.source.trouble
         brought, compared = self.source.brought, self.comparison.compared if self.comparison else 0
         return MigrationProgress(
@@ -152,10 +160,10 @@ class MigrationWorker:
                 self.source.open()
         self.move = move
 
-    # -- step by step
+    # -- copying
 
     def step(self) -> None:
-        """Go on as far as there is room."""
+        """Do the next piece of work for the current stage, within the flow control limits."""
         self.due_ns = self.context.now_ns + LOOK_NS
         for number in [number for number, due_ns in self.refused.items() if due_ns <= self.context.now_ns]:
             del self.refused[number]
@@ -165,13 +173,13 @@ class MigrationWorker:
         if self.trouble or self.impossible or self.source.trouble or served.installing:
             return
         if self.done and stage == FROZEN:
-            return  # The targets may have the keys already.
+            return  # The cutover may have happened, so the targets must not be overwritten.
         if stage == CLEARING:
             self._clear()
             return
         if stage == FROZEN and not self.source.sealed:
             self.source.seal(self.move.since, self.move.absent)
-        if not self.move.targets:  # The keyspace is no more, and its keys with it.
+        if not self.move.targets:  # The keyspace is being dropped, so there is nothing to copy.
             self.done = stage == COPYING or self.source.sealed
         elif len(self.answered) == len(self.move.targets):
             self._copy()
@@ -180,12 +188,12 @@ class MigrationWorker:
         if self.context.now_ns < self.rests_ns and self.move.stage != FROZEN:
             self.due_ns = min(self.due_ns, self.rests_ns)
             return False
-        if self.compares:  # No key is brought again while it is looked at.
+        if self.compares:  # One batch at a time, so that no key is copied while it is being verified.
             return not self.under_way
         return self.under_way < 2 * self.at_once and self.bytes < MOST_BYTES
 
     def _copy(self) -> None:
-        """Bring what is left; the stage can end where that is little, or nothing once it is sealed."""
+        """Copy the next batch. The stage is done when few changed keys remain, or none after the freeze."""
         if not self._room():
             return
         if self._tell_of_clients() or self._bring_some():
@@ -197,7 +205,7 @@ class MigrationWorker:
             self.comparison, self.due_ns = CopyVerifier(), 0
             self.source.rewind()
             return
-        # What is committed yet will be among the changed.
+        # A prepared transaction may still commit and change keys, so wait for its outcome too.
         sealed = self.source.sealed and self.source.decided
         changed = self.source.look()
         if self.move.stage == COPYING:
@@ -220,7 +228,7 @@ class MigrationWorker:
         )
 
     def _bring_some(self) -> bool:
-        """Send some keys; whether there were any, or may be soon."""
+        """Send or verify the next batch of keys, and return whether the source supplied any."""
         after = self.move.after
         assert after is not None
         if self._targets_take_patches():
@@ -235,7 +243,7 @@ class MigrationWorker:
         for target, keys in parts.items():
             if self.comparison is None or self.rounds:
                 self._bring(target, keys)
-            else:  # The second way through all keys.
+            else:  # The verification pass: copy only the keys that differ.
                 self._compare(target, keys, partial(self._bring, target))
         return bool(found)
 
@@ -267,7 +275,7 @@ class MigrationWorker:
         self.source.again(keys)
         self.trouble = self.trouble or self.comparison.objection(keys)
 
-    # -- what there is to do beside copying
+    # -- target setup, the deduplication table and cleanup
 
     def _make_space(self, number: int) -> None:
         def failed(error: EngineError) -> None:
@@ -285,7 +293,7 @@ class MigrationWorker:
         )
 
     def _greet(self, number: int) -> None:
-        """A target that has answered can take keys."""
+        """Probe a target with a harmless write. A target that answers can accept keys."""
 
         def answered(replies: list[bytes]) -> None:
             if replies[0][:1] == b"-":
@@ -296,7 +304,7 @@ class MigrationWorker:
         self._send(number, [[b"DEL", f"{self.name}:".encode()]], then=answered)
 
     def _tell_of_clients(self) -> bool:
-        """Have targets with a log know some clients that number their requests; whether there were any."""
+        """Send the next part of the deduplication table to the targets, and return whether there was one."""
         command = next(self.clients, None)
         if command is None:
             return False
@@ -306,9 +314,9 @@ class MigrationWorker:
         return True
 
     def _client_targets(self) -> list[int]:
-        """The groups that receive the CLIENT ONCE table.
+        """Return the groups that receive the CLIENT ONCE deduplication table.
 
-        Groups without a log cannot hold it. The control group keeps it for them, so that a retry is still
+        Groups without a log cannot hold it. The metadata group keeps it for them, so that a retry is still
         recognized after the keyspace has been altered back to a mode with a log.
         """
         logged = [number for number in self.move.targets if self.directory.serving(number).has_log]
@@ -318,7 +326,9 @@ class MigrationWorker:
         return [control.number]
 
     def _client_commands(self) -> Iterator[list[bytes]]:
-        """The part of the CLIENT ONCE table that has not been sent yet. It is read lazily."""
+        """Lazily yield commands for the part of the CLIENT ONCE deduplication table that has not been sent
+        yet.
+        """
         targets, control = self._client_targets(), self.directory.default
         if not targets:
             return
@@ -333,7 +343,7 @@ class MigrationWorker:
             yield from self.export.commands(control.machine.context.clients)
 
     def _tell(self, number: int, command: list[bytes]) -> None:
-        """Have a target know some clients, if need be once more: it may have no leader yet."""
+        """Send part of the deduplication table to a target, retrying on errors: it may have no leader yet."""
 
         def told(replies: list[bytes]) -> None:
             if replies != [resp.OK] and not self.trouble:
@@ -342,7 +352,9 @@ class MigrationWorker:
         self._send(number, [command], then=told)
 
     def _clear(self) -> None:
-        """Delete what others have now."""
+        """Delete the migrated keys from a source that is kept; otherwise wait for its transactions
+        to finish.
+        """
         source = self.source.served.number
         if source not in self.move.retained_sources:
             self.done = self.source.forgotten
@@ -359,7 +371,7 @@ class MigrationWorker:
     def _flushed(self, replies: list[bytes]) -> None:
         self.done = replies == [resp.OK]
 
-    # -- what is on its way
+    # -- requests in flight
 
     def _send(
         self,
@@ -368,7 +380,7 @@ class MigrationWorker:
         keys: list[bytes] | None = None,
         then: Callable[[list[bytes]], None] | None = None,
     ) -> None:
-        """Have a group carry out commands, which bring it these keys."""
+        """Submit commands to a group. `keys` are the keys that they copy, which are requeued on failure."""
         served = self.directory.serving(number)
         if number in self.blind_only:
             commands = [_blind_delete(args[1]) if args[0] == b"DEL" else args for args in commands]
@@ -392,7 +404,7 @@ class MigrationWorker:
             self.impossible = refusal[5:].strip().decode("utf-8", "replace")
 
     def _told(self, sent: InflightCopy, replies: list[bytes]) -> None:
-        """Answers to some of it, or to the last."""
+        """Collect replies to a batch. Once all have arrived, adapt the batch size and handle any errors."""
         if self.over:
             return
         self.due_ns = 0
@@ -412,7 +424,7 @@ class MigrationWorker:
         served, connection = sent.target, sent.connection
         failed = [reply for reply in sent.replies if reply[:1] == b"-"]
         if failed and self._may_need_blind_writes(served, failed[0]):
-            self.blind_only.add(served.number)  # The next greeting is a blind write.
+            self.blind_only.add(served.number)  # The next probe is a blind write.
         elif failed:
             self.source.again(sent.keys)
             passes = (b"-TRYAGAIN", b"-CLUSTERDOWN", *([b"-INDETERMINATE"] if _keeps_order(served) else []))
@@ -430,7 +442,7 @@ class MigrationWorker:
             sent.then(sent.replies)
 
     def _may_need_blind_writes(self, target: GroupHandle, error: bytes) -> bool:
-        """Return whether a register protocol without atomic updates has rejected the DEL that greets it.
+        """Return whether a register protocol without atomic updates has rejected the DEL that probes it.
 
         DEL is not a blind write, because its reply says whether the key existed.
         """
@@ -446,18 +458,18 @@ class MigrationWorker:
 
 @dataclass(eq=False)
 class MigrationWorkers:
-    """What this node sees to."""
+    """The migration workers that run on this node."""
 
     context: NodeContext
     directory: KeyRouter
     changed: Callable[[], None]
-    """Told when the governor should hear of it."""
+    """Called when a worker's state has changed and should be reported to the controller at once."""
     givers: DirtyKeyFeeds
     drivers: dict[int, MigrationWorker] = field(default_factory=dict)
-    """By the number of the source."""
+    """The workers, by the ID of their source group."""
 
     def adopt(self, catalogue: Catalogue) -> None:
-        """See to what the catalogue says."""
+        """Start, update and stop workers to match the catalogue's assignments for this node."""
         wanted = {
             source: (name, move)
             for name, move in catalogue.migrations.items()
@@ -486,7 +498,9 @@ class MigrationWorkers:
                 driver.at_stage(move, partial(self._source, name, move, served) if begins else None)
 
     def _source(self, name: str, move: Migration, served: Replica, on_ready: Callable[[int], None]) -> Source:
-        """What leaves a group: where it stays, for it has other keys too, those with the keyspace's name."""
+        """Create the `Source` for a replica. If the group outlives the migration, only the keyspace's keys
+        leave.
+        """
         prefix = f"{name}:".encode() if served.number in move.retained_sources and name != DEFAULT else b""
         if served.has_log:
             return LogSource(served, prefix, on_ready)
@@ -497,18 +511,18 @@ class MigrationWorkers:
         return RegisterSource(served, prefix, target, self.givers, on_ready, patient=patient)
 
     def on_told(self, peer: int, number: int, told: messages.DirtyKeysResponse) -> None:
-        """A holder of registers that leave tells which there are."""
+        """Pass a replica's list of dirty keys to the worker for its group."""
         driver = self.drivers.get(number)
         if driver is not None and isinstance(driver.source, RegisterSource):
             driver.source.told(peer, told)
 
     @property
     def due_ns(self) -> int:
-        """When some have to go on."""
+        """The earliest deadline of any worker."""
         return min([driver.due_ns for driver in self.drivers.values()], default=NEVER)
 
     def wake(self) -> None:
-        """Go on with all that are due."""
+        """Step every worker that is due, and request a report if its state has changed."""
         for driver in self.drivers.values():
             if driver.due_ns <= self.context.now_ns:
                 driver.step()
@@ -518,7 +532,9 @@ class MigrationWorkers:
                     self.changed()
 
     def progress(self, catalogue: Catalogue) -> dict[int, MigrationProgress]:
-        """How far each is, and which sources this node could see to."""
+        """Return the progress of each worker, and an entry for each other source that this node could
+        migrate.
+        """
         found = {
             source: driver.progress()
             for source, driver in self.drivers.items()
@@ -538,11 +554,13 @@ def _blind_delete(key: bytes) -> list[bytes]:
 
 
 def _keeps_order(target: GroupHandle) -> bool:
-    """What a log was given by this node is done in order, if it is done: others may do it too late."""
+    """Return whether a target applies this node's writes in order. Only a local log replica
+    guarantees that.
+    """
     return isinstance(target, LogReplicaBase)
 
 
 def _same(before: Migration, now: Migration) -> bool:
-    """Whether this is the same move, with the same targets, at some stage."""
+    """Return whether two records describe the same migration attempt, possibly at different stages."""
     over = now.stage == CLEARING and before.sources == now.sources
     return over or (before.targets == now.targets and now.stage in (COPYING, FROZEN))
