@@ -15,7 +15,7 @@ from typing import Any
 
 from comity.node import DriverHooks, Host, HostConfig, WriteAheadLog
 from comity.node.runtime.alert_rules import RULES
-from comity.node.status.alert_manager import LEADERLESS
+from comity.node.status.alert_manager import NO_LEADER_ALERT
 from comity.node.status.cluster import Resources
 from comity.observe.metrics import describe_metrics
 from comity.protocols import load
@@ -66,7 +66,7 @@ def page() -> str:
         delay = f"Fires after {rule.patience_s} s." if rule.patience_s else "Fires immediately."
         lines += [f"## {rule.name}", f"{rule.summary} {delay}", rule.remedy]
     lines += [
-        f"## {LEADERLESS}",
+        f"## {NO_LEADER_ALERT}",
         "A node has had no metadata group leader for 30 s. Each node sends this notification itself.",
         "Usually too many nodes are down or cannot reach each other. Restart them or repair the network. "
         "Until then, you cannot create or change keyspaces.",

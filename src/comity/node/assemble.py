@@ -46,7 +46,7 @@ from comity.node.commands.users import UserCommands
 from comity.node.control.clock import ClusterClock
 from comity.node.control.cluster_slots import SlotMap
 from comity.node.control.join_tokens import JoinTokens
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.control.topology import NodeLocator
 from comity.node.dispatch.admission import Admission
@@ -143,10 +143,10 @@ class Components:
             context, self.disk, self.journal, engine, directory.replicas, upcalls.on_flush_begin
         )
         self.reclaimer = Reclaimer(self.jobs)
-        self.control = ControlGroup(context, directory, config.users, upcalls.refresh_catalogue)
+        self.control = MetadataGroup(context, directory, config.users, upcalls.refresh_catalogue)
         join_tokens = JoinTokens(self.control)
         self.peers = Peers(
-            context, config, directory, self.jobs, self.scheduler, join_tokens.objection, upcalls
+            context, config, directory, self.jobs, self.scheduler, join_tokens.rejection_reason, upcalls
         )
         self.clock = ClusterClock(context, self.peers)
         self.slots = SlotMap(context, config, self.control, self.peers)
@@ -269,7 +269,7 @@ class Components:
             CachingCommands(*common, self.caches),
             DiagnosticCommands(*common),
             ConfigCommands(*common, updates, users.require),
-            UpgradeCommands(*common, updates, self.keyspaces.format),
+            UpgradeCommands(*common, updates, self.keyspaces.cluster_version),
             FunctionCommands(*common, updates, self.scripts),
             ClockCommands(*common, self.clock),
             SessionCommands(*common, upcalls.dispatch),
@@ -329,17 +329,21 @@ class Components:
             messages.KIND_ALIVE: ignore,
             messages.KIND_STRANGER: decoding(messages.NotAMember, self.peers.on_not_a_member),
             messages.KIND_RELAY: decoding(messages.Relay, proxy_server.on_relay),
-            messages.KIND_REPORT: decoding(messages.NodeReport, keyspaces.governor.on_report),
-            messages.KIND_LEAVING_ASKED: decoding(messages.DirtyKeysRequest, keyspaces.givers.on_asked),
-            messages.KIND_LEAVING_TOLD: decoding(messages.DirtyKeysResponse, keyspaces.drivers.on_told),
+            messages.KIND_REPORT: decoding(messages.NodeReport, keyspaces.controller.on_report),
+            messages.KIND_LEAVING_ASKED: decoding(
+                messages.DirtyKeysRequest, keyspaces.dirty_key_feeds.on_request
+            ),
+            messages.KIND_LEAVING_TOLD: decoding(
+                messages.DirtyKeysResponse, keyspaces.migration_workers.on_dirty_keys
+            ),
             messages.KIND_SCRIPT: decoding(messages.Script, self.scripts.on_script),
             messages.KIND_PUBLICATION: decoding(messages.Publication, self.pubsub.on_publication),
             messages.KIND_AUDIT: decoding(messages.AuditHead, self.audit.on_head),
             messages.KIND_TIME: decoding(messages.EventTime, self.context.events.on_time),
-            messages.KIND_LOOK: decoding(messages.StatusRequest, self.sights.on_look),
-            messages.KIND_SIGHT: decoding(messages.NodeStatus, self.sights.on_sight),
-            messages.KIND_SPANS_ASKED: decoding(messages.SpansRequest, self.together.on_asked),
-            messages.KIND_SPANS_TOLD: decoding(messages.SpansResponse, self.together.on_told),
+            messages.KIND_LOOK: decoding(messages.StatusRequest, self.sights.on_status_request),
+            messages.KIND_SIGHT: decoding(messages.NodeStatus, self.sights.on_status),
+            messages.KIND_SPANS_ASKED: decoding(messages.SpansRequest, self.together.on_request),
+            messages.KIND_SPANS_TOLD: decoding(messages.SpansResponse, self.together.on_response),
             messages.KIND_SYSTEM_CLOCK_REQUEST: decoding(messages.SystemClockRequest, clock.on_request),
             messages.KIND_SYSTEM_CLOCK_REPLY: decoding(messages.SystemClockReply, clock.on_reply),
         }
@@ -362,13 +366,13 @@ class _Upcalls:
         self._node.keyspaces.adopt()
 
     def on_link_up(self, peer: NodeId) -> None:
-        self._node.clock.on_link(peer)
+        self._node.clock.on_peer_connected(peer)
 
     def on_members_changed(self) -> None:
-        self._node.keyspaces.members_changed()
+        self._node.keyspaces.on_members_changed()
 
     def on_first_release_data(self) -> None:
-        self._node.keyspaces.format.keep_format_1()
+        self._node.keyspaces.cluster_version.keep_format_1()
 
     def on_directory_recorded(self) -> None:
         self._node.keyspaces.identities.update_pending()

@@ -77,8 +77,8 @@ class Host(Components):
             self._system_ms = wall_ms
             self.context.wall_ms = wall_ms + self.context.clock_correction_ms
             # A change in the offset between the two clocks means that the system clock was stepped.
-            if wall_ms - now_ns // 1_000_000 not in self.clock.steady:
-                self.clock.stepped(wall_ms - now_ns // 1_000_000)
+            if wall_ms - now_ns // 1_000_000 not in self.clock.drift_range:
+                self.clock.on_clock_step(wall_ms - now_ns // 1_000_000)
         # Expire the ACL lease now: commands may arrive before the timer fires.
         if now_ns >= self.access.until_ns:
             self.access.doubt()
@@ -213,7 +213,7 @@ class Host(Components):
         """Start a membership change or a leadership transfer in a group, and call `done` with its outcome."""
         served = self.directory.by_name[group.encode()]
         transfer = isinstance(operation, TransferLeadership)
-        objection = self.keyspaces.objection(operation) if served is self.default else ""
+        objection = self.keyspaces.membership_rejection(operation) if served is self.default else ""
         if served.uses_views or (group in self.control.catalogue.keyspaces and not transfer):
             objection = MANAGED
         if not objection and isinstance(served, LogReplicaBase):
@@ -254,7 +254,7 @@ class Host(Components):
                         again[key] = None
                 self.scheduler.schedule(served)
             self.jobs.consider()
-            self.keyspaces.consider()
+            self.keyspaces.tick()
             if self.scripts.waits:
                 self.scripts.consider()
             if self.waiting.waiters:
@@ -283,7 +283,7 @@ class Host(Components):
             turn.errands, context.errands = context.errands, []
         if self.peers.links_changed:
             turn.links = self.peers.take_links()
-        turn.cluster_key = self.keyspaces.secret.take()
+        turn.cluster_key = self.keyspaces.cluster_key.poll_new_key()
         # If work is left over, ask for another turn immediately.
         if again or clients.resumable or context.stirred or across.waits:
             context.stirred.update(again)

@@ -193,9 +193,9 @@ class AdminPort:
         The key `user` is set only for a user who logged in, and only then does the page offer changes.
         """
         since, sights = request.query.removeprefix("since="), self.driver.host.sights
-        self.driver.deliver(sights.look)
+        self.driver.deliver(sights.poll_peers)
         # Called outside `enter`, so that an error here fails only this request and not the node.
-        status = sights.cluster(int(since) if since.isdecimal() and len(since) < MAX_DIGITS else 0)
+        status = sights.to_json(int(since) if since.isdecimal() and len(since) < MAX_DIGITS else 0)
         known = "authorization" in request.headers and not rights.user.nopass
         user = rights.name.decode(errors="replace") if known else ""
         return json_response({"user": user, "anybody": rights.user.nopass, **status})
@@ -206,7 +206,7 @@ class AdminPort:
         if not is_trace(name):
             return error_response(400, "?id= must be a trace ID of 32 hexadecimal digits")
         together = self.driver.host.together
-        self.driver.deliver(together.ask, name)
+        self.driver.deliver(together.request_spans, name)
         return json_response(together.trace(name))
 
     async def keyspaces(self, request: Request, rights: Rights) -> Response:

@@ -394,7 +394,7 @@ async def _wait_for_configured_keyspaces(host: Host) -> None:
     while not host.control.ready:
         await asyncio.sleep(0.002)
     while True:
-        settled = host.keyspaces.configured.status()
+        settled = host.keyspaces.static_keyspaces.status()
         for name, found in settled.items():
             if found["error"]:
                 raise SettingsError(f"configured keyspace {name!r}: {found['error']}")

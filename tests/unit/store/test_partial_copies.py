@@ -63,31 +63,31 @@ def test_migration_target_equals_source_despite_delayed_and_lost_patches(kind):
     chooser = random.Random(kind)
     origin, target = Replica(Log(), limits=SMALL), Replica(Log(), limits=SMALL)
     source = LogSource(SimpleNamespace(machine=origin.machine), b"k", lambda _: None)
-    source.send_changes(())
+    source.enable_patches(())
     commands, patched = random_commands(kind, chooser), 0
 
     def deliver(batch, loss):
         for key, some in batch:
             replies = [b"-" if chooser.random() < loss else target.run(args)[0] for args in some]
             if any(reply[:1] == b"-" for reply in replies):
-                source.again([key])
+                source.requeue([key])
         return sum(args[0] == patches.PATCH for _, some in batch for args in some)
 
     for _ in range(40):
         for _ in range(6):
-            source.look()
-            batch = source.next(4)
+            source.collect_changes()
+            batch = source.next_batch(4)
             origin.run(*[next(commands) for _ in range(3)])
             tick(origin.log.now_ms + chooser.randrange(15), origin, target)
             if chooser.random() < 0.2:
                 origin.flush()
             patched += deliver(batch, loss=0.03)
-        while source.look() or not source.rests:
-            deliver(source.next(4), loss=0)
+        while source.collect_changes() or not source.is_drained:
+            deliver(source.next_batch(4), loss=0)
         tick(origin.log.now_ms, target)
         assert [content(target, key) for key in KEYS] == [content(origin, key) for key in KEYS]
     assert patched > 50
-    source.end()
+    source.close()
     assert not origin.machine.context.rows.journals
 
 
@@ -95,18 +95,18 @@ def test_key_that_waits_for_an_earlier_patch_keeps_its_changes():
     origin, target, in_flight = Replica(Log(), limits=SMALL), Replica(Log(), limits=SMALL), set()
     origin.run([b"RPUSH", b"k1", *[b"x"] * 30])
     source = LogSource(SimpleNamespace(machine=origin.machine), b"k", lambda _: None)
-    source.send_changes(in_flight)
-    while not source.rests:
-        target.run(*[args for _, commands in source.next(4) for args in commands])
+    source.enable_patches(in_flight)
+    while not source.is_drained:
+        target.run(*[args for _, commands in source.next_batch(4) for args in commands])
     in_flight.add(b"k1")
     origin.run(words("LPUSH k1 y"))
-    source.look()
-    assert source.next(4) == [(b"k1", [])]
+    source.collect_changes()
+    assert source.next_batch(4) == [(b"k1", [])]
     in_flight.clear()
     source.postpone([b"k1"])
-    ((_, commands),) = source.next(4)
+    ((_, commands),) = source.next_batch(4)
     target.run(*commands)
-    assert source.rests
+    assert source.is_drained
     assert content(target, b"k1") == content(origin, b"k1")
 
 

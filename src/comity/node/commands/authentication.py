@@ -19,7 +19,7 @@ from comity.node.clients.audit import LOGIN
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
@@ -75,7 +75,7 @@ class Authenticator:
     clients: ClientManager
     admission: Admission
     access: AccessControl
-    control: ControlGroup
+    control: MetadataGroup
     _failures: dict[tuple[str, bytes], Failures] = field(default_factory=dict)
     _checking: dict[tuple[bytes, tuple[str, ...], bytes], list[Callable[[bool], None]]] = field(
         default_factory=dict

@@ -13,7 +13,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.backup_barrier import WriteBarrier
 from comity.node.groups.disk_jobs import StorageJobs
@@ -53,7 +53,7 @@ class BackupCommands(Commands):
     ID.
     """
 
-    control: ControlGroup
+    control: MetadataGroup
     jobs: StorageJobs
     peers: Peers
 

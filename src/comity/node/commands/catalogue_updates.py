@@ -12,7 +12,7 @@ from comity.keyspaces.creation import Edit
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
@@ -27,7 +27,7 @@ class CatalogueUpdates:
     clients: ClientManager
     directory: KeyRouter
     admission: Admission
-    control: ControlGroup
+    control: MetadataGroup
 
     def change(
         self,

@@ -12,7 +12,7 @@ from functools import partial
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.control.cluster_slots import SlotMap, name_of
+from comity.node.control.cluster_slots import SlotMap, hex_id
 from comity.node.dispatch.local import Commands, Handler
 from comity.placement import SLOTS, slot_of
 from comity.store.commands.arguments import integer
@@ -55,7 +55,7 @@ class ClusterCommands(Commands):
         def reply(connection: Connection, args: list[bytes]) -> bytes:
             if not connection.clustered:
                 return NO_CLUSTER
-            self.slots.look()
+            self.slots.refresh()
             return answer(connection, args)
 
         return reply
@@ -65,7 +65,7 @@ class ClusterCommands(Commands):
     def _owned(self) -> dict[int, list[tuple[int, int]]]:
         """Return the inclusive slot ranges of each node that owns slots."""
         owned: dict[int, list[tuple[int, int]]] = {}
-        for first, last, nodes in self.slots.stretches:
+        for first, last, nodes in self.slots.ranges:
             ranges = owned.setdefault(nodes[0], [])
             joins = bool(ranges) and ranges[-1][1] + 1 == first
             ranges.append((ranges.pop()[0] if joins else first, last))
@@ -78,7 +78,7 @@ class ClusterCommands(Commands):
         """
         owned = self._owned()
         found: dict[int, list[int]] = {node: [] for node in owned}
-        for _, _, nodes in self.slots.stretches:
+        for _, _, nodes in self.slots.ranges:
             for node in nodes[1:]:
                 if node not in owned and node not in found[nodes[0]]:
                     found[nodes[0]].append(node)
@@ -87,14 +87,14 @@ class ClusterCommands(Commands):
     def _slots(self, connection: Connection, args: list[bytes]) -> bytes:
         owned = self._owned()
         rows = []
-        for first, last, nodes in self.slots.stretches:
+        for first, last, nodes in self.slots.ranges:
             told = [node for at, node in enumerate(nodes) if not at or node not in owned]
             described = [self._place(connection, node) for node in told]
             rows.append(resp.array([resp.integer(first), resp.integer(last), *described]))
         return resp.array(rows)
 
     def _place(self, connection: Connection, node: int) -> bytes:
-        host, port = self.slots.places[node]
+        host, port = self.slots.addresses[node]
         more = resp.mapping([], connection.protocol)
         return resp.array(
             [resp.bulk(host.encode()), resp.integer(port), resp.bulk(self.slots.id_of(node)), more]
@@ -111,7 +111,7 @@ class ClusterCommands(Commands):
         return resp.array(shards)
 
     def _described(self, node: int, owns: bool, protocol: int) -> bytes:
-        host, port = self.slots.places[node]
+        host, port = self.slots.addresses[node]
         fields = {
             b"id": resp.bulk(self.slots.id_of(node)),
             b"port": resp.integer(port),
@@ -128,8 +128,8 @@ class ClusterCommands(Commands):
         masters = {node: owner for owner, nodes in self._replicas().items() for node in nodes}
         addresses = slots.peers.addresses()
         lines = []
-        for node, (host, port) in slots.places.items():
-            up, master = node in slots.living, masters.get(node)
+        for node, (host, port) in slots.addresses.items():
+            up, master = node in slots.live_nodes, masters.get(node)
             peer = addresses.get(node, {}).get("peer", "").rpartition(":")[2] or "0"
             flags = ["myself"] * (node == self.context.node) + ["master" if master is None else "slave"]
             words = [
@@ -151,7 +151,7 @@ class ClusterCommands(Commands):
             "cluster_slots_ok": SLOTS,
             "cluster_slots_pfail": 0,
             "cluster_slots_fail": 0,
-            "cluster_known_nodes": len(self.slots.places),
+            "cluster_known_nodes": len(self.slots.addresses),
             "cluster_size": len(self._owned()),
             "cluster_current_epoch": self.context.version,
             "cluster_my_epoch": self.context.version,
@@ -168,7 +168,7 @@ class ClusterCommands(Commands):
     def _myshardid(self, connection: Connection, args: list[bytes]) -> bytes:
         here = self.context.node
         owner = next((owner for owner, nodes in self._replicas().items() if here in nodes), here)
-        return resp.bulk(name_of(f"shard of {self.slots.id_of(owner).decode()}"))
+        return resp.bulk(hex_id(f"shard of {self.slots.id_of(owner).decode()}"))
 
     # -- the keys of a slot
 

@@ -19,7 +19,7 @@ from comity.keyspaces.options import AnyProtocol, find_protocol, is_external
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.keyspace_args import name_of, text_of
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LocalReplica, LogReplicaBase
@@ -43,7 +43,7 @@ class KeyspaceInfo:
 
     context: NodeContext
     directory: KeyRouter
-    control: ControlGroup
+    control: MetadataGroup
     keyspaces: CatalogueReconciler
     protocols: Mapping[str, AnyProtocol]
     settings: Sequence[KeyspaceConfig]
@@ -139,7 +139,7 @@ class KeyspaceInfo:
         """Return the progress of a keyspace's migration. The counters are complete only on the controller."""
         move = self.control.catalogue.migrations[name]
         told = [
-            found for report in self.keyspaces.governor.reports.values() for found in report.moves.items()
+            found for report in self.keyspaces.controller.reports.values() for found in report.moves.items()
         ]
         return {
             "stage": move.stage,

@@ -36,9 +36,9 @@ from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.keyspace_args import count_of, name_of, options_of, text_of
 from comity.node.commands.keyspace_info import KeyspaceInfo
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
-from comity.node.control.split_points import starts
+from comity.node.control.split_points import choose_split_points
 from comity.node.dispatch.local import Commands, Handler, shown
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import KeyspaceConfig
@@ -75,7 +75,7 @@ class KeyspaceCommands(Commands):
     """The subcommands of KEYSPACE."""
 
     peers: Peers
-    control: ControlGroup
+    control: MetadataGroup
     decisions: CatalogueUpdates
     keyspaces: CatalogueReconciler
     protocols: Mapping[str, AnyProtocol]
@@ -161,8 +161,10 @@ class KeyspaceCommands(Commands):
             allowed_nodes=self._homes(words.get("NODES", "any")),
         )
         default = self.directory.default
-        nodes = self.keyspaces.governor.nodes
-        edit = creation_edit(self.protocols, default.core.members.voters, nodes, self.control.driver, wish)
+        nodes = self.keyspaces.controller.candidate_nodes
+        edit = creation_edit(
+            self.protocols, default.core.members.voters, nodes, self.control.local_worker, wish
+        )
         edit(self.control.catalogue)
         return self._begin(
             connection,
@@ -253,7 +255,7 @@ class KeyspaceCommands(Commands):
                     f"KEYSPACE INFO {name} shows that the migration has finished"
                 )
             placed = self.control.catalogue.shard_maps().get(name, migrations.METADATA_SHARDS)
-            places = starts(self.directory, name, placed, min(shards, MAX_SHARDS))
+            places = choose_split_points(self.directory, name, placed, min(shards, MAX_SHARDS))
         level = words.get("CONSISTENCY")
         if level is None and replication == before.replication and chosen == before.options:
             level = before.level
@@ -285,7 +287,9 @@ class KeyspaceCommands(Commands):
 
             def edit(catalogue: Catalogue) -> Catalogue:
                 wished = migrations.with_desired_state(catalogue, name, after)
-                return begin_if_ready(wished, name, self.keyspaces.governor.nodes, self.control.driver)
+                return begin_if_ready(
+                    wished, name, self.keyspaces.controller.candidate_nodes, self.control.local_worker
+                )
 
             url = chosen["url"] if replication == ENGINE else ""
             return self._begin(connection, name, edit, f"the change to keyspace '{name}'", url=url)
@@ -414,7 +418,9 @@ class KeyspaceCommands(Commands):
         def edit(catalogue: Catalogue) -> Catalogue:
             definition.find(catalogue, name)
             wished = migrations.with_desired_state(catalogue, name, after)
-            return begin_if_ready(wished, name, self.keyspaces.governor.nodes, self.control.driver)
+            return begin_if_ready(
+                wished, name, self.keyspaces.controller.candidate_nodes, self.control.local_worker
+            )
 
         return self._begin(connection, name, edit, f"the removal of keyspace '{name}'", ends=not is_kept)
 

@@ -70,7 +70,7 @@ class NodeCommands(Commands):
 
     def _cluster(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.CLUSTER [since]: return the status of all nodes as JSON."""
-        return _since(args, lambda since: json.dumps(self.sights.cluster(since)).encode())
+        return _since(args, lambda since: json.dumps(self.sights.to_json(since)).encode())
 
     def _events(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.EVENTS [since]: return this node's event log as JSON."""
@@ -79,7 +79,7 @@ class NodeCommands(Commands):
     def _verdict(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.VERDICT json: record a result of the consistency probe, `comity watch`."""
         try:
-            self.sights.judge(msgspec.json.decode(args[1], type=Verdict))
+            self.sights.record_verdict(msgspec.json.decode(args[1], type=Verdict))
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             return resp.error(f"ERR invalid probe result: {error}")
         return resp.OK

@@ -37,14 +37,14 @@ class RouteCommands(Commands):
         return resp.array(
             [
                 resp.array([self._node(node) for node in self.places.voters()]),
-                resp.array([self._keyspace(name) for name in self.places.names()]),
+                resp.array([self._keyspace(name) for name in self.places.keyspace_names()]),
                 resp.array([*map(resp.integer, (self.context.node, count, took_ns // 1000))]),
             ]
         )
 
     def _node(self, node: int) -> bytes:
-        host, port = self.places.of(node)
-        machine = self.places.control.catalogue.machines.get(node, UNLABELLED)
+        host, port = self.places.address_of(node)
+        machine = self.places.metadata.catalogue.machines.get(node, UNLABELLED)
         words = (host, port, machine.labels.get(ZONE, ""))
         up = resp.integer(self.places.is_up(node))
         return resp.array([resp.integer(node), *(resp.bulk(word.encode()) for word in words), up])
@@ -58,6 +58,6 @@ class RouteCommands(Commands):
         return resp.array([*(resp.bulk(word.encode()) for word in words), logged, resp.array(parts)])
 
     def _shard(self, start: bytes, group: int) -> bytes:
-        leader = resp.integer(self.places.first(group))
+        leader = resp.integer(self.places.leader_of(group))
         holders = resp.array([resp.integer(node) for node in self.places.nodes_of(group)])
         return resp.array([resp.bulk(start), resp.integer(group), leader, holders])

@@ -12,7 +12,7 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.commands.pubsub import PubSub
 from comity.node.control.cluster_slots import SlotMap
-from comity.node.control.topology import NodeLocator, Place
+from comity.node.control.topology import HostPort, NodeLocator
 from comity.node.dispatch.local import Commands, Handler, always
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.timers import TimerId
@@ -35,7 +35,7 @@ class SentinelCommands(Commands):
     slots: SlotMap
     publishing: PubSub
     _looked_ns: int = 0
-    _told: dict[str, Place] = field(default_factory=dict)
+    _told: dict[str, HostPort] = field(default_factory=dict)
     """The address of each keyspace's leader at the last poll."""
 
     def __post_init__(self) -> None:
@@ -54,7 +54,7 @@ class SentinelCommands(Commands):
     def _known(self, name: bytes) -> str:
         """Decode a master name and return it. Raises `CommandError` if no keyspace has that name."""
         found = name.decode("utf-8", "replace")
-        if not self.places.knows(found):
+        if not self.places.has_keyspace(found):
             raise CommandError(b"ERR No such master with that name")
         return found
 
@@ -62,15 +62,17 @@ class SentinelCommands(Commands):
 
     def _address(self, connection: Connection, args: list[bytes]) -> bytes:
         name = args[2].decode("utf-8", "replace")
-        if not self.places.knows(name):
+        if not self.places.has_keyspace(name):
             return resp.null_array(connection.protocol)
-        return resp.array([resp.bulk(part.encode()) for part in self.places.of(self.places.holders(name)[0])])
+        return resp.array(
+            [resp.bulk(part.encode()) for part in self.places.address_of(self.places.replica_nodes(name)[0])]
+        )
 
     def _masters(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.array([self._master(name, connection) for name in self.places.names()])
+        return resp.array([self._master(name, connection) for name in self.places.keyspace_names()])
 
     def _master(self, name: str, connection: Connection) -> bytes:
-        holders, members = self.places.holders(name), self.places.voters()
+        holders, members = self.places.replica_nodes(name), self.places.voters()
         more: dict[str, object] = {
             "config-epoch": self.context.version,
             "num-slaves": len(holders) - 1,
@@ -82,8 +84,8 @@ class SentinelCommands(Commands):
         return self._described(name, holders[0], "master", connection, more)
 
     def _replicas(self, connection: Connection, args: list[bytes]) -> bytes:
-        first, *others = self.places.holders(self._known(args[2]))
-        host, port = self.places.of(first)
+        first, *others = self.places.replica_nodes(self._known(args[2]))
+        host, port = self.places.address_of(first)
         more = {"master-link-status": "ok", "master-host": host, "master-port": port, "slave-priority": 100}
         rows = [self._described("", node, "slave", connection, more) for node in others]
         return resp.array(rows)
@@ -97,7 +99,7 @@ class SentinelCommands(Commands):
         self, name: str, node: int, flags: str, connection: Connection, more: dict[str, object]
     ) -> bytes:
         """Describe a node in Redis Sentinel's format, with the fields that clients use."""
-        host, port = self.places.of(node)
+        host, port = self.places.address_of(node)
         up = self.places.is_up(node)
         fields: dict[str, object] = {
             "name": name or f"{host}:{port}",
@@ -132,13 +134,16 @@ class SentinelCommands(Commands):
             return NEVER
         # Neither an unsubscribe nor a change in the number of groups is reported.
         self.context.timers.invalidate(TimerId.SENTINEL)
-        return self._looked_ns + LOOK_NS * (1 + self.places.groups // AT_ONCE)
+        return self._looked_ns + LOOK_NS * (1 + self.places.group_count // AT_ONCE)
 
     def wake(self) -> None:
         """Publish `+switch-master` for each keyspace whose leader has changed since the last poll."""
         self._looked_ns = self.context.now_ns
         before = self._told
-        self._told = {name: self.places.of(self.places.holders(name)[0]) for name in self.places.names()}
+        self._told = {
+            name: self.places.address_of(self.places.replica_nodes(name)[0])
+            for name in self.places.keyspace_names()
+        }
         for name, place in self._told.items():
             if (left := before.get(name, place)) != place:
                 self.publishing.deliver(CHANNEL, " ".join((name, *left, *place)).encode())

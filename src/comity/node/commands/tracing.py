@@ -42,5 +42,5 @@ class TraceCommands(Commands):
         name = args[1].decode("latin-1")
         if not is_trace(name):
             return resp.error("ERR a trace ID must have 32 hexadecimal digits")
-        self.together.ask(name)
+        self.together.request_spans(name)
         return resp.bulk(json.dumps(self.together.trace(name)).encode())

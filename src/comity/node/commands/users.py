@@ -15,7 +15,7 @@ from comity.node.auth.acl_log import Entry
 from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import Authenticator
 from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.control.join_tokens import hashed
+from comity.node.control.join_tokens import hash_token
 from comity.node.dispatch.local import Commands, Handler, always, shown
 from comity.security import tokens, users
 from comity.security.rights import COMMAND, Denial
@@ -199,7 +199,7 @@ class UserCommands(Commands):
     def _known(self, catalogue: Catalogue) -> dict[bytes, bytes]:
         """Return the users that an edit starts from: the catalogue's, or the initial ones if it has none."""
         first = {DEFAULT: users.described(DEFAULT_USER)}
-        return first | (catalogue.users or self.decisions.control.first_users)
+        return first | (catalogue.users or self.decisions.control.initial_users)
 
     def _change(
         self,
@@ -287,7 +287,7 @@ class UserCommands(Commands):
             positive(args[2], b"ERR invalid node ID", minimum=1),
             self.context.draw(16).hex(),
         )
-        kept = hashed(invitation)
+        kept = hash_token(invitation)
 
         def edit(catalogue: Catalogue) -> Catalogue:
             return with_join_tokens(catalogue, {**catalogue.join_tokens, node: kept})

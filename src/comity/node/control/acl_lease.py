@@ -12,18 +12,18 @@ from dataclasses import dataclass
 
 from comity.keyspaces.catalogue import with_users
 from comity.node.auth.acl import AccessControl
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Outcome, ReadAt
 
 LEASE_NS = 2500 * MILLISECOND_NS
-WAITED_OUT_NS = 3000 * MILLISECOND_NS
+LEASE_EXPIRY_WAIT_NS = 3000 * MILLISECOND_NS
 """This long after an ACL change, every earlier lease has expired, even on unreachable nodes."""
-EACH_NS = 800 * MILLISECOND_NS
-PATIENCE_NS = 1000 * MILLISECOND_NS
-AGAIN_NS = 100 * MILLISECOND_NS
+RENEW_INTERVAL_NS = 800 * MILLISECOND_NS
+REQUEST_TIMEOUT_NS = 1000 * MILLISECOND_NS
+RETRY_NS = 100 * MILLISECOND_NS
 
 
 @dataclass(eq=False)
@@ -31,65 +31,67 @@ class AclLease:
     """Renews the ACL lease by reading from the metadata group, and passes its expiry to `AccessControl`."""
 
     context: NodeContext
-    control: ControlGroup
+    metadata: MetadataGroup
     access: AccessControl
 
     def __post_init__(self) -> None:
-        self.due_ns = NEVER
-        self._asked = 0
-        self._began_ns = 0
-        self._index = -1
+        self.deadline_ns = NEVER
+        self._request_id = 0
+        self._requested_ns = 0
+        self._read_index = -1
         """The log index that must be applied before the lease is renewed; -1 while there is no read
         result.
         """
 
-    def adopted(self) -> None:
+    def on_catalogue_changed(self) -> None:
         """Load the users of a new catalogue, and start or stop renewing the lease."""
-        catalogue = self.control.catalogue
+        catalogue = self.metadata.catalogue
         self.access.adopt(catalogue.users)
         if not catalogue.users:
-            self.due_ns = self.context.now_ns if self.control.first_users else NEVER
+            self.deadline_ns = self.context.now_ns if self.metadata.initial_users else NEVER
             self.access.trust(NEVER)
-        elif self.due_ns == NEVER:
+        elif self.deadline_ns == NEVER:
             # A node that has just started may have an old catalogue, so it gets no initial lease.
-            self.due_ns = self.context.now_ns
-            self.access.trust(self.context.now_ns + LEASE_NS if self.control.ready else self.context.now_ns)
+            self.deadline_ns = self.context.now_ns
+            self.access.trust(self.context.now_ns + LEASE_NS if self.metadata.ready else self.context.now_ns)
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Start a lease renewal, replacing any that has timed out. Without users, propose the
         initial ones.
         """
-        now, default = self.context.now_ns, self.control.directory.default
-        if now < self.due_ns:
+        now, default = self.context.now_ns, self.metadata.router.default
+        if now < self.deadline_ns:
             return
-        if not self.control.catalogue.users:
-            self._propose()
+        if not self.metadata.catalogue.users:
+            self._propose_initial_users()
             return
-        default.core_callbacks.pop(self._asked, None)
-        self._asked, self._began_ns, self._index = self.context.request(), now, -1
-        self.due_ns = now + PATIENCE_NS
-        default.core_callbacks[self._asked] = self._answered
-        default.core.read(now, self._asked)
+        default.core_callbacks.pop(self._request_id, None)
+        self._request_id, self._requested_ns, self._read_index = self.context.request(), now, -1
+        self.deadline_ns = now + REQUEST_TIMEOUT_NS
+        default.core_callbacks[self._request_id] = self._on_read_index
+        default.core.read(now, self._request_id)
         self.context.stirred[default.key] = None
 
-    def _propose(self) -> None:
+    def _propose_initial_users(self) -> None:
         """Propose the users from this node's configuration as the cluster's initial users."""
-        self.due_ns = self.context.now_ns + PATIENCE_NS
-        if self.control.ready and self.control.leads:
-            self.control.put(with_users(self.control.catalogue, self.control.first_users), lambda _: None)
+        self.deadline_ns = self.context.now_ns + REQUEST_TIMEOUT_NS
+        if self.metadata.ready and self.metadata.is_leader:
+            self.metadata.propose(
+                with_users(self.metadata.catalogue, self.metadata.initial_users), lambda _: None
+            )
 
-    def _answered(self, outcome: Outcome) -> None:
+    def _on_read_index(self, outcome: Outcome) -> None:
         if isinstance(outcome, ReadAt):
-            self._index = outcome.index
-            self.consider()
+            self._read_index = outcome.index
+            self.tick()
         else:
-            self.due_ns = self.context.now_ns + AGAIN_NS
+            self.deadline_ns = self.context.now_ns + RETRY_NS
             self.context.timers.invalidate(TimerId.CATALOGUE)
 
-    def consider(self) -> None:
+    def tick(self) -> None:
         """Extend the lease once the read index of the renewal has been applied. Call once per turn."""
-        if 0 <= self._index <= self.control.directory.default.machine.applied:
-            self._index = -1
-            self.due_ns = self._began_ns + EACH_NS
+        if 0 <= self._read_index <= self.metadata.router.default.machine.applied:
+            self._read_index = -1
+            self.deadline_ns = self._requested_ns + RENEW_INTERVAL_NS
             self.context.timers.invalidate(TimerId.CATALOGUE)
-            self.access.trust(self._began_ns + LEASE_NS)
+            self.access.trust(self._requested_ns + LEASE_NS)

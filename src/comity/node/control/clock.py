@@ -20,24 +20,24 @@ from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 
-STEP_MS = 250
+STEP_THRESHOLD_MS = 250
 """A system clock that has moved further than this against the monotonic clock is checked again."""
 TOLERANCE_MS = 1_000
 """Clocks agree if they are this close, plus the uncertainty of the measurement."""
-ROUND_TRIP_NS = 2 * SECOND_NS
+MAX_ROUND_TRIP_NS = 2 * SECOND_NS
 """A slower reply is ignored, because its clock reading is too uncertain."""
 RETRY_NS = 200 * MILLISECOND_NS
-DISPUTED_NS = SECOND_NS
+DISPUTED_INTERVAL_NS = SECOND_NS
 """The interval between checks while no majority confirms the system clock."""
-REFRESH_NS = 60 * SECOND_NS
+REFRESH_INTERVAL_NS = 60 * SECOND_NS
 """The interval between checks while a majority confirms the system clock."""
-STARTUP_NS = SECOND_NS
+STARTUP_WAIT_NS = SECOND_NS
 """How long a new process waits for a peer connection, and then for that peer's clock, before using
 its own.
 """
 
 
-class Sample(NamedTuple):
+class ClockSample(NamedTuple):
     """One measurement of a node's clock."""
 
     base_ms: int
@@ -49,12 +49,12 @@ class Sample(NamedTuple):
     time.
     """
 
-    def agrees(self, other: Sample) -> bool:
+    def agrees(self, other: ClockSample) -> bool:
         """Return whether two clocks agree within the tolerance and their measurement errors."""
         return abs(self.base_ms - other.base_ms) <= TOLERANCE_MS + self.error_ms + other.error_ms
 
 
-def majority_base(own: Sample, others: Sequence[Sample], members: int) -> int | None:
+def majority_base(own: ClockSample, others: Sequence[ClockSample], members: int) -> int | None:
     """Return the clock offset that a majority agrees with, preferring the node's own; None if there
     is none.
     """
@@ -71,10 +71,10 @@ class ClusterClock:
     def __init__(self, context: NodeContext, peers: Peers) -> None:
         self.context = context
         self.peers = peers
-        self.timer = context.timers.register(TimerId.CLOCK, self.wake)
+        self.timer = context.timers.register(TimerId.CLOCK, self.on_timer)
         self.system_base_ms = 0
         """The system clock minus the monotonic clock, as of the last clock step."""
-        self.steady = range(0)
+        self.drift_range = range(0)
         """The offsets of the system clock that count as drift and not as a step."""
         self.has_majority = False
         """Whether a majority of the system clocks agree with the time in use."""
@@ -82,43 +82,43 @@ class ClusterClock:
         """Whether a majority once confirmed the time in use, so that it is kept when there is no majority."""
         self._started = False
         self._steps = 0
-        self._samples: dict[int, Sample] = {}
-        self._asked_ns: dict[int, int] = {}
+        self._samples: dict[int, ClockSample] = {}
+        self._requested_ns: dict[int, int] = {}
 
     def start(self) -> None:
         """Begin to check the clock. A node that serves only Byzantine keyspaces trusts no peer's clock."""
         self._started = self.peers.config.checks_clock and not self.peers.config.charters_only
         if self._started:
             self.context.clock_unchecked = True
-            self.wake()
+            self.on_timer()
 
-    def stepped(self, base_ms: int) -> None:
+    def on_clock_step(self, base_ms: int) -> None:
         """Handle a step of the system clock: keep the time in use, and ask the peers again."""
         step_ms, self.system_base_ms = base_ms - self.system_base_ms, base_ms
-        self.steady = range(base_ms - STEP_MS, base_ms + STEP_MS + 1)
+        self.drift_range = range(base_ms - STEP_THRESHOLD_MS, base_ms + STEP_THRESHOLD_MS + 1)
         if not self._started:
             return
         self.context.clock_correction_ms -= step_ms
         self.context.wall_ms = self.context.now_ns // MILLISECOND_NS + self._base_ms
         self._steps += 1
         self._samples.clear()
-        self._asked_ns.clear()
-        self.wake()
+        self._requested_ns.clear()
+        self.on_timer()
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Choose the wall time to use, and request new clock samples from peers whose samples are missing or
         old.
         """
         now_ns = self.context.now_ns
-        self._choose()
+        self._choose_time()
         trusted = self.has_majority and not self.context.clock_correction_ms
-        interval_ns = REFRESH_NS if trusted else DISPUTED_NS
+        interval_ns = REFRESH_INTERVAL_NS if trusted else DISPUTED_INTERVAL_NS
         self.timer.set(now_ns + (RETRY_NS if self.context.clock_unchecked else interval_ns))
         for peer in self._reachable():
             wait_ns = interval_ns if peer in self._samples else RETRY_NS
-            if peer not in self._asked_ns or now_ns >= self._asked_ns[peer] + wait_ns:
-                self._ask(peer)
-            self.timer.advance(self._asked_ns[peer] + wait_ns)
+            if peer not in self._requested_ns or now_ns >= self._requested_ns[peer] + wait_ns:
+                self._request_sample(peer)
+            self.timer.advance(self._requested_ns[peer] + wait_ns)
 
     @property
     def _base_ms(self) -> int:
@@ -130,35 +130,35 @@ class ClusterClock:
 
     def _reachable(self) -> list[int]:
         """Return the connected peers that understand a `SystemClockRequest`."""
-        read = self.peers.read
-        return [p for p in sorted(self.peers.up) if p in read and read[p].newest >= WITH_ENTRY_FORMATS]
+        formats = self.peers.read
+        return [p for p in sorted(self.peers.up) if p in formats and formats[p].newest >= WITH_ENTRY_FORMATS]
 
-    def _choose(self) -> None:
+    def _choose_time(self) -> None:
         members = self._members()
         samples = [self._samples[peer] for peer in sorted(members & self.peers.up & self._samples.keys())]
-        base_ms = majority_base(Sample(self.system_base_ms), samples, len(members))
+        base_ms = majority_base(ClockSample(self.system_base_ms), samples, len(members))
         self.has_majority = base_ms is not None
         if base_ms is None:
             base_ms = self._base_ms if self._confirmed else self._initial_base(samples)
         self._confirmed |= self.has_majority
-        self._use(base_ms)
+        self._set_base(base_ms)
         if self.context.clock_unchecked and (self._confirmed or not self._expects_samples()):
             self.context.clock_unchecked = False
-            self._stir()
+            self._schedule_groups()
 
-    def _initial_base(self, samples: Sequence[Sample]) -> int:
+    def _initial_base(self, samples: Sequence[ClockSample]) -> int:
         """Choose a base for a process that has never seen a majority agree.
 
         A peer's confirmed time is best. Otherwise the clock nearest to the log's time is safest, because
         that time can still advance later. With Byzantine keyspaces no single peer is believed.
         """
-        own = Sample(self.system_base_ms)
+        own = ClockSample(self.system_base_ms)
         if self.peers.config.charters:
             return own.base_ms
         for sample in samples:
             if sample.confirmed_base_ms is not None:
                 self._confirmed = True
-                agrees = own.agrees(Sample(sample.confirmed_base_ms, sample.error_ms))
+                agrees = own.agrees(ClockSample(sample.confirmed_base_ms, sample.error_ms))
                 return own.base_ms if agrees else sample.confirmed_base_ms
         log_ms = self.peers.directory.default.machine.stamp_ms - self.context.now_ns // MILLISECOND_NS
         nearest = min((own, *samples), key=lambda each: abs(each.base_ms - log_ms))
@@ -166,7 +166,7 @@ class ClusterClock:
 
     def _expects_samples(self) -> bool:
         """Return whether a new process should wait for more samples before it writes timestamps."""
-        recent_ns, peers = self.context.now_ns - STARTUP_NS, self.peers
+        recent_ns, peers = self.context.now_ns - STARTUP_WAIT_NS, self.peers
         if not peers.up:
             return self.context.began_ns > recent_ns
         return any(
@@ -175,34 +175,34 @@ class ClusterClock:
             if peer not in peers.read or peers.read[peer].newest >= WITH_ENTRY_FORMATS
         )
 
-    def _use(self, base_ms: int) -> None:
+    def _set_base(self, base_ms: int) -> None:
         context, change_ms = self.context, base_ms - self._base_ms
         context.clock_correction_ms += change_ms
         context.wall_ms += change_ms
         if abs(change_ms) > TOLERANCE_MS:
             context.note("clock adjusted", by_ms=change_ms, system_ahead_ms=-context.clock_correction_ms)
-            self._stir()
+            self._schedule_groups()
 
-    def _stir(self) -> None:
+    def _schedule_groups(self) -> None:
         """Have every group propose what it has held back, and compute its expiry deadline again."""
-        for served in self.peers.directory.replicas.values():
-            self.context.stirred[served.key] = None
+        for group in self.peers.directory.replicas.values():
+            self.context.stirred[group.key] = None
 
-    def _ask(self, peer: int) -> None:
-        self._asked_ns[peer] = self.context.now_ns
+    def _request_sample(self, peer: int) -> None:
+        self._requested_ns[peer] = self.context.now_ns
         request = messages.SystemClockRequest(self.context.incarnation, self._steps, self.context.now_ns)
         self.context.send(peer, 0, messages.KIND_SYSTEM_CLOCK_REQUEST, messages.encode(request))
 
-    def on_link(self, peer: int) -> None:
+    def on_peer_connected(self, peer: int) -> None:
         """Sample a reconnected peer's clock again, because the peer may have restarted with a
         different time.
         """
         if self._started:
             self._samples.pop(peer, None)
-            self._asked_ns.pop(peer, None)
+            self._requested_ns.pop(peer, None)
             if not self._confirmed and not self._samples:
                 self.context.clock_unchecked = True
-            self.wake()
+            self.on_timer()
 
     def on_request(self, peer: int, number: int, request: messages.SystemClockRequest) -> None:
         """Send this node's clock readings to a peer."""
@@ -212,9 +212,9 @@ class ClusterClock:
         context.send(peer, 0, messages.KIND_SYSTEM_CLOCK_REPLY, messages.encode(reply))
         if peer in self._samples and self._samples[peer].steps != request.steps:
             del self._samples[peer]
-            self._asked_ns.pop(peer, None)
+            self._requested_ns.pop(peer, None)
         if peer not in self._samples:
-            self.wake()
+            self.on_timer()
 
     def on_reply(self, peer: int, number: int, reply: messages.SystemClockReply) -> None:
         """Record a sample of a peer's clock."""
@@ -222,10 +222,10 @@ class ClusterClock:
         request = reply.request
         took_ns = context.now_ns - request.sent_ns
         current = (request.incarnation, request.steps) == (context.incarnation, self._steps)
-        if not current or not 0 <= took_ns <= ROUND_TRIP_NS:
+        if not current or not 0 <= took_ns <= MAX_ROUND_TRIP_NS:
             return
         middle_ms = (request.sent_ns + took_ns // 2) // MILLISECOND_NS
         confirmed = None if reply.confirmed_ms is None else reply.confirmed_ms - middle_ms
         error_ms = took_ns // 2 // MILLISECOND_NS
-        self._samples[peer] = Sample(reply.system_ms - middle_ms, error_ms, reply.steps, confirmed)
-        self.wake()
+        self._samples[peer] = ClockSample(reply.system_ms - middle_ms, error_ms, reply.steps, confirmed)
+        self.on_timer()

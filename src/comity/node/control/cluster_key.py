@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.keyspaces.catalogue import with_cluster_key
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
 
-AGAIN_NS = 1000 * MILLISECOND_NS
+RETRY_NS = 1000 * MILLISECOND_NS
 
 
 @dataclass(eq=False)
@@ -22,39 +22,39 @@ class ClusterKey:
     """Proposes the cluster's shared secret if there is none, and passes the agreed one to the I/O driver."""
 
     context: NodeContext
-    control: ControlGroup
+    metadata: MetadataGroup
     proposal: str
     """The key that this node proposes, "" for none."""
-    told: str = ""
+    delivered: str = ""
     """The key that was last passed to the I/O driver; empty before the first one."""
-    _again_ns: int = 0
+    _retry_ns: int = 0
 
     @property
-    def due_ns(self) -> int:
+    def deadline_ns(self) -> int:
         """The time of the next proposal; NEVER if this node has none to make."""
-        return self._again_ns if not self.told and self._missing else NEVER
+        return self._retry_ns if not self.delivered and self._should_propose else NEVER
 
     @property
     def pending(self) -> bool:
         """Whether this node has a key to propose and the catalogue has none yet."""
-        return bool(self.proposal) and not self.control.catalogue.cluster_key
+        return bool(self.proposal) and not self.metadata.catalogue.cluster_key
 
     @property
-    def _missing(self) -> bool:
-        return self.pending and self.control.ready and self.control.leads
+    def _should_propose(self) -> bool:
+        return self.pending and self.metadata.ready and self.metadata.is_leader
 
-    def consider(self) -> None:
+    def tick(self) -> None:
         """Propose this node's key, if it leads the metadata group and the catalogue has no key."""
-        if self._missing and self.context.now_ns >= self._again_ns:
+        if self._should_propose and self.context.now_ns >= self._retry_ns:
             # Retry later, in case the proposal conflicts with another catalogue change.
-            self._again_ns = self.context.now_ns + AGAIN_NS
-            proposal = with_cluster_key(self.control.catalogue, self.proposal)
-            self.control.put(proposal, lambda _: None)
+            self._retry_ns = self.context.now_ns + RETRY_NS
+            proposal = with_cluster_key(self.metadata.catalogue, self.proposal)
+            self.metadata.propose(proposal, lambda _: None)
 
-    def take(self) -> str:
+    def poll_new_key(self) -> str:
         """Return the cluster key if it has changed since the last call, and an empty string otherwise."""
-        key = self.control.catalogue.cluster_key
-        if key == self.told:
+        key = self.metadata.catalogue.cluster_key
+        if key == self.delivered:
             return ""
-        self.told = key
+        self.delivered = key
         return key

@@ -15,7 +15,7 @@ from comity.keyspaces.slots import SlotRange, slot_map
 from comity.node.auth.acl_log import SLOT, TOLD
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
@@ -23,9 +23,9 @@ from comity.placement import UNLABELLED, slot_of
 from comity.security.rights import Denial
 from comity.store.command_table import find, keys_of, nested_command
 
-ACROSS = Denial(SLOT, b"", "CROSSSLOT Keys in request don't hash to the same slot")
+CROSS_SLOT = Denial(SLOT, b"", "CROSSSLOT Keys in request don't hash to the same slot")
 
-NOTHING = {
+EMPTY_REPLIES = {
     "dbsize": b":0\r\n",
     "flushall": resp.OK,
     "flushdb": resp.OK,
@@ -46,50 +46,50 @@ class ClusterAddress(NamedTuple):
 
 @dataclass(eq=False)
 class SlotMap:
-    """This node's view of which nodes own each hash slot."""
+    """The owners of each hash slot, as far as this node knows."""
 
     context: NodeContext
     config: HostConfig
-    control: ControlGroup
+    metadata: MetadataGroup
     peers: Peers
-    places: dict[int, ClusterAddress] = field(default_factory=dict)
+    addresses: dict[int, ClusterAddress] = field(default_factory=dict)
     """The cluster address of each member that has one."""
-    living: frozenset[int] = frozenset()
+    live_nodes: frozenset[int] = frozenset()
     """The nodes in `addresses` that are up."""
-    stretches: list[SlotRange] = field(default_factory=list)
+    ranges: list[SlotRange] = field(default_factory=list)
     _owners: list[tuple[int, ...]] = field(default_factory=list)
     """The nodes that serve each slot, indexed by slot, with the owner first."""
-    _looked: tuple[int, int] = (-1, -1)
+    _checked_at: tuple[int, int] = (-1, -1)
     _version: int = -1
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Rebuild the slot map if addresses, liveness or the catalogue have changed. Checks at most once per
         turn.
         """
         now = (self.context.moment, self.context.version)
-        if now == self._looked:
+        if now == self._checked_at:
             return
-        self._looked = now
-        places = self._places()
+        self._checked_at = now
+        addresses = self._cluster_addresses()
         here = self.context.node
-        living = frozenset(node for node in places if node == here or self._is_up(node))
-        if (places, living, self.context.version) == (self.places, self.living, self._version):
+        live_nodes = frozenset(node for node in addresses if node == here or self._is_up(node))
+        if (addresses, live_nodes, self.context.version) == (self.addresses, self.live_nodes, self._version):
             return
-        self.places, self.living, self._version = places, living, self.context.version
-        self.stretches = slot_map(self.control.catalogue, list(places), living)
+        self.addresses, self.live_nodes, self._version = addresses, live_nodes, self.context.version
+        self.ranges = slot_map(self.metadata.catalogue, list(addresses), live_nodes)
         self._owners = []
-        for stretch in self.stretches:
-            self._owners += [stretch.nodes] * (stretch.last + 1 - stretch.first)
+        for slot_range in self.ranges:
+            self._owners += [slot_range.nodes] * (slot_range.last + 1 - slot_range.first)
 
     def _is_up(self, node: int) -> bool:
         return node in self.peers.up and node not in self.peers.silent
 
-    def _places(self) -> dict[int, ClusterAddress]:
+    def _cluster_addresses(self) -> dict[int, ClusterAddress]:
         """Return each member's cluster address.
 
         The host is taken from the member's client address, because a node may listen on a wildcard address.
         """
-        machines = {**self.control.catalogue.machines, self.context.node: self.config.machine}
+        machines = {**self.metadata.catalogue.machines, self.context.node: self.config.machine}
         known, members = self.peers.addresses(), {*self.peers.members, self.context.node}
         found = {}
         for node in sorted(machines.keys() & members):
@@ -101,68 +101,70 @@ class SlotMap:
 
     def owners(self, slot: int) -> tuple[int, ...]:
         """Return the nodes that serve a slot, with the owner first."""
-        self.look()
+        self.refresh()
         return self._owners[slot]
 
     def id_of(self, node: int) -> bytes:
         """Return the stable Redis Cluster node ID of a node."""
-        return name_of(f"{self.config.cluster}/{node}")
+        return hex_id(f"{self.config.cluster}/{node}")
 
     # -- commands
 
-    def denial(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> Denial | None:
+    def denial(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Denial | None:
         """Return the MOVED, CROSSSLOT or empty reply for a command on the cluster port; None to run
         it here.
         """
-        if route.only_first:
-            slots = {slot_of(key) for key in args[route.first_key : route.first_key + 1]}
-        elif route.name == "exec":
+        if info.only_first:
+            slots = {slot_of(key) for key in args[info.first_key : info.first_key + 1]}
+        elif info.name == "exec":
             queued = connection.queued or ()
-            slots = {slot for each, words in queued for slot in _slots(each, words)}
+            slots = {slot for each, inner_args in queued for slot in _slots(each, inner_args)}
         else:
-            slots = _slots(route, args)
+            slots = _slots(info, args)
         if not slots:
-            return self._silence(connection, route, args) if route.name in NOTHING else None
+            return self._empty_reply(connection, info, args) if info.name in EMPTY_REPLIES else None
         if len(slots) > 1:
-            return ACROSS
+            return CROSS_SLOT
         slot = slots.pop()
         nodes, here = self.owners(slot), self.context.node
-        if nodes[0] == here or (connection.reads_replicas and here in nodes and _reads(connection, route)):
+        if nodes[0] == here or (
+            connection.reads_replicas and here in nodes and _is_read_only(connection, info)
+        ):
             return None
-        place = self.places[nodes[0]]
-        return Denial(SLOT, b"", f"MOVED {slot} {place.host}:{place.port}")
+        address = self.addresses[nodes[0]]
+        return Denial(SLOT, b"", f"MOVED {slot} {address.host}:{address.port}")
 
-    def _silence(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> Denial | None:
+    def _empty_reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Denial | None:
         """Return the empty reply to a command on all keys, or None if this node must run the command.
 
         The owner of slot 0 runs it. So does any node inside MULTI, or for a SCAN that has already started.
         """
-        begun = route.name == "scan" and args[1] != b"0"
-        if begun or connection.queued is not None or self.owners(0)[0] == self.context.node:
+        started = info.name == "scan" and args[1] != b"0"
+        if started or connection.queued is not None or self.owners(0)[0] == self.context.node:
             return None
-        return Denial(TOLD, NOTHING[route.name])
+        return Denial(TOLD, EMPTY_REPLIES[info.name])
 
 
-def name_of(text: str) -> bytes:
+def hex_id(text: str) -> bytes:
     """Return a hash of `text` as 40 hexadecimal digits, the format of a Redis Cluster ID."""
     return blake2b(text.encode(), digest_size=20).hexdigest().encode()
 
 
-def _slots(route: CommandInfo, args: list[bytes]) -> set[int]:
+def _slots(info: CommandInfo, args: list[bytes]) -> set[int]:
     """Return the hash slots of a command's keys or shard channels."""
     keys: Iterable[bytes]
-    if "shard_channels" in route.command.flags:
-        keys = args[1:2] if "publishes" in route.command.flags else args[1:]
+    if "shard_channels" in info.command.flags:
+        keys = args[1:2] if "publishes" in info.command.flags else args[1:]
     else:
-        words = nested_command(args) or args
-        command = find(words[0])
-        keys = keys_of(command, words) if command is not None else ()
+        inner_args = nested_command(args) or args
+        command = find(inner_args[0])
+        keys = keys_of(command, inner_args) if command is not None else ()
     return {slot_of(key) for key in keys}
 
 
-def _reads(connection: Connection, route: CommandInfo) -> bool:
+def _is_read_only(connection: Connection, info: CommandInfo) -> bool:
     """Return whether a command, or every queued command of an EXEC, is read-only."""
-    if route.name == "exec":
-        return all(_reads(connection, each) for each, _ in connection.queued or ())
-    flags = route.command.flags
+    if info.name == "exec":
+        return all(_is_read_only(connection, each) for each, _ in connection.queued or ())
+    flags = info.command.flags
     return "readonly" in flags or flags.isdisjoint({"write", "script"})

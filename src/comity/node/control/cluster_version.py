@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from comity.formats.versions import FIRST
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_format
 from comity.node.control.format_1 import Format1Entries
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica import NEVER
 
-AGAIN_NS = 1000 * MILLISECOND_NS
+RETRY_NS = 1000 * MILLISECOND_NS
 LATE_MEMBER_NS = 2000 * MILLISECOND_NS
 """How long the leader of a new cluster waits for the handshake of a member, which may run an older
 release.
@@ -37,92 +37,102 @@ class ClusterVersion:
     """Negotiates, finalizes and adopts the cluster format version."""
 
     context: NodeContext
-    control: ControlGroup
-    journal: WriteAheadLog
+    metadata: MetadataGroup
+    wal: WriteAheadLog
     peers: Peers
-    _again_ns: int = 0
-    _settled: bool = False
-    _late_ns: int = NEVER
+    _retry_ns: int = 0
+    _negotiated: bool = False
+    _handshake_deadline_ns: int = NEVER
 
     def __post_init__(self) -> None:
         self.newest = self.peers.config.formats.newest
-        self.latest = False
+        self.is_up_to_date = False
         """Whether the upgrade is complete: this node writes its newest format and has no format 1 log
         entries.
         """
-        self._format_1 = Format1Entries(self.context, self.control.directory, self.journal, self.peers.jobs)
+        self._format_1 = Format1Entries(self.context, self.metadata.router, self.wal, self.peers.jobs)
         self._compacted = False
 
     def keep_format_1(self) -> None:
         """Make a new node wait for `upgrade finalize`, because it is joining a cluster from the first
         release.
         """
-        if self.context.format == FIRST and not self.journal.unnumbered:
-            self.journal.change_format(FIRST, unnumbered=True)
-            self._format_1.mark()
+        if self.context.format == FIRST and not self.wal.unnumbered:
+            self.wal.change_format(FIRST, unnumbered=True)
+            self._format_1.mark_boundaries()
 
     @property
     def _compacting(self) -> bool:
-        return not self._compacted and self.context.format > FIRST and self.control.ready
+        return not self._compacted and self.context.format > FIRST and self.metadata.ready
 
     @property
-    def due_ns(self) -> int:
+    def deadline_ns(self) -> int:
         """The time of the next compaction step or format proposal; NEVER if neither is needed."""
-        due_ns = self._format_1.due_ns if self._compacting else NEVER
-        return min(due_ns, max(self._again_ns, self._earliest_ns())) if self._next() else due_ns
+        deadline_ns = self._format_1.deadline_ns if self._compacting else NEVER
+        return (
+            min(deadline_ns, max(self._retry_ns, self._earliest_ns())) if self._next_format() else deadline_ns
+        )
 
-    def _unasked(self) -> bool:
+    def _upgrades_automatically(self) -> bool:
         """Return whether the format is upgraded without a command, as in new clusters and embedded stores."""
-        new = self.control.catalogue.format == FIRST and not self.journal.unnumbered
+        new = self.metadata.catalogue.format == FIRST and not self.wal.unnumbered
         return new or self.peers.config.embedded
 
-    def _next(self) -> int:
+    def _next_format(self) -> int:
         """Return the newer format to propose automatically; 0 if there is none, or this node is not the
         leader.
         """
-        control = self.control
-        newest = self._common() if self._unasked() and control.ready and control.leads else 0
+        control = self.metadata
+        newest = (
+            self._common_format()
+            if self._upgrades_automatically() and control.ready and control.is_leader
+            else 0
+        )
         return newest if newest > control.catalogue.format else 0
 
-    def _common(self) -> int:
+    def _common_format(self) -> int:
         """Return the newest format supported by this node and by all members whose handshake it has
         received.
         """
-        read = self.peers.read
-        members = (self.context.node, *self.control.members.everyone())
-        return min(read[node].newest for node in members if node in read)
+        formats = self.peers.read
+        members = (self.context.node, *self.metadata.members.everyone())
+        return min(formats[node].newest for node in members if node in formats)
 
     def _earliest_ns(self) -> int:
         """Return when the leader may change the format: at once if it has the handshakes of all members."""
-        if all(node in self.peers.read for node in self.control.members.everyone()):
+        if all(node in self.peers.read for node in self.metadata.members.everyone()):
             return 0
-        self._late_ns = min(self._late_ns, self.context.now_ns + LATE_MEMBER_NS)
-        return self._late_ns
+        self._handshake_deadline_ns = min(self._handshake_deadline_ns, self.context.now_ns + LATE_MEMBER_NS)
+        return self._handshake_deadline_ns
 
-    def settled(self) -> bool:
+    def is_negotiated(self) -> bool:
         """Return whether automatic format negotiation has finished. Once true, the result stays true.
 
         Until then, a new cluster rejects features that need a newer format.
         """
-        self._settled = self._settled or not self._unasked() or self._common() <= self.context.format
-        return self._settled
+        self._negotiated = (
+            self._negotiated
+            or not self._upgrades_automatically()
+            or self._common_format() <= self.context.format
+        )
+        return self._negotiated
 
-    def consider(self) -> None:
+    def tick(self) -> None:
         """Compact format 1 entries, and propose a newer format if an automatic upgrade is due."""
         if self._compacting:
             self._compacted = self._format_1.compact()
-        self.latest = self._compacted and self.context.format == self.newest
-        newest = self._next()
-        if newest and self.context.now_ns >= max(self._again_ns, self._earliest_ns()):
-            self._again_ns = self.context.now_ns + AGAIN_NS
+        self.is_up_to_date = self._compacted and self.context.format == self.newest
+        newest = self._next_format()
+        if newest and self.context.now_ns >= max(self._retry_ns, self._earliest_ns()):
+            self._retry_ns = self.context.now_ns + RETRY_NS
 
             def edit(now: Catalogue) -> Catalogue:
                 return with_format(now, newest) if now.format < newest else now
 
-            def holds(now: Catalogue) -> bool:
+            def is_effective(now: Catalogue) -> bool:
                 return now.format >= newest
 
-            self.control.change(edit, f"format {newest}", holds, lambda _: None)
+            self.metadata.change(edit, f"format {newest}", is_effective, lambda _: None)
 
     def finalized(self, catalogue: Catalogue) -> Catalogue:
         """Return the catalogue upgraded to the newest format that this node supports.
@@ -133,11 +143,11 @@ class ClusterVersion:
         if catalogue.format >= self.newest:
             return catalogue
         peers = self.peers
-        if not self.control.ready:
+        if not self.metadata.ready:
             raise KeyspaceError(
                 "nothing was finalized: this node does not know the members yet; use another node"
             )
-        for node in self.control.members.everyone():
+        for node in self.metadata.members.everyone():
             if node != self.context.node and (node not in peers.up or node not in peers.read):
                 raise KeyspaceError(
                     f"nothing was finalized: node {node} is unreachable; start it, or remove it"
@@ -150,14 +160,14 @@ class ClusterVersion:
 
     def adopt(self) -> None:
         """Switch to the catalogue's format, or stop the node if it does not support that format."""
-        found, own = self.control.catalogue.format, self.peers.config.formats
+        found, own = self.metadata.catalogue.format, self.peers.config.formats
         if found <= self.context.format:
             return
-        if objection := own.unsupported_reason(found, "the cluster"):
-            self.context.fail(objection)
+        if reason := own.unsupported_reason(found, "the cluster"):
+            self.context.fail(reason)
         else:
             self.context.format = found
-            self.journal.change_format(found)
-            self._format_1.mark()
+            self.wal.change_format(found)
+            self._format_1.mark_boundaries()
             self.peers.format_changed()
             self.context.note("format of the cluster", format=found)

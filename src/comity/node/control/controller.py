@@ -25,8 +25,8 @@ from comity.keyspaces.options import (
     majority_settles,
     one_replica_suffices,
 )
-from comity.node.control.acl_lease import WAITED_OUT_NS
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.acl_lease import LEASE_EXPIRY_WAIT_NS
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.migration.coordinator import MigrationCoordinator
 from comity.node.control.migration.external_source import NamespaceCleaner
 from comity.node.control.rebalancer import Rebalancer
@@ -40,27 +40,27 @@ from comity.node.runtime.timers import TimerId
 from comity.placement import UNLABELLED
 from comity.replica import NEVER, Members, SeededRng, View
 
-STEP_NS = 100 * MILLISECOND_NS
-PATIENCE_NS = 5 * STEP_NS
-HAND_OVER_NS = 10_000 * MILLISECOND_NS
-PHI = PhiOptions(
+TICK_NS = 100 * MILLISECOND_NS
+STARTUP_GRACE_NS = 5 * TICK_NS
+LEADER_TRANSFER_INTERVAL_NS = 10_000 * MILLISECOND_NS
+PHI_OPTIONS = PhiOptions(
     interval_ns=200 * MILLISECOND_NS, min_std_ns=100 * MILLISECOND_NS, pause_ns=300 * MILLISECOND_NS
 )
 """Failure detector options. Node reports serve as heartbeats. To tolerate garbage collection pauses and busy
 machines, a node is declared dead only about a second after its last report.
 """
 
-FRESH_NS = 300 * MILLISECOND_NS
+RECENT_REPORT_NS = 300 * MILLISECOND_NS
 """A node that reported this recently is very likely alive. The failure detector takes a second to react."""
-BEHIND_NS = 30_000 * MILLISECOND_NS
+APPLY_BACKLOG_TIMEOUT_NS = 30_000 * MILLISECOND_NS
 """A joining replica is promoted after this long even if it still has an apply backlog, because its load can
 be reduced only after it has joined.
 """
-JOIN_NS = 5000 * MILLISECOND_NS
+JOIN_TIMEOUT_NS = 5000 * MILLISECOND_NS
 """After this long another group may add replicas, even if those of the previous group are still
 catching up.
 """
-RETRY_NS = 3000 * MILLISECOND_NS
+PROPOSAL_TIMEOUT_NS = 3000 * MILLISECOND_NS
 """How long an unanswered catalogue proposal blocks the next one."""
 
 
@@ -71,32 +71,32 @@ class Controller:
     """
 
     context: NodeContext
-    control: ControlGroup
+    metadata: MetadataGroup
     protocols: Mapping[str, AnyProtocol]
-    directory: KeyRouter
+    router: KeyRouter
     peers: Peers
     seed: int
-    due_ns: int = NEVER
+    deadline_ns: int = NEVER
     reports: dict[int, NodeReport] = field(default_factory=dict)
     detector: PhiDetector | None = None
     """The failure detector; None unless this node is the active controller."""
-    gray: GrayFailures = field(default_factory=GrayFailures)
+    gray_failures: GrayFailures = field(default_factory=GrayFailures)
     avoided: tuple[int, ...] = ()
-    _heard_ns: dict[int, int] = field(default_factory=dict)
+    _last_report_ns: dict[int, int] = field(default_factory=dict)
     """The arrival time of each node's last report."""
     _caught_up_ns: dict[int, dict[tuple[int, int], int]] = field(default_factory=dict)
     """For each reporting leader and (group, node) pair, when the leader first reported that replica as caught
     up.
     """
-    _handed_over_ns: int = 0
-    _joined_ns: int = -NEVER
+    _leader_transfer_ns: int = 0
+    _last_join_ns: int = -NEVER
     """When a group last began to add replicas."""
-    _putting_ns: int = 0
-    _patient_ns: int = 0
+    _proposal_deadline_ns: int = 0
+    _grace_until_ns: int = 0
     """A new controller runs until this time even with nothing to manage, because reports may bring machine
     labels.
     """
-    _members: Members | None = None
+    _checked_members: Members | None = None
     """The cluster membership against which all groups were last checked. None forces a full check."""
     _confirmed: dict[int, int] = field(default_factory=dict)
     """The newest catalogue version that each node has ever confirmed."""
@@ -104,36 +104,36 @@ class Controller:
     """The catalogue version that last changed the users, and when this controller first saw it."""
 
     def __post_init__(self) -> None:
-        self.balancing = Rebalancer(self.context, SplitMergePolicy(self.context, self.nodes))
-        self.eraser = NamespaceCleaner(self.context)
-        self.moving = MigrationCoordinator(
+        self.rebalancer = Rebalancer(self.context, SplitMergePolicy(self.context, self.candidate_nodes))
+        self.namespace_cleaner = NamespaceCleaner(self.context)
+        self.migrations = MigrationCoordinator(
             self.context,
             self.reports,
-            self._present,
-            self.nodes,
+            self._is_reachable,
+            self.candidate_nodes,
             self.unconfirmed,
             self._protocol,
-            self.directory.unsupported,
-            self._silent_ns,
+            self.router.unsupported,
+            self._report_age_ns,
         )
 
-    def catalogue_changed(self) -> None:
+    def on_catalogue_changed(self) -> None:
         """Schedule an immediate pass, because the new catalogue may require further changes."""
-        self._putting_ns = 0
-        self._wake_at(self.context.now_ns)
+        self._proposal_deadline_ns = 0
+        self._set_deadline(self.context.now_ns)
 
-    def _wake_at(self, deadline_ns: int) -> None:
+    def _set_deadline(self, deadline_ns: int) -> None:
         """Change the deadline from outside `on_timer`. The deadline is part of the reconciler's timer."""
-        self.due_ns = deadline_ns
+        self.deadline_ns = deadline_ns
         self.context.timers.invalidate(TimerId.CATALOGUE)
 
     def on_report(self, peer: int, number: int, report: NodeReport) -> None:
         """Handle a `NodeReport` message from a peer."""
-        self.heard(peer, report)
+        self.record_report(peer, report)
 
-    def heard(self, node: int, report: NodeReport) -> None:
+    def record_report(self, node: int, report: NodeReport) -> None:
         """Record a node's report, and schedule a pass if it contains something new."""
-        if node not in self.control.members.everyone():
+        if node not in self.metadata.members.everyone():
             return
         now = self.context.now_ns
         self._confirmed[node] = max(report.version, self._confirmed.get(node, 0))
@@ -141,106 +141,108 @@ class Controller:
         if last is not None and (report.incarnation, report.sequence) <= (last.incarnation, last.sequence):
             return  # A duplicate, or older than the report that we have.
         self.reports[node] = report
-        self._heard_ns[node] = now
+        self._last_report_ns[node] = now
         before = self._caught_up_ns.get(node, {})
         pairs = ((number, peer) for number, position in report.groups.items() for peer in position.caught_up)
         self._caught_up_ns[node] = {pair: before.get(pair, now) for pair in pairs}
         if self.detector is not None:
             self.detector.receive(now, node, Heartbeat(report.incarnation, report.sequence))
         if report.load is not None:
-            self.balancing.hear(node, report.load)
-        self.gray.report(now, GrayReport(node, report.fsync_ns, report.heard))
-        if last is None or _news(report) != _news(last):
-            self._wake_at(min(self.due_ns, now))
+            self.rebalancer.record_load(node, report.load)
+        self.gray_failures.report(now, GrayReport(node, report.fsync_ns, report.heard))
+        if last is None or _significant_fields(report) != _significant_fields(last):
+            self._set_deadline(min(self.deadline_ns, now))
 
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         """Run failure detection and propose at most one catalogue change, if the deadline has passed."""
-        if now_ns < self.due_ns:
+        if now_ns < self.deadline_ns:
             return
-        if not self.control.governed and not self.reports and now_ns >= self._patient_ns:
+        if not self.metadata.needs_controller and not self.reports and now_ns >= self._grace_until_ns:
             # There is nothing to manage, so nodes send no reports. Sleep until the catalogue changes.
             self.detector = None
-            self.due_ns = NEVER
+            self.deadline_ns = NEVER
             return
-        if not self.control.leads:
+        if not self.metadata.is_leader:
             self.detector = None
-            self.due_ns = now_ns + 5 * STEP_NS
+            self.deadline_ns = now_ns + 5 * TICK_NS
             return
         if self.detector is None:
-            self._begin(now_ns)
-        self._watch(now_ns)
-        self.due_ns = now_ns + STEP_NS
-        if now_ns < self._putting_ns:
+            self._activate(now_ns)
+        self._detect_failures(now_ns)
+        self.deadline_ns = now_ns + TICK_NS
+        if now_ns < self._proposal_deadline_ns:
             return
-        after = self._next(self.control.catalogue)
+        after = self._next_change(self.metadata.catalogue)
         if after is not None:
-            self._putting_ns = now_ns + RETRY_NS
-            self.control.put(after, self._put)
+            self._proposal_deadline_ns = now_ns + PROPOSAL_TIMEOUT_NS
+            self.metadata.propose(after, self._on_proposal_reply)
 
-    def _begin(self, now_ns: int) -> None:
+    def _activate(self, now_ns: int) -> None:
         """Become the active controller: discard old reports, and assume all nodes alive until they can
         report.
         """
-        self._patient_ns = now_ns + PATIENCE_NS
+        self._grace_until_ns = now_ns + STARTUP_GRACE_NS
         self.reports.clear()
-        self._heard_ns.clear()
+        self._last_report_ns.clear()
         self._caught_up_ns.clear()
-        self.moving.forget()
-        self.balancing.forget()
-        self._members = None
-        self.gray = GrayFailures()
-        stream = SeededRng(self.seed, f"{self.context.node}/{self.context.incarnation}/governor")
-        self.detector = PhiDetector(self.context.node, (), stream, PHI)
+        self.migrations.reset()
+        self.rebalancer.discard_samples()
+        self._checked_members = None
+        self.gray_failures = GrayFailures()
+        rng = SeededRng(self.seed, f"{self.context.node}/{self.context.incarnation}/governor")
+        self.detector = PhiDetector(self.context.node, (), rng, PHI_OPTIONS)
         self.detector.start(now_ns)
 
-    def _watch(self, now_ns: int) -> None:
+    def _detect_failures(self, now_ns: int) -> None:
         """Detect dead nodes, and nodes with gray failures that placement should avoid."""
         detector = self.detector
         assert detector is not None
-        members = self.control.members.everyone()
+        members = self.metadata.members.everyone()
         for node in [node for node in self.reports if node not in members]:
             del self.reports[node]
-            self._heard_ns.pop(node, None)
+            self._last_report_ns.pop(node, None)
             self._caught_up_ns.pop(node, None)
-            self.gray.forget(node)
+            self.gray_failures.forget(node)
         detector.set_members(now_ns, members)
         detector.on_timer(now_ns)
         transitions = detector.drain(now_ns).transitions
-        for transition in transitions if self.control.governed else ():  # Idle nodes need not report.
+        for transition in (
+            transitions if self.metadata.needs_controller else ()
+        ):  # Idle nodes need not report.
             status = transition.status.name.lower()
             self.context.note("member " + status, node=transition.node, incarnation=transition.incarnation)
-        avoided = tuple(node for node in self.gray.avoid(now_ns) if node in members)
+        avoided = tuple(node for node in self.gray_failures.avoid(now_ns) if node in members)
         if avoided != self.avoided:
             self.avoided = avoided
-            self._members = None
-            for finding in self.gray.findings(now_ns):
+            self._checked_members = None
+            for finding in self.gray_failures.findings(now_ns):
                 self.context.note(
                     "gray failure", node=finding.node, reason=finding.reason, detail=finding.detail
                 )
-        if self.context.node in avoided and now_ns - self._handed_over_ns > HAND_OVER_NS:
-            self._handed_over_ns = now_ns
-            self.directory.hand_over()
+        if self.context.node in avoided and now_ns - self._leader_transfer_ns > LEADER_TRANSFER_INTERVAL_NS:
+            self._leader_transfer_ns = now_ns
+            self.router.hand_over()
 
-    def _put(self, replies: list[bytes]) -> None:
-        self._putting_ns = 0
-        self._wake_at(self.context.now_ns)
+    def _on_proposal_reply(self, replies: list[bytes]) -> None:
+        self._proposal_deadline_ns = 0
+        self._set_deadline(self.context.now_ns)
 
-    def _next(self, catalogue: Catalogue) -> Catalogue | None:
+    def _next_change(self, catalogue: Catalogue) -> Catalogue | None:
         """Return the catalogue with the next required change applied, or None if no change is needed."""
-        if catalogue.users_changed and self._users_known(catalogue):
+        if catalogue.users_changed and self._acl_change_propagated(catalogue):
             return definition.with_users_known(catalogue)
-        change = self.moving.next(catalogue) or self._learn_of_machines(catalogue)
+        change = self.migrations.next_change(catalogue) or self._update_machine_labels(catalogue)
         if change is None and catalogue.leftovers:
-            change = self.eraser.next(catalogue)
+            change = self.namespace_cleaner.next_change(catalogue)
         if change is not None:
             return change
-        members = self.control.members
-        known = members == self._members
-        for name, keyspace in (self.control.unsettled if known else catalogue.keyspaces).items():
-            if keyspace.number in self.directory.unsupported:
+        members = self.metadata.members
+        known = members == self._checked_members
+        for name, keyspace in (self.metadata.unsettled if known else catalogue.keyspaces).items():
+            if keyspace.number in self.router.unsupported:
                 continue
             if keyspace.state == ACTIVE:
-                nodes = self._still_members(keyspace)
+                nodes = self._desired_nodes(keyspace)
                 if nodes != keyspace.nodes:
                     self.context.note("other members hold a keyspace", keyspace=name, nodes=list(nodes))
                     return definition.alter(catalogue, name, keyspace.level, nodes, keyspace.replicas)
@@ -248,7 +250,7 @@ class Controller:
                 if view is not None and view.joining and not keyspace.view.joining:
                     if not self._may_join():
                         continue
-                    self._joined_ns = self.context.now_ns
+                    self._last_join_ns = self.context.now_ns
                 if view is not None:
                     self.context.note("view", keyspace=name, epoch=view.epoch, nodes=list(view.nodes))
                     return definition.with_view(catalogue, name, view)
@@ -257,28 +259,32 @@ class Controller:
             elif not self.unconfirmed(keyspace.since):
                 # An earlier release left this group half created or half dropped.
                 return definition.without_groups(catalogue, (keyspace.number,))
-        self._members = members
-        moving = (
-            catalogue.migrations or catalogue.desired or any(map(_moves, self.control.unsettled.values()))
+        self._checked_members = members
+        reconfiguring = (
+            catalogue.migrations
+            or catalogue.desired
+            or any(map(_is_reconfiguring, self.metadata.unsettled.values()))
         )
-        if moving or catalogue.format < WITH_SHARDS:
-            self.balancing.forget()
+        if reconfiguring or catalogue.format < WITH_SHARDS:
+            self.rebalancer.discard_samples()
             return None  # Finish ongoing changes first. The next plan needs load measured after them.
-        return self.balancing.next(catalogue, tuple(filter(self.usable, members.voters)), self.protocols)
+        return self.rebalancer.next_change(
+            catalogue, tuple(filter(self.is_healthy, members.voters)), self.protocols
+        )
 
     def _may_join(self) -> bool:
         """Return whether another group may start adding replicas.
 
         Catching up all groups at once would disturb clients more and finish no sooner.
         """
-        if self.context.now_ns - self._joined_ns >= JOIN_NS:
+        if self.context.now_ns - self._last_join_ns >= JOIN_TIMEOUT_NS:
             return True
-        views = [keyspace.view for keyspace in self.control.unsettled.values()]
+        views = [keyspace.view for keyspace in self.metadata.unsettled.values()]
         return not any(
-            self._present(node) for view in views for node in view.joining if node not in view.nodes
+            self._is_reachable(node) for view in views for node in view.joining if node not in view.nodes
         )
 
-    def _learn_of_machines(self, catalogue: Catalogue) -> Catalogue | None:
+    def _update_machine_labels(self, catalogue: Catalogue) -> Catalogue | None:
         """Return the catalogue with one node's reported machine labels updated, or None if all are
         current.
         """
@@ -288,52 +294,52 @@ class Controller:
                     return definition.with_machine(catalogue, node, report.machine)
         return None
 
-    def _users_known(self, catalogue: Catalogue) -> bool:
+    def _acl_change_propagated(self, catalogue: Catalogue) -> bool:
         """Return whether every node has either confirmed the latest user change or lost its ACL lease."""
-        members, confirmed = self.control.members.everyone(), self._confirmed
+        members, confirmed = self.metadata.members.everyone(), self._confirmed
         if all(confirmed.get(node, 0) >= catalogue.users_changed for node in members):
             return True
         if self._users_seen[0] != catalogue.users_changed:
             self._users_seen = (catalogue.users_changed, self.context.now_ns)
-        return catalogue.acl_enforced and self.context.now_ns - self._users_seen[1] > WAITED_OUT_NS
+        return catalogue.acl_enforced and self.context.now_ns - self._users_seen[1] > LEASE_EXPIRY_WAIT_NS
 
     def _protocol(self, number: int) -> AnyProtocol:
         """Return the replication protocol of a group."""
-        protocol: AnyProtocol = self.directory.serving(number).protocol
+        protocol: AnyProtocol = self.router.serving(number).protocol
         return protocol
 
-    def _present(self, node: int) -> bool:
+    def _is_reachable(self, node: int) -> bool:
         """Return whether a node is considered alive and is connected to this node."""
-        return self.alive(node) and (node == self.context.node or node in self.peers.up)
+        return self.is_alive(node) and (node == self.context.node or node in self.peers.up)
 
-    def _silent_ns(self, node: int) -> int:
+    def _report_age_ns(self, node: int) -> int:
         """Return the time since a node's last report, or since this node became the controller."""
-        return self.context.now_ns - self._heard_ns.get(node, self._patient_ns - PATIENCE_NS)
+        return self.context.now_ns - self._last_report_ns.get(node, self._grace_until_ns - STARTUP_GRACE_NS)
 
-    def nodes(self, replicas: int) -> list[int]:
+    def candidate_nodes(self, replicas: int) -> list[int]:
         """Return the candidate nodes for a new group: the healthy voters, or all voters if too few are
         healthy.
         """
-        voters = self.control.members.voters
-        present = [node for node in voters if self._present(node) and node not in self.avoided]
+        voters = self.metadata.members.voters
+        present = [node for node in voters if self._is_reachable(node) and node not in self.avoided]
         return present if len(present) >= replicas else list(voters)
 
     def unconfirmed(self, version: int | None = None) -> list[int]:
         """Return the members that have not confirmed a catalogue version, by default the newest."""
-        wanted = self.control.catalogue.version if version is None else version
+        wanted = self.metadata.catalogue.version if version is None else version
         return [
             node
-            for node in self.control.members.everyone()
+            for node in self.metadata.members.everyone()
             if node not in self.reports or self.reports[node].version < wanted
         ]
 
-    def _still_members(self, keyspace: GroupSpec) -> tuple[int, ...]:
+    def _desired_nodes(self, keyspace: GroupSpec) -> tuple[int, ...]:
         """Return the nodes that should replicate a group.
 
         Nodes that have left the cluster are replaced. The first node is the preferred leader, so a node with
         a gray failure is moved away from that position.
         """
-        members = self.control.members
+        members = self.metadata.members
         everyone = members.everyone()
         protocol = self.protocols[keyspace.replication]
         kept = [node for node in keyspace.nodes if node in everyone]
@@ -343,9 +349,9 @@ class Controller:
                 return tuple(kept)
         if not can_move(protocol) or not kept or len(kept) == len(keyspace.nodes) == keyspace.replicas:
             return keyspace.nodes
-        catalogue = self.control.catalogue
-        homes = catalogue.allowed_nodes.get(keyspace.keyspace) or members.voters
-        others = [node for node in members.voters if node not in kept and node in homes]
+        catalogue = self.metadata.catalogue
+        allowed = catalogue.allowed_nodes.get(keyspace.keyspace) or members.voters
+        others = [node for node in members.voters if node not in kept and node in allowed]
         missing = max(0, keyspace.replicas - len(kept))
         nodes = (*kept, *definition.layout_of(catalogue).choose(others, missing, kept))
         try:
@@ -357,21 +363,21 @@ class Controller:
 
     # -- views
 
-    def alive(self, node: int) -> bool:
+    def is_alive(self, node: int) -> bool:
         """Return whether a node is a cluster member that the failure detector has not declared dead."""
         if node == self.context.node:
             return True
-        if node not in self.control.members.everyone():
+        if node not in self.metadata.members.everyone():
             return False
         return self.detector is None or self.detector.state(node) is not Status.DEAD
 
-    def _fresh(self, node: int) -> bool:
-        heard_ns = self._heard_ns.get(node, -FRESH_NS)
-        return node == self.context.node or self.context.now_ns - heard_ns < FRESH_NS
+    def _reported_recently(self, node: int) -> bool:
+        report_ns = self._last_report_ns.get(node, -RECENT_REPORT_NS)
+        return node == self.context.node or self.context.now_ns - report_ns < RECENT_REPORT_NS
 
-    def usable(self, node: int) -> bool:
+    def is_healthy(self, node: int) -> bool:
         """Return whether a node is alive and has no gray failure."""
-        return self.alive(node) and node not in self.avoided
+        return self.is_alive(node) and node not in self.avoided
 
     def position(self, keyspace: GroupSpec, node: int) -> Position | None:
         """Return the last reported position of a node's replica of a group."""
@@ -384,11 +390,15 @@ class Controller:
         The leader must have reported the node's log as complete, and the node must since have reported that
         it has no apply backlog. The second condition is waived after `APPLY_BACKLOG_TIMEOUT_NS`.
         """
-        number, said = keyspace.number, self._caught_up_ns.get(leader, {})
-        for node, said_ns in [(node, said_ns) for (group, node), said_ns in said.items() if group == number]:
-            report, waits_ns = self.reports.get(node), self.context.now_ns - said_ns
+        number, reported = keyspace.number, self._caught_up_ns.get(leader, {})
+        for node, reported_ns in [
+            (node, reported_ns) for (group, node), reported_ns in reported.items() if group == number
+        ]:
+            report, waited_ns = self.reports.get(node), self.context.now_ns - reported_ns
             applied = report is not None and number not in report.behind
-            if (applied and self._heard_ns[node] >= said_ns) or waits_ns > BEHIND_NS:
+            if (
+                applied and self._last_report_ns[node] >= reported_ns
+            ) or waited_ns > APPLY_BACKLOG_TIMEOUT_NS:
                 yield node
 
     def _next_view(self, keyspace: GroupSpec) -> View | None:
@@ -408,7 +418,7 @@ class Controller:
         Nodes are not removed for being down. A reconfiguration ends once the state has been transferred.
         """
         view = keyspace.view
-        members = self.control.members.everyone()
+        members = self.metadata.members.everyone()
         if view.outgoing:
             if set(keyspace.nodes) != set(view.nodes) and any(node not in members for node in view.nodes):
                 # A new node left the cluster. The outgoing nodes have all writes, so restart from them.
@@ -416,17 +426,17 @@ class Controller:
             if one_replica_suffices(protocol) and any(node not in members for node in view.outgoing):
                 staying = tuple(node for node in view.outgoing if node in members)
                 return View(view.epoch + 1, view.nodes, outgoing=staying)
-            settled = {node for node in view.everyone() if self._settled(keyspace, node)}
+            settled = {node for node in view.everyone() if self._has_settled(keyspace, node)}
             behind = [node for node in view.outgoing if node not in settled and node in members]
-            most = (len(view.outgoing) - 1) // 2 if majority_settles(protocol) else 0
-            if not settled.issuperset(view.nodes) or len(behind) > most:
+            max_behind = (len(view.outgoing) - 1) // 2 if majority_settles(protocol) else 0
+            if not settled.issuperset(view.nodes) or len(behind) > max_behind:
                 return None
             return View(view.epoch + 1, view.nodes)
         if set(keyspace.nodes) != set(view.nodes):
             return View(view.epoch + 1, keyspace.nodes, outgoing=view.nodes)
         return None
 
-    def _settled(self, keyspace: GroupSpec, node: int) -> bool:
+    def _has_settled(self, keyspace: GroupSpec, node: int) -> bool:
         """Return whether a node has reported that it no longer needs the group's previous view."""
         position = self.position(keyspace, node)
         return position is not None and position.settled >= keyspace.view.epoch
@@ -441,9 +451,9 @@ class Controller:
         if view.epoch == 1 and all(self.position(keyspace, node) is None for node in view.nodes):
             return None  # Until a quorum has voted, the initial replicas may have to bootstrap again.
         joining = tuple(node for node in keyspace.nodes if node not in view.nodes)
-        if view.outgoing and any(self._settled(keyspace, node) for node in view.everyone()):
+        if view.outgoing and any(self._has_settled(keyspace, node) for node in view.everyone()):
             return View(view.epoch + 1, view.nodes, view.joining)
-        if view.outgoing and view.joining == view.nodes and any(map(self._present, self.unconfirmed())):
+        if view.outgoing and view.joining == view.nodes and any(map(self._is_reachable, self.unconfirmed())):
             return None  # Some nodes may still route clients to the outgoing replicas.
         if joining != view.joining:
             return View(view.epoch + 1, view.nodes, joining, view.outgoing)
@@ -466,18 +476,20 @@ class Controller:
         """
         view = keyspace.view
         # Nodes with gray failures are removed only if at least two healthy replicas remain.
-        usable = [node for node in view.nodes if self.usable(node)]
-        alive = usable if len(usable) > 1 else [node for node in view.nodes if self.alive(node)]
+        usable = [node for node in view.nodes if self.is_healthy(node)]
+        alive = usable if len(usable) > 1 else [node for node in view.nodes if self.is_alive(node)]
         if not alive:
             return None  # Only members of this view have all writes, so one of them must return.
-        joining = tuple(node for node in view.joining if self.usable(node) and node in keyspace.nodes)
+        joining = tuple(node for node in view.joining if self.is_healthy(node) and node in keyspace.nodes)
         if len(alive) < len(view.nodes):
-            if not any(map(self._fresh, alive)):
+            if not any(map(self._reported_recently, alive)):
                 return None  # The survivors may have failed too, and would then hold the only copy.
-            if 2 * sum(map(self._fresh, self.control.members.voters)) <= len(self.control.members.voters):
+            if 2 * sum(map(self._reported_recently, self.metadata.members.voters)) <= len(
+                self.metadata.members.voters
+            ):
                 return None  # We may be partitioned, and a stale decision could commit on reconnection.
             if alive[0] != view.nodes[0] and keyspace.options.get("mode") == "async":
-                alive = self._furthest_first(keyspace, alive)
+                alive = self._most_up_to_date_first(keyspace, alive)
             return View(view.epoch + 1, tuple(alive), joining)
         for node in view.nodes:
             position = self.position(keyspace, node)
@@ -488,37 +500,37 @@ class Controller:
                         return View(view.epoch + 1, (*view.nodes, joined), rest)
         if joining != view.joining:
             return View(view.epoch + 1, view.nodes, joining)
-        away = [node for node in keyspace.nodes if node not in view.nodes and node not in joining]
-        back = [node for node in away if self.usable(node)]
-        if back:
-            return View(view.epoch + 1, view.nodes, (*joining, back[0]))
+        missing = [node for node in keyspace.nodes if node not in view.nodes and node not in joining]
+        recovered = [node for node in missing if self.is_healthy(node)]
+        if recovered:
+            return View(view.epoch + 1, view.nodes, (*joining, recovered[0]))
         staying = [node for node in view.nodes if node in keyspace.nodes]
         if not joining and 0 < len(staying) < len(view.nodes):
             # The replacements have either joined or are down.
             if staying[0] != view.nodes[0] and keyspace.options.get("mode") == "async":
-                staying = self._furthest_first(keyspace, staying)
+                staying = self._most_up_to_date_first(keyspace, staying)
             return View(view.epoch + 1, tuple(staying))
         return None
 
-    def _furthest_first(self, keyspace: GroupSpec, nodes: list[int]) -> list[int]:
+    def _most_up_to_date_first(self, keyspace: GroupSpec, nodes: list[int]) -> list[int]:
         """Put the most up-to-date replica first, as the new primary. Writes that only the old primary had are
         lost.
         """
 
-        def held(node: int) -> tuple[int, int, int]:
+        def log_position(node: int) -> tuple[int, int, int]:
             position = self.position(keyspace, node)
             return (*(position.position if position is not None else (0, 0)), -node)
 
-        first = max(nodes, key=held)
+        first = max(nodes, key=log_position)
         return [first, *(node for node in nodes if node != first)]
 
 
-def _moves(group: GroupSpec) -> bool:
+def _is_reconfiguring(group: GroupSpec) -> bool:
     """Return whether a group's current replicas differ from the desired ones, or are being changed."""
     view = group.view
     return bool(view.joining or view.outgoing) or set(view.nodes) != set(group.nodes)
 
 
-def _news(report: NodeReport) -> tuple[object, ...]:
+def _significant_fields(report: NodeReport) -> tuple[object, ...]:
     """Return the fields of a report that the controller must react to at once when they change."""
     return report.version, report.incarnation, report.groups, report.moves, report.machine, report.behind

@@ -18,7 +18,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica.logged import LoggedCore
 
-AGAIN_NS = 100 * MILLISECOND_NS
+RETRY_NS = 100 * MILLISECOND_NS
 
 
 @dataclass(eq=False)
@@ -26,23 +26,23 @@ class Format1Entries:
     """Tracks the format 1 entries in this node's logs, and compacts them away after an upgrade."""
 
     context: NodeContext
-    directory: KeyRouter
-    journal: WriteAheadLog
+    router: KeyRouter
+    wal: WriteAheadLog
     jobs: StorageJobs
-    due_ns: int = 0
+    deadline_ns: int = 0
     """The earliest time of the next compaction attempt."""
 
     def _logs(self) -> list[LogReplica]:
-        return [each for each in self.directory.replicas.values() if isinstance(each, LogReplica)]
+        return [each for each in self.router.replicas.values() if isinstance(each, LogReplica)]
 
-    def mark(self) -> None:
+    def mark_boundaries(self) -> None:
         """Set on each state machine the last log index that was written in format 1."""
         for log in self._logs():
-            log.machine.format_1_until = self.journal.format_1_until(log.number)
+            log.machine.format_1_until = self.wal.format_1_until(log.number)
 
     def compact(self) -> bool:
         """Take the next step in compacting the format 1 entries away, and return whether all are gone."""
-        if self.context.now_ns < self.due_ns:
+        if self.context.now_ns < self.deadline_ns:
             return False
         gone = True
         for log in self._logs():
@@ -55,5 +55,5 @@ class Format1Entries:
             else:
                 core.compact_all(machine.durable)
                 self.context.stirred[log.key] = None
-        self.due_ns = self.context.now_ns + AGAIN_NS
+        self.deadline_ns = self.context.now_ns + RETRY_NS
         return gone

@@ -14,7 +14,7 @@ import msgspec
 
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.keyspaces.catalogue import Catalogue
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
@@ -27,7 +27,7 @@ class DirectoryIdentities:
     """Synchronizes the members' data directory names between the catalogue and this node's own records."""
 
     context: NodeContext
-    control: ControlGroup
+    metadata: MetadataGroup
     peers: Peers
     pending: bool = False
     """Whether this node may know a data directory name that the catalogue lacks."""
@@ -35,7 +35,7 @@ class DirectoryIdentities:
 
     def adopt(self) -> None:
         """Load the data directory names of a new catalogue, and check the connected peers against them."""
-        self.peers.adopt_directories(self.control.catalogue.directories)
+        self.peers.adopt_directories(self.metadata.catalogue.directories)
         self.update_pending()
 
     def _missing(self, catalogue: Catalogue) -> dict[int, str]:
@@ -46,15 +46,15 @@ class DirectoryIdentities:
         """Recompute whether this node knows a directory name that the catalogue lacks."""
         # An older release would drop the field when it rewrites the catalogue. An embedded node has no peers.
         supported = self.context.format >= WITH_ENTRY_FORMATS and not self.peers.config.embedded
-        self.pending = supported and bool(self._missing(self.control.catalogue))
+        self.pending = supported and bool(self._missing(self.metadata.catalogue))
         self._retry_ns = 0
 
-    def consider(self) -> None:
+    def tick(self) -> None:
         """Propose the missing data directory names, if this node leads the metadata group."""
-        if self.context.now_ns < self._retry_ns or not (self.control.ready and self.control.leads):
+        if self.context.now_ns < self._retry_ns or not (self.metadata.ready and self.metadata.is_leader):
             return
         self._retry_ns = self.context.now_ns + RETRY_NS
         # A proposal that loses against another change is repeated when that change is adopted.
-        catalogue = self.control.catalogue
+        catalogue = self.metadata.catalogue
         names = {**catalogue.directories, **self._missing(catalogue)}
-        self.control.put(msgspec.structs.replace(catalogue, directories=names), lambda _: None)
+        self.metadata.propose(msgspec.structs.replace(catalogue, directories=names), lambda _: None)

@@ -11,58 +11,58 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from comity.keyspaces.catalogue import Catalogue, with_join_tokens
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 
-JOINED = "="
+JOINED_PREFIX = "="
 """The prefix that marks a stored value as a joined node's data directory name, and not a token hash."""
 
 
-def hashed(invitation: str) -> str:
+def hash_token(token: str) -> str:
     """Return the SHA-256 hash that the catalogue stores in place of a join token."""
-    return sha256(invitation.encode()).hexdigest()
+    return sha256(token.encode()).hexdigest()
 
 
 @dataclass(eq=False)
 class JoinTokens:
     """Checks the join tokens of connecting peers."""
 
-    control: ControlGroup
+    metadata: MetadataGroup
 
-    def objection(self, node: int, directory: str, invitation: str) -> str:
+    def rejection_reason(self, node: int, directory: str, token: str) -> str:
         """Return why a connecting node is rejected; empty if its token or data directory matches, or none is
         needed.
         """
-        kept = self.control.catalogue.join_tokens.get(node)
-        if kept is None:
+        stored = self.metadata.catalogue.join_tokens.get(node)
+        if stored is None:
             return ""
-        if kept.startswith(JOINED):
-            if hmac.compare_digest(kept.encode(), (JOINED + directory).encode()):
+        if stored.startswith(JOINED_PREFIX):
+            if hmac.compare_digest(stored.encode(), (JOINED_PREFIX + directory).encode()):
                 return ""
             return (
                 f"node {node} has already joined with a different data directory: remove it and add "
                 "a new node"
             )
-        if not hmac.compare_digest(kept, hashed(invitation)):
-            shows = "presented the wrong join token" if invitation else "presented no join token"
+        if not hmac.compare_digest(stored, hash_token(token)):
+            problem = "presented the wrong join token" if token else "presented no join token"
             return (
-                f"node {node} {shows}: start it with --join-token; COMITY.TOKEN INVITE {node} "
+                f"node {node} {problem}: start it with --join-token; COMITY.TOKEN INVITE {node} "
                 "creates a new token"
             )
-        self._joined(node, directory)
+        self._consume_token(node, directory)
         return ""
 
-    def _joined(self, node: int, directory: str) -> None:
+    def _consume_token(self, node: int, directory: str) -> None:
         """Replace a used token with the name of the node's data directory, if this node is the metadata
         leader.
         """
-        joined = JOINED + directory
+        joined = JOINED_PREFIX + directory
 
         def edit(catalogue: Catalogue) -> Catalogue:
-            if node not in catalogue.join_tokens or catalogue.join_tokens[node].startswith(JOINED):
+            if node not in catalogue.join_tokens or catalogue.join_tokens[node].startswith(JOINED_PREFIX):
                 return catalogue
             return with_join_tokens(catalogue, {**catalogue.join_tokens, node: joined})
 
-        if self.control.leads:
-            self.control.change(
+        if self.metadata.is_leader:
+            self.metadata.change(
                 edit, "the join token", lambda now: now.join_tokens.get(node) == joined, lambda _: None
             )

@@ -22,10 +22,10 @@ class MemoryLimits:
     its keys.
     """
 
-    def __init__(self, context: NodeContext, directory: KeyRouter) -> None:
+    def __init__(self, context: NodeContext, router: KeyRouter) -> None:
         self.context = context
-        self.directory = directory
-        self.due_ns = NEVER
+        self.router = router
+        self.deadline_ns = NEVER
         """The time of the next eviction poll."""
         self._leaderless: dict[Replica, LeaderlessEviction] = {}
         self._log_shards: list[Eviction] = []
@@ -34,11 +34,18 @@ class MemoryLimits:
     def adopt(self, catalogue: Catalogue) -> None:
         """Assign the budgets again after the catalogue, which includes the settings, has changed."""
         budgets = dict(self._budgets(catalogue))
-        moves = [move for move in catalogue.migrations.values() if move.stage != COPYING]
-        sealed = {source for move in moves for source in move.sources if source not in move.retained_sources}
+        past_copying = [
+            migration for migration in catalogue.migrations.values() if migration.stage != COPYING
+        ]
+        frozen = {
+            source
+            for migration in past_copying
+            for source in migration.sources
+            if source not in migration.retained_sources
+        }
         known, self._leaderless, self._log_shards = self._leaderless, {}, []
-        for number, replica in self.directory.replicas.items():
-            budget = None if number in sealed else budgets.get(number)
+        for number, replica in self.router.replicas.items():
+            budget = None if number in frozen else budgets.get(number)
             if budget is not None and not is_enforced(replica.protocol, budget.policy):
                 budget = None
             eviction: Eviction | LeaderlessEviction
@@ -53,17 +60,17 @@ class MemoryLimits:
             else:
                 continue
             eviction.configure(budget)
-            if budget is not None and self.directory.serving(number) is replica:
+            if budget is not None and self.router.serving(number) is replica:
                 budget.local.append(eviction)
-        self.due_ns = self.context.now_ns if self._leaderless or self._log_shards else NEVER
+        self.deadline_ns = self.context.now_ns if self._leaderless or self._log_shards else NEVER
 
-    def wake(self, now_ns: int, reachable: Collection[int]) -> None:
+    def on_timer(self, now_ns: int, reachable: Collection[int]) -> None:
         """Poll the replicas that cannot detect by themselves that they have to evict keys."""
         for eviction in self._log_shards:
             if eviction.log.is_leader and eviction.excess() > 0:
                 self.context.stirred[eviction.log.key] = None
         waits_ns = [each.poll(now_ns, reachable) for each in self._leaderless.values()]
-        self.due_ns = now_ns + min(waits_ns, default=PAUSE_NS)
+        self.deadline_ns = now_ns + min(waits_ns, default=PAUSE_NS)
 
     def _budgets(self, catalogue: Catalogue) -> Iterator[tuple[int, MemoryBudget]]:
         """Yield pairs of a group ID and its memory budget. A later pair overrides an earlier one."""
@@ -78,14 +85,14 @@ class MemoryLimits:
 
     def _groups(self, catalogue: Catalogue, name: str) -> Sequence[int]:
         """Return the groups that the setting `name:maxmemory` limits. An empty name stands for `default`."""
-        placed = catalogue.shard_maps()
+        shard_maps = catalogue.shard_maps()
         if not name:
-            kept = [number for other in catalogue.dropped_with_keys for number in placed[other].groups]
-            return [*placed.get(DEFAULT, METADATA_SHARDS).groups, *kept]
+            kept = [number for other in catalogue.dropped_with_keys for number in shard_maps[other].groups]
+            return [*shard_maps.get(DEFAULT, METADATA_SHARDS).groups, *kept]
         if name == DEFAULT:
             return ()
-        if name in placed:
-            return placed[name].groups
+        if name in shard_maps:
+            return shard_maps[name].groups
         # One shard, such as `pages:3`, or a keyspace from the node's configuration file.
-        served = self.directory.by_name.get(name.encode())
-        return () if served is None or name.encode() in self.directory.chartered else (served.number,)
+        group = self.router.by_name.get(name.encode())
+        return () if group is None or name.encode() in self.router.chartered else (group.number,)

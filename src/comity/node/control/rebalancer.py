@@ -21,47 +21,47 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import Load
 from comity.placement.balance import FOLLOW_UP_THRESHOLD, START_THRESHOLD, GroupLoad, Step, plan
 
-TELL_NS = 5000 * MILLISECOND_NS
-REST_NS = 30_000 * MILLISECOND_NS
-REST_MAX_NS = 3_600_000 * MILLISECOND_NS
-AT_ONCE = 2
+SAMPLE_INTERVAL_NS = 5000 * MILLISECOND_NS
+COOLDOWN_NS = 30_000 * MILLISECOND_NS
+MAX_COOLDOWN_NS = 3_600_000 * MILLISECOND_NS
+MAX_CONCURRENT_MOVES = 2
 """The maximum number of groups that are moved at the same time."""
 
 
 class LoadMeter:
     """Measures this node's CPU utilization, and the command rate and size of each local replica."""
 
-    def __init__(self, context: NodeContext, directory: KeyRouter, spent_ns: Callable[[], int]) -> None:
+    def __init__(self, context: NodeContext, router: KeyRouter, cpu_time_ns: Callable[[], int]) -> None:
         self.context = context
-        self.directory = directory
-        self.spent_ns = spent_ns
+        self.router = router
+        self.cpu_time_ns = cpu_time_ns
         """Returns the CPU time that this process has used."""
-        self._last_ns = self._spent_ns = 0
+        self._last_ns = self._last_cpu_ns = 0
         self._commands: dict[int, int] = {}
 
-    def tell(self) -> Load | None:
+    def sample(self) -> Load | None:
         """Return the load since the previous sample; None for the first sample, or if the next is not due
         yet.
         """
         now_ns = self.context.now_ns
-        passed_ns = now_ns - self._last_ns
-        if passed_ns < TELL_NS:
+        elapsed_ns = now_ns - self._last_ns
+        if elapsed_ns < SAMPLE_INTERVAL_NS:
             return None
-        spent_ns = self.spent_ns()
-        commands = {number: served.commands for number, served in self.directory.replicas.items()}
-        seconds = passed_ns / (1000 * MILLISECOND_NS)
-        found = Load(
-            round(1000 * min(1.0, (spent_ns - self._spent_ns) / passed_ns)),
+        cpu_time_ns = self.cpu_time_ns()
+        commands = {number: group.commands for number, group in self.router.replicas.items()}
+        seconds = elapsed_ns / (1000 * MILLISECOND_NS)
+        load = Load(
+            round(1000 * min(1.0, (cpu_time_ns - self._last_cpu_ns) / elapsed_ns)),
             {
                 number: round((count - self._commands.get(number, 0)) / seconds)
                 for number, count in commands.items()
                 if count > self._commands.get(number, 0)
             },
-            {number: size for number, served in self.directory.replicas.items() if (size := served.size())},
+            {number: size for number, group in self.router.replicas.items() if (size := group.size())},
         )
         first = not self._last_ns
-        self._last_ns, self._spent_ns, self._commands = now_ns, spent_ns, commands
-        return None if first else found
+        self._last_ns, self._last_cpu_ns, self._commands = now_ns, cpu_time_ns, commands
+        return None if first else load
 
 
 @dataclass(eq=False)
@@ -69,34 +69,34 @@ class Rebalancer:
     """Plans and starts the group moves that even out load between nodes."""
 
     context: NodeContext
-    parting: SplitMergePolicy
+    split_merge: SplitMergePolicy
     _loads: dict[int, Load] = field(default_factory=dict)
     """The latest load of each node, measured entirely after the last placement change."""
-    _first: set[int] = field(default_factory=set)
+    _warmed_up: set[int] = field(default_factory=set)
     """The nodes that have sent a sample since the last change. The first is discarded, as it spans the
     change.
     """
     _steps: list[Step] = field(default_factory=list)
     """The planned moves that have not appeared in the catalogue yet."""
-    _rests: dict[str, tuple[int, int]] = field(default_factory=dict)
+    _cooldowns: dict[str, tuple[int, int]] = field(default_factory=dict)
     """The end time and the duration of each moved group's cooldown, during which it is not moved again."""
     _planned: int = 0
     """The number of moves in the original plan, for progress messages."""
-    _looks_again: bool = False
+    _follow_up: bool = False
     """Whether the next plan is a follow-up that corrects the result of the previous one."""
 
-    def hear(self, node: int, load: Load) -> None:
+    def record_load(self, node: int, load: Load) -> None:
         """Record a node's load sample, unless it is the first since a placement change."""
-        if node in self._first:
+        if node in self._warmed_up:
             self._loads[node] = load
-        self._first.add(node)
+        self._warmed_up.add(node)
 
-    def forget(self) -> None:
+    def discard_samples(self) -> None:
         """Discard all load samples, because a placement change has made them stale."""
         self._loads.clear()
-        self._first.clear()
+        self._warmed_up.clear()
 
-    def next(
+    def next_change(
         self, catalogue: Catalogue, nodes: tuple[int, ...], protocols: Mapping[str, AnyProtocol]
     ) -> Catalogue | None:
         """Return the catalogue with the next moves, split or merge started, or None if none is needed.
@@ -107,19 +107,21 @@ class Rebalancer:
             self._steps.clear()
             return None
         if not self._steps and all(node in self._loads for node in nodes):
-            parted = self.parting.next(catalogue, self._loads, len(nodes))
-            if parted is not None:
-                self.forget()
-                return parted
+            resharded = self.split_merge.next_change(catalogue, self._loads, len(nodes))
+            if resharded is not None:
+                self.discard_samples()
+                return resharded
             busy = {node: self._loads[node].busy / 1000 for node in nodes}
-            clearly = FOLLOW_UP_THRESHOLD if self._looks_again else START_THRESHOLD
-            self._steps = plan(self._placed(catalogue, nodes, protocols), busy, catalogue.machines, clearly)
+            threshold = FOLLOW_UP_THRESHOLD if self._follow_up else START_THRESHOLD
+            self._steps = plan(
+                self._group_loads(catalogue, nodes, protocols), busy, catalogue.machines, threshold
+            )
             self._planned = len(self._steps)
-            self._looks_again = bool(self._steps) and not self._looks_again
+            self._follow_up = bool(self._steps) and not self._follow_up
             self._loads.clear()
-        return self._begun(catalogue, nodes) if self._steps else None
+        return self._start_moves(catalogue, nodes) if self._steps else None
 
-    def _placed(
+    def _group_loads(
         self, catalogue: Catalogue, nodes: tuple[int, ...], protocols: Mapping[str, AnyProtocol]
     ) -> list[GroupLoad]:
         """Return the placement and the command rate of every group, as input for the planner."""
@@ -128,24 +130,24 @@ class Rebalancer:
             commands.update(load.commands)
         here = self.context.node  # This node leads the metadata group, which is never moved.
         first = GroupLoad(DEFAULT, (here, *(node for node in nodes if node != here)), (), commands[0])
-        placed = [first]
+        loads = [first]
         for group in catalogue.keyspaces.values():
             protocol = protocols.get(group.replication)
             if protocol is None:
                 continue
-            rests = self._rests.get(group.name, (0, 0))[0] > self.context.now_ns
-            moves = group.state == ACTIVE and can_move(protocol) and not rests
-            homes = catalogue.allowed_nodes.get(group.keyspace, nodes) if moves else ()
-            led = is_log(protocol) and not has_managed_membership(protocol)
-            placed.append(GroupLoad(group.name, group.nodes, homes, commands[group.number], led))
-        return placed
+            cooling_down = self._cooldowns.get(group.name, (0, 0))[0] > self.context.now_ns
+            movable = group.state == ACTIVE and can_move(protocol) and not cooling_down
+            allowed = catalogue.allowed_nodes.get(group.keyspace, nodes) if movable else ()
+            elects_leader = is_log(protocol) and not has_managed_membership(protocol)
+            loads.append(GroupLoad(group.name, group.nodes, allowed, commands[group.number], elects_leader))
+        return loads
 
-    def _begun(self, catalogue: Catalogue, nodes: tuple[int, ...]) -> Catalogue | None:
+    def _start_moves(self, catalogue: Catalogue, nodes: tuple[int, ...]) -> Catalogue | None:
         """Return the catalogue with the next planned moves started, or None if none is left.
 
         A move is dropped if its group's placement has changed: it is done, or an operator has overridden it.
         """
-        self.forget()
+        self.discard_samples()
         groups = catalogue.keyspaces
         self._steps = [
             step
@@ -153,11 +155,11 @@ class Rebalancer:
             if step.name in groups and groups[step.name].nodes == step.before and step.target in nodes
         ]
         changed = catalogue
-        for at, step in enumerate(self._steps[:AT_ONCE], 1):
+        for at, step in enumerate(self._steps[:MAX_CONCURRENT_MOVES], 1):
             group = groups[step.name]
             self.context.note("balanced", keyspace=step.name, nodes=list(step.nodes), reason=step.reason)
             changed = definition.alter(changed, step.name, group.level, step.nodes, group.replicas)
-            self._rest(step.name)
+            self._start_cooldown(step.name)
             number = self._planned - len(self._steps) + at
             counted = f" ({number} of {self._planned})" if self._planned > 1 else ""
             changed = definition.with_decision(
@@ -165,12 +167,16 @@ class Rebalancer:
             )
         return changed if self._steps else None
 
-    def _rest(self, group: str) -> None:
+    def _start_cooldown(self, group: str) -> None:
         """Start a cooldown for a moved group, so that it does not oscillate between nodes.
 
         The cooldown doubles with each move, and resets once the group has stayed for twice its cooldown.
         """
         now_ns = self.context.now_ns
-        self._rests = {name: rest for name, rest in self._rests.items() if now_ns < sum(rest)}
-        lasts_ns = min(2 * self._rests[group][1], REST_MAX_NS) if group in self._rests else REST_NS
-        self._rests[group] = now_ns + lasts_ns, lasts_ns
+        self._cooldowns = {
+            name: cooldown for name, cooldown in self._cooldowns.items() if now_ns < sum(cooldown)
+        }
+        duration_ns = (
+            min(2 * self._cooldowns[group][1], MAX_COOLDOWN_NS) if group in self._cooldowns else COOLDOWN_NS
+        )
+        self._cooldowns[group] = now_ns + duration_ns, duration_ns

@@ -24,11 +24,11 @@ from comity.node.control.controller import Controller
 from comity.node.control.heartbeats import NodeHeartbeats
 from comity.node.control.identities import DirectoryIdentities
 from comity.node.control.memory_limits import MemoryLimits
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.migration.keyed_source import DirtyKeyFeeds
 from comity.node.control.migration.worker import MigrationWorkers
 from comity.node.control.rebalancer import LoadMeter
-from comity.node.control.reconfiguration import follow
+from comity.node.control.reconfiguration import follow_view
 from comity.node.control.static_keyspaces import StaticKeyspaces
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.base import ActiveGroup, GroupHandle
@@ -45,11 +45,11 @@ from comity.node.storage.health import DiskHealth
 from comity.placement import UNLABELLED, Shards
 from comity.replica import NEVER, AddMember, Members, Operation, Outcome, ReadAt, RemoveMember, ReplaceMembers
 
-REPORT_NS = 200 * MILLISECOND_NS
-LOOK_AGAIN_NS = 5000 * MILLISECOND_NS
+REPORT_INTERVAL_NS = 200 * MILLISECOND_NS
+FULL_CHECK_INTERVAL_NS = 5000 * MILLISECOND_NS
 """How often all locally led groups are compared with their views, even without a catalogue change."""
-ASK_AGAIN_NS = 100 * MILLISECOND_NS
-STEADY_NS = 10_000 * MILLISECOND_NS
+READ_RETRY_NS = 100 * MILLISECOND_NS
+STABLE_PEER_NS = 10_000 * MILLISECOND_NS
 """A peer must have been connected for this long before leadership is transferred to it."""
 
 
@@ -60,8 +60,8 @@ class CatalogueReconciler:
     context: NodeContext
     config: HostConfig
     protocols: Mapping[str, AnyProtocol]
-    control: ControlGroup
-    holdings: ReplicaFactory
+    metadata: MetadataGroup
+    factory: ReplicaFactory
     peers: Peers
     disk: DiskHealth
     access: AccessControl
@@ -73,39 +73,39 @@ class CatalogueReconciler:
     """Called with the number of each group whose keys may now belong to another group."""
 
     def __post_init__(self) -> None:
-        context, control = self.context, self.control
-        self.directory = directory = self.holdings.directory
-        self.governor = Controller(context, control, self.protocols, directory, self.peers, self.seed)
-        self.effort = LoadMeter(context, directory, self.cpu_time_ns)
-        self.givers = DirtyKeyFeeds(context, directory)
-        self.memory = MemoryLimits(context, directory)
-        self.drivers = MigrationWorkers(context, directory, self._report_now, self.givers)
-        settings = {wish.name: wish for wish in self.config.wanted}
-        self.configured = StaticKeyspaces(
-            context, control, self.protocols, settings, self.governor.nodes, self.admission
+        context, metadata = self.context, self.metadata
+        self.router = router = self.factory.directory
+        self.controller = Controller(context, metadata, self.protocols, router, self.peers, self.seed)
+        self.load_meter = LoadMeter(context, router, self.cpu_time_ns)
+        self.dirty_key_feeds = DirtyKeyFeeds(context, router)
+        self.memory = MemoryLimits(context, router)
+        self.migration_workers = MigrationWorkers(context, router, self._report_now, self.dirty_key_feeds)
+        settings = {spec.name: spec for spec in self.config.wanted}
+        self.static_keyspaces = StaticKeyspaces(
+            context, metadata, self.protocols, settings, self.controller.candidate_nodes, self.admission
         )
-        self.liveness = NodeHeartbeats(context, directory, self.peers)
-        self.secret = ClusterKey(context, control, self.config.cluster_key)
-        self.identities = DirectoryIdentities(context, control, self.peers)
-        self.trust = AclLease(context, control, self.access)
-        self.format = ClusterVersion(context, control, self.disk.journal, self.peers)
+        self.heartbeats = NodeHeartbeats(context, router, self.peers)
+        self.cluster_key = ClusterKey(context, metadata, self.config.cluster_key)
+        self.identities = DirectoryIdentities(context, metadata, self.peers)
+        self.acl_lease = AclLease(context, metadata, self.access)
+        self.cluster_version = ClusterVersion(context, metadata, self.disk.journal, self.peers)
         self.confirmed = 0
         """The newest catalogue version for which no request from an older version is still in flight here."""
-        self._from_the_start = [served for served in directory.replicas.values() if served.number]
+        self._static_groups = [group for group in router.replicas.values() if group.number]
         self._adopted_ns = 0
-        self._reader = definition.CatalogueDecoder()
+        self._decoder = definition.CatalogueDecoder()
         self._touched: set[int] = set()
         """The IDs of the groups that changed since the last confirmed catalogue version."""
-        self._look_ns = 0
-        self._member = True
+        self._full_check_ns = 0
+        self._is_member = True
         self._members = Members(())
-        self._ready_at = -1
-        self._asked = 0
-        self._ask_ns = NEVER
+        self._ready_index = -1
+        self._read_request_id = 0
+        self._read_retry_ns = NEVER
         self._report_ns = NEVER
         self._reported = 0
         self._sequence = 0
-        self.context.timers.register_computed(TimerId.CATALOGUE, self.wake, self._deadline_ns)
+        self.context.timers.register_computed(TimerId.CATALOGUE, self.on_timer, self._deadline_ns)
 
     # -- becoming ready
 
@@ -116,245 +116,250 @@ class CatalogueReconciler:
             self.access.adopt({b"default": b"off"})
             return
         self.adopt()
-        self._ask()
+        self._request_read_index()
 
-    def _ask(self) -> None:
+    def _request_read_index(self) -> None:
         """Request a read index from the metadata group. The node is ready once it has applied that index."""
-        default, now = self.directory.default, self.context.now_ns
-        self._asked = self.context.request()
+        default, now = self.router.default, self.context.now_ns
+        self._read_request_id = self.context.request()
         self.context.timers.invalidate(TimerId.CATALOGUE)
-        self._ask_ns = now + 10 * ASK_AGAIN_NS
-        default.core_callbacks[self._asked] = self._answered
-        default.core.read(now, self._asked)
+        self._read_retry_ns = now + 10 * READ_RETRY_NS
+        default.core_callbacks[self._read_request_id] = self._on_read_index
+        default.core.read(now, self._read_request_id)
         self.context.stirred[default.key] = None
 
-    def _answered(self, outcome: Outcome) -> None:
+    def _on_read_index(self, outcome: Outcome) -> None:
         self.context.timers.invalidate(TimerId.CATALOGUE)
         if isinstance(outcome, ReadAt):
-            self._ready_at = outcome.index
-            self._ask_ns = NEVER
+            self._ready_index = outcome.index
+            self._read_retry_ns = NEVER
         else:
-            self._ask_ns = self.context.now_ns + ASK_AGAIN_NS
+            self._read_retry_ns = self.context.now_ns + READ_RETRY_NS
 
     # -- adopting
 
-    def consider(self) -> None:
+    def tick(self) -> None:
         """Adopt a newly applied catalogue, update readiness, and confirm the version if possible. Call once
         per turn.
         """
         if self.config.charters_only:
             return
-        machine = self.directory.default.machine
-        if machine.catalogue[0] != self.control.version:
+        machine = self.router.default.machine
+        if machine.catalogue[0] != self.metadata.version:
             self.adopt()
-        if not self.control.ready and 0 <= self._ready_at <= machine.applied:
-            self.control.ready = True
+        if not self.metadata.ready and 0 <= self._ready_index <= machine.applied:
+            self.metadata.ready = True
             self.context.timers.invalidate(TimerId.CATALOGUE)
             first = definition.FIRST_GROUP_ID
-            self.holdings.clear_leftovers(range(first, first + self.control.catalogue.numbers))
-            self.configured.settle()
-            self._reopen(self.control.catalogue.keyspaces.values())
-        self.trust.consider()
-        if self.confirmed < self.control.version and self._quiet():
-            self.confirmed = self.control.version
+            self.factory.clear_leftovers(range(first, first + self.metadata.catalogue.numbers))
+            self.static_keyspaces.check_catalogue()
+            self._update_routing(self.metadata.catalogue.keyspaces.values())
+        self.acl_lease.tick()
+        if self.confirmed < self.metadata.version and self._old_requests_drained():
+            self.confirmed = self.metadata.version
             self._touched.clear()
             self._report_now()
-        self._go_on()
+        self._advance_pending()
 
-    def _go_on(self) -> None:
+    def _advance_pending(self) -> None:
         """Advance the components that have unfinished work."""
-        if self.control.waiting:
-            self.control.answer_waiting(self.governor.unconfirmed)
-        if not self.secret.told:
-            self.secret.consider()
-        if not self.format.latest:
-            self.format.consider()
+        if self.metadata.pending:
+            self.metadata.resolve_pending(self.controller.unconfirmed)
+        if not self.cluster_key.delivered:
+            self.cluster_key.tick()
+        if not self.cluster_version.is_up_to_date:
+            self.cluster_version.tick()
         if self.identities.pending:
-            self.identities.consider()
-        if self.configured.missing:
-            self.configured.consider()
+            self.identities.tick()
+        if self.static_keyspaces.missing:
+            self.static_keyspaces.tick()
 
     def _deadline_ns(self) -> int:
         """Return the earliest deadline of the reconciler and its parts."""
         if self.config.charters_only:
             return NEVER
-        due = min(
-            self._ask_ns,
+        deadline_ns = min(
+            self._read_retry_ns,
             self._report_ns,
-            self.trust.due_ns,
-            self.governor.due_ns,
-            self.liveness.due_ns,
-            self.memory.due_ns,
+            self.acl_lease.deadline_ns,
+            self.controller.deadline_ns,
+            self.heartbeats.deadline_ns,
+            self.memory.deadline_ns,
         )
         if not (
-            self.drivers.drivers
-            or self.control.waiting
-            or self.secret.pending
-            or not self.format.latest
-            or self.configured.missing
+            self.migration_workers.workers
+            or self.metadata.pending
+            or self.cluster_key.pending
+            or not self.cluster_version.is_up_to_date
+            or self.static_keyspaces.missing
         ):
-            return due
+            return deadline_ns
         # The deadlines of work in progress depend on leadership and on peers, which report no changes.
         self.context.timers.invalidate(TimerId.CATALOGUE)
-        if self.drivers.drivers:
-            due = min(due, self.drivers.due_ns)
-        if self.control.waiting:
-            due = min(due, self.control.due_ns)
-        if not self.secret.told:
-            due = min(due, self.secret.due_ns)
-        if not self.format.latest:
-            due = min(due, self.format.due_ns)
-        if self.configured.missing:
-            due = min(due, self.configured.due_ns)
-        return due
+        if self.migration_workers.workers:
+            deadline_ns = min(deadline_ns, self.migration_workers.deadline_ns)
+        if self.metadata.pending:
+            deadline_ns = min(deadline_ns, self.metadata.deadline_ns)
+        if not self.cluster_key.delivered:
+            deadline_ns = min(deadline_ns, self.cluster_key.deadline_ns)
+        if not self.cluster_version.is_up_to_date:
+            deadline_ns = min(deadline_ns, self.cluster_version.deadline_ns)
+        if self.static_keyspaces.missing:
+            deadline_ns = min(deadline_ns, self.static_keyspaces.deadline_ns)
+        return deadline_ns
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Run the timers of all control components that are due."""
         now = self.context.now_ns
-        if now >= self.liveness.due_ns:
-            self.liveness.wake()
-        if now >= self.drivers.due_ns:
-            self.drivers.wake()
-        if now >= self.memory.due_ns:
-            self.memory.wake(now, self.peers.up)
-        self.trust.wake()
-        if now >= self._ask_ns:
-            self.directory.default.core_callbacks.pop(self._asked, None)
-            self._ask()
+        if now >= self.heartbeats.deadline_ns:
+            self.heartbeats.on_timer()
+        if now >= self.migration_workers.deadline_ns:
+            self.migration_workers.on_timer()
+        if now >= self.memory.deadline_ns:
+            self.memory.on_timer(now, self.peers.up)
+        self.acl_lease.on_timer()
+        if now >= self._read_retry_ns:
+            self.router.default.core_callbacks.pop(self._read_request_id, None)
+            self._request_read_index()
         if now >= self._report_ns:
-            if not self._member:
-                self.directory.hand_over()  # A removed node gets no more views, so it must not lead.
+            if not self._is_member:
+                self.router.hand_over()  # A removed node gets no more views, so it must not lead.
             self._follow_views()
             self._report()
-        self.governor.wake(now)
-        self._go_on()
+        self.controller.on_timer(now)
+        self._advance_pending()
 
-    def _quiet(self) -> bool:
+    def _old_requests_drained(self) -> bool:
         """Return whether the changed groups have answered every request that predates the current
         catalogue.
         """
-        asked: list[ActiveGroup] = [self.directory.default]
+        groups: list[ActiveGroup] = [self.router.default]
         for number in self._touched:
-            asked += self.directory.handles_of(number)
-        return all(served.oldest_ns() > self._adopted_ns for served in asked)
+            groups += self.router.handles_of(number)
+        return all(group.oldest_ns() > self._adopted_ns for group in groups)
 
     def adopt(self) -> None:
         """Reconcile this node with the catalogue that its metadata replica has applied, if that is new."""
-        version, data = self.directory.default.machine.catalogue
-        if version == self.control.version:
+        version, data = self.router.default.machine.catalogue
+        if version == self.metadata.version:
             return
         self.context.timers.invalidate(TimerId.CATALOGUE)
-        catalogue, changed = self._reader.read(data)
-        for served in self.directory.chartered.values():
-            if catalogue.names_group(served.number):
+        catalogue, changed = self._decoder.read(data)
+        for handle in self.router.chartered.values():
+            if catalogue.names_group(handle.number):
                 self.context.fail(
-                    f"the metadata group tried to change the Byzantine keyspace {served.name}, which "
+                    f"the metadata group tried to change the Byzantine keyspace {handle.name}, which "
                     "only its charter may change"
                 )
                 return
-        before, self.control.catalogue = self.control.catalogue, catalogue
-        self.control.version = self.context.version = version
-        self.format.adopt()
+        before, self.metadata.catalogue = self.metadata.catalogue, catalogue
+        self.metadata.version = self.context.version = version
+        self.cluster_version.adopt()
         self._adopted_ns = self.context.now_ns
-        self.trust.adopted()
+        self.acl_lease.on_catalogue_changed()
         self.identities.adopt()
-        self.peers.place(self.control.catalogue.machines)
-        if not self._from_the_start:
-            everyone = [keyspace.view.everyone() for keyspace in self.control.catalogue.keyspaces.values()]
-            near = chain.from_iterable(nodes for nodes in everyone if self.context.node in nodes)
-            self.liveness.place(frozenset(near))
+        self.peers.place(self.metadata.catalogue.machines)
+        if not self._static_groups:
+            everyone = [keyspace.view.everyone() for keyspace in self.metadata.catalogue.keyspaces.values()]
+            neighbours = chain.from_iterable(nodes for nodes in everyone if self.context.node in nodes)
+            self.heartbeats.set_neighbours(frozenset(neighbours))
         if self.context.settings.adopt(effective_settings(catalogue, self.context.node)):
-            self.context.stirred.update(dict.fromkeys(self.directory.replicas))
-        keyspaces, old = self.control.catalogue.keyspaces, before.keyspaces
+            self.context.stirred.update(dict.fromkeys(self.router.replicas))
+        keyspaces, old = self.metadata.catalogue.keyspaces, before.keyspaces
         gone = old.keys() - keyspaces.keys()
         leaving = [
             old[name]
             for name in sorted(gone | old.keys() & {each.name for each in changed})
             if name not in keyspaces or keyspaces[name].number != old[name].number
         ]
-        for move in self.control.catalogue.migrations.values():
-            if self.context.node in move.absent:
-                self._stand_aside(move)
+        for migration in self.metadata.catalogue.migrations.values():
+            if self.context.node in migration.absent:
+                self._fail_stale_requests(migration)
         for keyspace in changed:
-            self._bring_in_line(keyspace)
-        if self.control.ready:
-            self.configured.settle()
-        if changed or gone or _places(before) != _places(self.control.catalogue):
-            self._reopen(changed)
-        stages = {source: move.stage for move in catalogue.migrations.values() for source in move.sources}
-        for number, replica in self.directory.replicas.items():
+            self._reconcile_group(keyspace)
+        if self.metadata.ready:
+            self.static_keyspaces.check_catalogue()
+        if changed or gone or _routing_state(before) != _routing_state(self.metadata.catalogue):
+            self._update_routing(changed)
+        stages = {
+            source: migration.stage
+            for migration in catalogue.migrations.values()
+            for source in migration.sources
+        }
+        for number, replica in self.router.replicas.items():
             if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
                 replica.set_catalogue_version(version, leaving=number in stages)
-        self._recall(before)
-        self.drivers.adopt(self.control.catalogue)
+        self._reroute_requests(before)
+        self.migration_workers.adopt(self.metadata.catalogue)
         for group in leaving:
             if group.name not in keyspaces:
-                self.control.unsettled.pop(group.name, None)
-            self.holdings.drop(group.number)
+                self.metadata.unsettled.pop(group.name, None)
+            self.factory.drop(group.number)
         self.memory.adopt(catalogue)
-        self.holdings.clients.held.release()
-        self.peers.deliver_early(definition.FIRST_GROUP_ID + self.control.catalogue.numbers - 1)
+        self.factory.clients.held.release()
+        self.peers.deliver_early(definition.FIRST_GROUP_ID + self.metadata.catalogue.numbers - 1)
         if before is definition.EMPTY:
             self.peers.members_changed()  # The stored catalogue may name other members.
         self.context.note("catalogue adopted", version=version, keyspaces=len(keyspaces))
         urgent = any(
-            len(move.workers) < len(move.sources) for move in self.control.catalogue.migrations.values()
+            len(migration.workers) < len(migration.sources)
+            for migration in self.metadata.catalogue.migrations.values()
         )
-        self._report_ns = self.context.now_ns + (0 if urgent else REPORT_NS)
-        self.governor.catalogue_changed()
+        self._report_ns = self.context.now_ns + (0 if urgent else REPORT_INTERVAL_NS)
+        self.controller.on_catalogue_changed()
 
-    def _stand_aside(self, move: Migration) -> None:
+    def _fail_stale_requests(self, migration: Migration) -> None:
         """Fail pending requests to the leaderless sources of a migration that were frozen without
         this node.
         """
-        for source in move.sources:
-            for served in self.directory.handles_of(source):
-                if served.number and not served.has_log:
-                    served.fail_pending()
+        for source in migration.sources:
+            for group in self.router.handles_of(source):
+                if group.number and not group.has_log:
+                    group.fail_pending()
 
-    def _recall(self, before: Catalogue) -> None:
+    def _reroute_requests(self, before: Catalogue) -> None:
         """Reroute the unsent requests of groups that were frozen, unfrozen or lost keys since catalogue
         `before`.
         """
-        for number in sorted(_losing(before, self.control.catalogue)):
+        for number in sorted(_groups_losing_keys(before, self.metadata.catalogue)):
             self._touched.add(number)
-            for served in self.directory.handles_of(number):
-                served.requeue_unsent()
-                served.close(served.closed_reason)
+            for group in self.router.handles_of(number):
+                group.requeue_unsent()
+                group.close(group.closed_reason)
             self.on_keys_moved(number)
 
-    def _bring_in_line(self, keyspace: GroupSpec) -> None:
+    def _reconcile_group(self, keyspace: GroupSpec) -> None:
         """Create or update the local replica or proxy of one group, so that it matches its definition."""
         if keyspace.replication not in self.protocols:
-            self.holdings.mark_unsupported(keyspace)
+            self.factory.mark_unsupported(keyspace)
             return
         node, number = self.context.node, keyspace.number
         here = node in keyspace.view.everyone()
-        served = self.directory.replicas.get(number)
+        replica = self.router.replicas.get(number)
         # A replica with stored data is kept for as long as its group exists, even outside the view. Its log
         # still needs compaction, and its votes must be remembered in case it rejoins.
-        fresh = served is None and number not in self.directory.remotes
-        if served is None and (
-            here or node in keyspace.nodes or (fresh and self.holdings.has_stored(number))
+        fresh = replica is None and number not in self.router.remotes
+        if replica is None and (
+            here or node in keyspace.nodes or (fresh and self.factory.has_stored(number))
         ):
-            served = self.holdings.create(keyspace)
-        elif served is not None and served.view is not None and served.view.epoch < keyspace.view.epoch:
-            served.apply_view(keyspace.view)
-        if served is not None and not served.uses_views:
+            replica = self.factory.create(keyspace)
+        elif replica is not None and replica.view is not None and replica.view.epoch < keyspace.view.epoch:
+            replica.apply_view(keyspace.view)
+        if replica is not None and not replica.uses_views:
             # A learner cannot serve clients yet, and an outgoing log replica should no longer serve them.
-            here = node in (*keyspace.view.nodes, *(keyspace.view.outgoing if served.keyed else ()))
-        if served is not None and served.is_leader and keyspace.nodes[0] != node:
-            self._look_ns = 0  # Another node is the preferred leader, see `follow_view`.
-        if served is not None and here:
-            self.holdings.serve_locally(served)
+            here = node in (*keyspace.view.nodes, *(keyspace.view.outgoing if replica.keyed else ()))
+        if replica is not None and replica.is_leader and keyspace.nodes[0] != node:
+            self._full_check_ns = 0  # Another node is the preferred leader, see `follow_view`.
+        if replica is not None and here:
+            self.factory.serve_locally(replica)
         else:
-            self.holdings.serve_by_proxy(keyspace)
+            self.factory.serve_by_proxy(keyspace)
         self._touched.add(number)
         if is_settled(self.protocols[keyspace.replication], keyspace):
-            self.control.unsettled.pop(keyspace.name, None)
+            self.metadata.unsettled.pop(keyspace.name, None)
         else:
-            self.control.unsettled[keyspace.name] = keyspace
-        for group in self.directory.handles_of(number):
+            self.metadata.unsettled[keyspace.name] = keyspace
+        for group in self.router.handles_of(number):
             if group.level != keyspace.level:
                 # Client-side caches may be staler than the new level allows.
                 self.context.changes.invalidate_all()
@@ -362,27 +367,27 @@ class CatalogueReconciler:
             group.min_read_tokens = keyspace.floor
             group.configure(keyspace.options, len(keyspace.nodes))
 
-    def members_changed(self) -> None:
+    def on_members_changed(self) -> None:
         """Handle a cluster membership change. A removed node gets no catalogue updates, so it stops
         serving.
         """
-        node, members = self.context.node, self.directory.default.core.members
+        node, members = self.context.node, self.router.default.core.members
         member = node in members.everyone()
         if members != self._members:
-            self._members, self._look_ns = members, 0
-        if member != self._member:
-            self._member = member
-            self._reopen(self.control.catalogue.keyspaces.values())
+            self._members, self._full_check_ns = members, 0
+        if member != self._is_member:
+            self._is_member = member
+            self._update_routing(self.metadata.catalogue.keyspaces.values())
 
-    def objection(self, operation: Operation) -> str:
+    def membership_rejection(self, operation: Operation) -> str:
         """Return why a membership change must be rejected, or an empty string if it is safe.
 
         A node cannot be added if it lacks a required join token or has lost acknowledged data. A healthy node
         cannot be removed if a group would be left with too few healthy replicas.
         """
         if isinstance(operation, AddMember):
-            node, catalogue = operation.member.node, self.control.catalogue
-            known = node in self.directory.default.core.members.everyone() or node in catalogue.join_tokens
+            node, catalogue = operation.member.node, self.metadata.catalogue
+            known = node in self.router.default.core.members.everyone() or node in catalogue.join_tokens
             if catalogue.acl_enforced and not known:
                 return (
                     f"node {node} has no join token: create one with `comity member add` or "
@@ -392,82 +397,86 @@ class CatalogueReconciler:
         if isinstance(operation, RemoveMember):
             leaving: tuple[int, ...] = (operation.node,)
         elif isinstance(operation, ReplaceMembers):
-            everyone = self.directory.default.core.members.everyone()
+            everyone = self.router.default.core.members.everyone()
             leaving = tuple(node for node in everyone if node not in operation.voters)
         else:
             return ""
-        for keyspace in self.control.catalogue.keyspaces.values():
-            reason = self._needed(keyspace, leaving)
+        for keyspace in self.metadata.catalogue.keyspaces.values():
+            reason = self._removal_rejection(keyspace, leaving)
             if reason:
                 return reason
         return ""
 
-    def _needed(self, keyspace: GroupSpec, leaving: Sequence[int]) -> str:
+    def _removal_rejection(self, keyspace: GroupSpec, leaving: Sequence[int]) -> str:
         """Return why a group still needs a healthy node in `leaving`, or an empty string if it does not."""
         view, owner = keyspace.view, keyspace.keyspace
-        protocol = self.directory.serving(keyspace.number).protocol
-        working = self.peers.up | {self.context.node}
-        if not any(node in working for node in leaving if node in (*view.nodes, *view.outgoing)):
+        protocol = self.router.serving(keyspace.number).protocol
+        reachable = self.peers.up | {self.context.node}
+        if not any(node in reachable for node in leaving if node in (*view.nodes, *view.outgoing)):
             return ""
         if not has_managed_membership(protocol) and (view.joining or view.outgoing):
             return (
                 f"keyspace '{owner}' is migrating and needs its current replicas: try again when "
                 f"KEYSPACE INFO {owner} shows no joining or outgoing nodes"
             )
-        members = self.directory.default.core.members.everyone()
+        members = self.router.default.core.members.everyone()
         for nodes in (view.nodes, view.outgoing):
             # Removed and unreachable nodes do not count towards a quorum.
-            staying = [node for node in nodes if node in working and node in members and node not in leaving]
+            staying = [
+                node for node in nodes if node in reachable and node in members and node not in leaving
+            ]
             enough = bool(staying) if one_replica_suffices(protocol) else 2 * len(staying) > len(nodes)
             if nodes and not enough and any(node in leaving for node in nodes):
-                holders = ", ".join(map(str, nodes))
+                node_list = ", ".join(map(str, nodes))
                 return (
-                    f"keyspace '{owner}' has replicas on nodes {holders}, and too few healthy ones "
+                    f"keyspace '{owner}' has replicas on nodes {node_list}, and too few healthy ones "
                     f"would remain: add replicas first (KEYSPACE ALTER {owner} REPLICAS), or drop it"
                 )
         return ""
 
-    def _reopen(self, keyspaces: Iterable[GroupSpec]) -> None:
+    def _update_routing(self, keyspaces: Iterable[GroupSpec]) -> None:
         """Open or close the given groups for clients, and rebuild the routing table from the catalogue."""
         for keyspace in keyspaces:
-            for served in self.directory.handles_of(keyspace.number):
-                served.close(self._closed(keyspace))
-        self.directory.unknown.close(
-            self.configured.closed if self.control.ready and self.configured.missing else STARTING
+            for group in self.router.handles_of(keyspace.number):
+                group.close(self._closed_reason(keyspace))
+        self.router.unknown.close(
+            self.static_keyspaces.rejection
+            if self.metadata.ready and self.static_keyspaces.missing
+            else STARTING
         )
-        catalogue = self.control.catalogue
-        placed = {DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()}
-        places = {name.encode(): self._place(name, shards) for name, shards in placed.items()}
-        for name, move in catalogue.migrations.items():
-            if move.stage == FROZEN and name not in placed:
-                places[name.encode()] = self.directory.migrating
-        places |= {served.name.encode(): served for served in self._from_the_start}
-        rest = places.pop(DEFAULT.encode())
-        self.directory.leaving = {number for number, _ in _left(catalogue)}
-        self.holdings.set_owners(places, rest, self.control.ready, self.configured.missing)
-        arriving = {target for move in catalogue.migrations.values() for target in move.targets}
-        for log in self.directory.logs():
+        catalogue = self.metadata.catalogue
+        shard_maps = {DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()}
+        owners = {name.encode(): self._keyspace_handle(name, shards) for name, shards in shard_maps.items()}
+        for name, migration in catalogue.migrations.items():
+            if migration.stage == FROZEN and name not in shard_maps:
+                owners[name.encode()] = self.router.migrating
+        owners |= {group.name.encode(): group for group in self._static_groups}
+        default_owner = owners.pop(DEFAULT.encode())
+        self.router.leaving = {number for number, _ in _frozen_sources(catalogue)}
+        self.factory.set_owners(owners, default_owner, self.metadata.ready, self.static_keyspaces.missing)
+        arriving = {target for migration in catalogue.migrations.values() for target in migration.targets}
+        for log in self.router.logs():
             log.set_notifications(log.number not in arriving)
 
-    def _place(self, name: str, shards: Shards) -> GroupHandle:
+    def _keyspace_handle(self, name: str, shards: Shards) -> GroupHandle:
         """Return the handle to which the router sends the keys of a keyspace."""
-        move, held = self.control.catalogue.migrations.get(name), self.directory.migrating
-        sealed = move.sources if move is not None and move.stage == FROZEN else ()
-        groups = [held if number in sealed else self.directory.serving(number) for number in shards.groups]
+        migration, migrating = self.metadata.catalogue.migrations.get(name), self.router.migrating
+        frozen = migration.sources if migration is not None and migration.stage == FROZEN else ()
+        groups = [migrating if number in frozen else self.router.serving(number) for number in shards.groups]
         if len(set(groups)) == 1:
             return groups[0]
-        known = self.directory.default_owner if name == DEFAULT else self.directory.owners.get(name.encode())
+        known = self.router.default_owner if name == DEFAULT else self.router.owners.get(name.encode())
         if isinstance(known, ShardedKeyspace) and known.parts == (shards, groups):
             return known
         for group in groups:
             group.is_leaderless_shard = not group.has_log
         return ShardedKeyspace(self.context, name, shards, groups)
 
-    def _closed(self, keyspace: GroupSpec) -> str:
+    def _closed_reason(self, keyspace: GroupSpec) -> str:
         """Return the error with which a group rejects commands, or an empty string if it is open."""
-        if not self.control.ready:
+        if not self.metadata.ready:
             return STARTING
-        if not self._member:
+        if not self._is_member:
             return NO_MEMBER[1:-2].decode()
         if keyspace.state != ACTIVE:
             return (
@@ -477,17 +486,17 @@ class CatalogueReconciler:
 
     def _follow_views(self) -> None:
         """Move each locally led group that manages its own membership one step towards its view."""
-        if not self.control.ready:
+        if not self.metadata.ready:
             return
-        control, now = self.control, self.context.now_ns
-        all_of_them = now >= self._look_ns
-        if all_of_them:
-            self._look_ns = now + LOOK_AGAIN_NS
-        steady = {node for node in self.peers.up if now - self.peers.since_ns[node] > STEADY_NS}
-        for keyspace in (control.catalogue.keyspaces if all_of_them else control.unsettled).values():
-            served = self.directory.replicas.get(keyspace.number)
-            if served is not None and served.has_log and not served.uses_views:
-                follow(served, keyspace, self.control.members, steady)
+        metadata, now = self.metadata, self.context.now_ns
+        full_check = now >= self._full_check_ns
+        if full_check:
+            self._full_check_ns = now + FULL_CHECK_INTERVAL_NS
+        stable_peers = {node for node in self.peers.up if now - self.peers.since_ns[node] > STABLE_PEER_NS}
+        for keyspace in (metadata.catalogue.keyspaces if full_check else metadata.unsettled).values():
+            group = self.router.replicas.get(keyspace.number)
+            if group is not None and group.has_log and not group.uses_views:
+                follow_view(group, keyspace, self.metadata.members, stable_peers)
 
     # -- reporting
 
@@ -497,9 +506,11 @@ class CatalogueReconciler:
 
     def _report(self) -> None:
         """Send this node's report to the metadata leader, and schedule the next one."""
-        catalogue = self.control.catalogue
+        catalogue = self.metadata.catalogue
         known = catalogue.machines.get(self.context.node, UNLABELLED) == self.config.machine
-        self._report_ns = self.context.now_ns + REPORT_NS if self.control.governed or not known else NEVER
+        self._report_ns = (
+            self.context.now_ns + REPORT_INTERVAL_NS if self.metadata.needs_controller or not known else NEVER
+        )
         self._sequence += 1
         now = self.context.now_ns
         report = messages.NodeReport(
@@ -509,58 +520,58 @@ class CatalogueReconciler:
             self._sequence,
             self.disk.fsync_ns,
             {peer: now - heard_ns for peer, heard_ns in sorted(self.peers.heard_ns.items())},
-            self.drivers.progress(catalogue) if catalogue.migrations else {},
+            self.migration_workers.progress(catalogue) if catalogue.migrations else {},
             self.config.machine,
-            self.effort.tell(),
-            self._behind(),
+            self.load_meter.sample(),
+            self._lagging_groups(),
         )
-        leader = self.directory.default.core.leader
+        leader = self.router.default.core.leader
         if leader == self.context.node:
-            self.governor.heard(leader, report)
+            self.controller.record_report(leader, report)
         elif leader:
             self.context.send(leader, 0, messages.KIND_REPORT, messages.encode(report))
         if self.confirmed != self._reported or not leader:
             self._reported = self.confirmed if leader else -1
-            self._report_ns = self.context.now_ns + REPORT_NS
+            self._report_ns = self.context.now_ns + REPORT_INTERVAL_NS
 
-    def _behind(self) -> tuple[int, ...]:
+    def _lagging_groups(self) -> tuple[int, ...]:
         """Return the IDs of the unsettled groups whose local replica has a large apply backlog."""
-        replicas = (self.directory.replicas.get(each.number) for each in self.control.unsettled.values())
-        return tuple([served.number for served in replicas if served is not None and served.lags])
+        replicas = (self.router.replicas.get(each.number) for each in self.metadata.unsettled.values())
+        return tuple([group.number for group in replicas if group is not None and group.lags])
 
     def _positions(self) -> dict[int, messages.Position]:
         """Return the position of the local replica of each unsettled group."""
         positions = {}
-        for keyspace in self.control.unsettled.values():
+        for keyspace in self.metadata.unsettled.values():
             number, view = keyspace.number, keyspace.view
-            served = self.directory.replicas.get(number)
-            if served is None:
+            group = self.router.replicas.get(number)
+            if group is None:
                 continue
-            if served.keyed:
+            if group.keyed:
                 positions[number] = messages.Position(
-                    served.core.current.epoch, served.core.settled, (), (0, 0)
+                    group.core.current.epoch, group.core.settled, (), (0, 0)
                 )
                 continue
-            core = served.core
-            if served.view is not None:
-                positions[number] = messages.Position(served.view.epoch, 0, core.caught_up, core.position)
-            elif served.is_leader:
+            core = group.core
+            if group.view is not None:
+                positions[number] = messages.Position(group.view.epoch, 0, core.caught_up, core.position)
+            elif group.is_leader:
                 followed = core.steady and core.members.voters == tuple(sorted(view.nodes))
                 settled = view.epoch if followed else 0
                 positions[number] = messages.Position(view.epoch, settled, core.caught_up, (0, 0))
         return positions
 
 
-def _places(catalogue: Catalogue) -> object:
+def _routing_state(catalogue: Catalogue) -> object:
     """Return the parts of a catalogue that determine key routing, for comparison."""
-    return catalogue.shard_maps(), catalogue.dropped_with_keys, _left(catalogue)
+    return catalogue.shard_maps(), catalogue.dropped_with_keys, _frozen_sources(catalogue)
 
 
-def _losing(before: Catalogue, now: Catalogue) -> set[int]:
+def _groups_losing_keys(before: Catalogue, now: Catalogue) -> set[int]:
     """Return the groups whose key ownership may differ between two catalogues, which need not be
     consecutive.
     """
-    numbers = {number for number, _ in _left(before).symmetric_difference(_left(now))}
+    numbers = {number for number, _ in _frozen_sources(before).symmetric_difference(_frozen_sources(now))}
     had, have = ({DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()} for catalogue in (before, now))
     for name in had.keys() | have.keys():
         if had.get(name) != have.get(name):
@@ -568,13 +579,13 @@ def _losing(before: Catalogue, now: Catalogue) -> set[int]:
     return numbers
 
 
-def _left(catalogue: Catalogue) -> set[tuple[int, int]]:
+def _frozen_sources(catalogue: Catalogue) -> set[tuple[int, int]]:
     """Return the migration sources that are frozen or cut over, each with the version at which that stage
     began.
     """
     return {
-        (source, move.since)
-        for move in catalogue.migrations.values()
-        if move.stage != COPYING
-        for source in move.sources
+        (source, migration.since)
+        for migration in catalogue.migrations.values()
+        if migration.stage != COPYING
+        for source in migration.sources
     }

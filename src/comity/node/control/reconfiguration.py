@@ -23,37 +23,39 @@ from comity.replica import (
 )
 
 
-def follow(served: LogReplicaBase, keyspace: GroupSpec, cluster: Members, steady: Collection[int]) -> None:
+def follow_view(
+    group: LogReplicaBase, keyspace: GroupSpec, cluster: Members, stable_peers: Collection[int]
+) -> None:
     """Start the next membership change towards the group's view, if this replica is the leader.
 
     Once the membership matches, transfer leadership to the preferred (first) node if it is among the stably
     connected peers. The transfer waits for new replicas, because a leadership gap costs more during catch-up.
     """
-    if served.is_leader and not served.admin_operations:
-        operation = next_step(served.core.members, keyspace, cluster)
-        first = keyspace.nodes[0]
-        able = first in steady and first in served.core.members.voters
-        if operation is None and able and set(keyspace.view.nodes) == set(keyspace.nodes):
-            operation = TransferLeadership(first)
+    if group.is_leader and not group.admin_operations:
+        operation = next_membership_change(group.core.members, keyspace, cluster)
+        preferred = keyspace.nodes[0]
+        eligible = preferred in stable_peers and preferred in group.core.members.voters
+        if operation is None and eligible and set(keyspace.view.nodes) == set(keyspace.nodes):
+            operation = TransferLeadership(preferred)
         if operation is not None:
-            served.administer(operation, _ignore)
+            group.administer(operation, _ignore)
 
 
-def next_step(members: Members, keyspace: GroupSpec, cluster: Members) -> Operation | None:
+def next_membership_change(members: Members, keyspace: GroupSpec, cluster: Members) -> Operation | None:
     """Return the next membership change towards the group's view, or None if there is none to make now."""
     if members.joint:
         return None
     view = keyspace.view
-    here = members.everyone()
+    current = members.everyone()
     for node in (*view.nodes, *view.joining):
         member = cluster.member(node)
-        if member is not None and (node not in here or members.member(node) != member):
+        if member is not None and (node not in current or members.member(node) != member):
             return AddMember(member)
     if members.voters != tuple(sorted(view.nodes)) and view.joining == view.nodes:
         return None  # The outgoing replicas must finish serving their clients first.
     if members.voters != tuple(sorted(view.nodes)):
-        strangers = [node for node in view.nodes if node not in here]
-        return ReplaceMembers(tuple(sorted(view.nodes))) if not strangers else None
+        non_members = [node for node in view.nodes if node not in current]
+        return ReplaceMembers(tuple(sorted(view.nodes))) if not non_members else None
     for node in members.learners:
         if node not in view.joining:
             return RemoveMember(node)

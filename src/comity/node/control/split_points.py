@@ -6,20 +6,20 @@ from comity.keyspaces.catalogue import KeyspaceError
 from comity.node.groups.router import KeyRouter
 from comity.placement import Shards
 
-LOOKED_AT = 16
+SAMPLES_PER_SHARD = 16
 """The number of keys sampled per new shard. More samples give a more even split."""
-MOST_BYTES = 256
+MAX_SPLIT_KEY_BYTES = 256
 """Split points are truncated to this length, because every node stores them in the catalogue."""
 
 
-def starts(directory: KeyRouter, name: str, shards: Shards, count: int) -> tuple[bytes, ...]:
+def choose_split_points(router: KeyRouter, name: str, shards: Shards, count: int) -> tuple[bytes, ...]:
     """Return the `count - 1` split points for `count` shards, sampled from the local replicas.
 
     Raises `KeyspaceError` if this node lacks a replica of some shard, or there are too few keys.
     """
     orders = []
     for number in shards.groups:
-        replica = directory.replicas.get(number)
+        replica = router.replicas.get(number)
         order = replica.machine.context.order if replica is not None and replica.has_log else None
         if order is None:
             raise KeyspaceError(
@@ -29,10 +29,14 @@ def starts(directory: KeyRouter, name: str, shards: Shards, count: int) -> tuple
             )
         orders.append(order)
     total = sum(map(len, orders))
-    step = max(1, total // (LOOKED_AT * count))
+    step = max(1, total // (SAMPLES_PER_SHARD * count))
     sample = [key for order in orders for key in order.every(step)]
-    places = {sample[len(sample) * at // count][:MOST_BYTES] for at in range(1, count)} if sample else set()
-    found = tuple(sorted(places.difference(sample[:1])))
-    if len(found) < count - 1:
+    candidates = (
+        {sample[len(sample) * at // count][:MAX_SPLIT_KEY_BYTES] for at in range(1, count)}
+        if sample
+        else set()
+    )
+    points = tuple(sorted(candidates.difference(sample[:1])))
+    if len(points) < count - 1:
         raise KeyspaceError(f"{name!r} has too few keys for {count} shards: {total}")
-    return found
+    return points

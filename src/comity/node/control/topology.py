@@ -6,13 +6,13 @@ from dataclasses import dataclass
 
 from comity.keyspaces.catalogue import DEFAULT
 from comity.keyspaces.migrations import METADATA_SHARDS
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.placement import Shards
 
-Place = tuple[str, str]
+HostPort = tuple[str, str]
 """The host and port at which a node accepts clients."""
 
 
@@ -21,26 +21,26 @@ class NodeLocator:
     """Answers topology queries from this node's local knowledge, which may be stale."""
 
     context: NodeContext
-    directory: KeyRouter
+    router: KeyRouter
     peers: Peers
-    control: ControlGroup
+    metadata: MetadataGroup
 
     @property
-    def groups(self) -> int:
+    def group_count(self) -> int:
         """The number of replication groups in the catalogue."""
-        return len(self.control.catalogue.keyspaces)
+        return len(self.metadata.catalogue.keyspaces)
 
-    def names(self) -> list[str]:
+    def keyspace_names(self) -> list[str]:
         """Return the names of all keyspaces, with `default` first."""
-        return [DEFAULT, *(name for name in self.control.catalogue.shard_maps() if name != DEFAULT)]
+        return [DEFAULT, *(name for name in self.metadata.catalogue.shard_maps() if name != DEFAULT)]
 
-    def knows(self, name: str) -> bool:
+    def has_keyspace(self, name: str) -> bool:
         """Return whether a keyspace with this name exists."""
-        return name == DEFAULT or name in self.control.catalogue.shard_maps()
+        return name == DEFAULT or name in self.metadata.catalogue.shard_maps()
 
     def shards(self, name: str) -> Shards:
         """Return the shard map of a keyspace."""
-        return self.control.catalogue.shard_maps().get(name, METADATA_SHARDS)
+        return self.metadata.catalogue.shard_maps().get(name, METADATA_SHARDS)
 
     def members(self) -> list[int]:
         """Return the IDs of all cluster members."""
@@ -50,33 +50,33 @@ class NodeLocator:
         """Return the nodes to advertise to clients, which excludes gateways and nodes that are
         still joining.
         """
-        return [node for node in self.members() if node in self.control.members.voters] or self.members()
+        return [node for node in self.members() if node in self.metadata.members.voters] or self.members()
 
     def is_up(self, node: int) -> bool:
         """Return whether a node is connected and has sent recent heartbeats."""
         return node == self.context.node or (node in self.peers.up and node not in self.peers.silent)
 
-    def of(self, node: int) -> Place:
+    def address_of(self, node: int) -> HostPort:
         """Return the host and port at which a node accepts clients."""
         host, _, port = self.peers.addresses().get(node, {}).get("redis", "").rpartition(":")
         return host.strip("[]"), port
 
-    def first(self, group: int) -> int:
+    def leader_of(self, group: int) -> int:
         """Return a group's leader, or for a leaderless group its first replica; 0 if unknown."""
-        if (remote := self.directory.remotes.get(group)) is not None:
+        if (remote := self.router.remotes.get(group)) is not None:
             return remote.preferred_leader
-        replica = self.directory.replicas.get(group)
+        replica = self.router.replicas.get(group)
         return 0 if replica is None else replica.leader
 
     def nodes_of(self, group: int) -> tuple[int, ...]:
         """Return the nodes that replicate a group."""
-        keyspace = self.control.catalogue.keyspaces.get(self.directory.serving(group).name)
-        return keyspace.view.nodes if keyspace is not None else self.control.members.voters
+        keyspace = self.metadata.catalogue.keyspaces.get(self.router.serving(group).name)
+        return keyspace.view.nodes if keyspace is not None else self.metadata.members.voters
 
-    def holders(self, name: str) -> list[int]:
+    def replica_nodes(self, name: str) -> list[int]:
         """Return the replicas of a keyspace's first shard, with the leader first and unreachable
         nodes last.
         """
         group = self.shards(name).groups[0]
-        first = self.first(group)
-        return sorted(self.nodes_of(group), key=lambda node: (not self.is_up(node), node != first))
+        leader = self.leader_of(group)
+        return sorted(self.nodes_of(group), key=lambda node: (not self.is_up(node), node != leader))

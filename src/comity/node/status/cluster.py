@@ -18,7 +18,7 @@ from comity.keyspaces import catalogue as definition
 from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import Catalogue
 from comity.node.clients.manager import ClientManager
-from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.local import Replica
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
@@ -34,20 +34,20 @@ from comity.node.status.ineffective_settings import ineffective_settings
 from comity.observe.messages import message_of
 from comity.placement import HASH, WHOLE, Shards
 
-ASK_NS = 700 * MILLISECOND_NS
+POLL_INTERVAL_NS = 700 * MILLISECOND_NS
 """The minimum interval between status requests to the same peer."""
-FRESH_NS = 30_000 * MILLISECOND_NS
+STATUS_TTL_NS = 30_000 * MILLISECOND_NS
 """A peer's cached status is ignored once it is this old."""
-TOLD_EVENTS = 200
+MAX_EVENTS = 200
 """The maximum number of new events in one status response."""
-TOLD_SLOW = 16
-TOLD_REQUESTS = 20
-SHOWN = 200
+MAX_SLOW_COMMANDS = 16
+MAX_TRACED_REQUESTS = 20
+MAX_COMMAND_CHARS = 200
 """Slow commands are truncated to this many characters."""
-MOST_VERDICTS = 1000
+MAX_VERDICTS = 1000
 REMEDIES = {rule.name: re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", rule.remedy) for rule in RULES}
 """The remedy for each alert rule, as plain text without Markdown links."""
-COUNTS = len(BUCKETS_NS) + 2
+HISTOGRAM_LENGTH = len(BUCKETS_NS) + 2
 """The length of an encoded histogram: the sum, the buckets, and the overflow bucket."""
 
 
@@ -68,31 +68,31 @@ class ClusterStatus:
 
     context: NodeContext
     version: str
-    directory: KeyRouter
+    router: KeyRouter
     clients: ClientManager
     peers: Peers
-    control: ControlGroup
+    metadata: MetadataGroup
     health: Callable[[], tuple[bool, str]]
     resources: Callable[[], Resources]
     """Returns the resource usage of this process, as measured by the I/O driver."""
     backup: Callable[[], Progress | None]
     verdicts: dict[str, Verdict] = field(default_factory=dict)
     """The latest result that the consistency probe (`comity watch`) reported for each keyspace."""
-    _seen: dict[int, tuple[int, NodeStatus]] = field(default_factory=dict)
+    _peer_statuses: dict[int, tuple[int, NodeStatus]] = field(default_factory=dict)
     """The arrival time and content of each peer's latest status."""
-    _heard: deque[Event] = field(default_factory=lambda: deque(maxlen=2 * KEPT))
+    _events: deque[Event] = field(default_factory=lambda: deque(maxlen=2 * KEPT))
     """The recent events of all nodes, in order of arrival."""
-    _count: int = 0
+    _event_count: int = 0
     """The number of events collected since this node started. Clients use it as a cursor."""
-    _newest: dict[int, int] = field(default_factory=dict)
+    _newest_event: dict[int, int] = field(default_factory=dict)
     """The timestamp of the newest collected event of each node."""
-    _asked_ns: dict[int, int] = field(default_factory=dict)
+    _polled_ns: dict[int, int] = field(default_factory=dict)
 
     # -- this node
 
-    def mine(self, since: int = 0) -> NodeStatus:
+    def local_status(self, since: int = 0) -> NodeStatus:
         """Return this node's status, including the events with a timestamp after `since`."""
-        context, metrics, spent = self.context, self.context.metrics, self.resources()
+        context, metrics, resources = self.context, self.context.metrics, self.resources()
         ready, health = self.health()
         return NodeStatus(
             node=context.node,
@@ -106,30 +106,30 @@ class ClusterStatus:
             linked=tuple(sorted(self.peers.up)),
             resent=metrics.resent_batches,
             errors=dict(metrics.errors),
-            latency={name: _counts(each) for name, each in metrics.latency.items() if each.count},
-            sync=_counts(metrics.sync),
-            groups=tuple(_group(served) for served in self.directory.replicas.values()),
-            slow=tuple(self._slow()),
-            events=tuple(context.events.since(since)[-TOLD_EVENTS:]),
+            latency={name: _encode_histogram(each) for name, each in metrics.latency.items() if each.count},
+            sync=_encode_histogram(metrics.sync),
+            groups=tuple(_group_status(group) for group in self.router.replicas.values()),
+            slow=tuple(self._slow_commands()),
+            events=tuple(context.events.since(since)[-MAX_EVENTS:]),
             verdicts=tuple(self.verdicts.values()),
             backup=self.backup(),
             keys=tuple(self.clients.traced.keys.told()),
-            requests=tuple(context.spans.newest(TOLD_REQUESTS)),
-            **msgspec.structs.asdict(spent),
+            requests=tuple(context.spans.newest(MAX_TRACED_REQUESTS)),
+            **msgspec.structs.asdict(resources),
         )
 
-    def _slow(self) -> Iterable[SlowCommand]:
-        for slow in list(self.clients.onlookers.slow)[:TOLD_SLOW]:
+    def _slow_commands(self) -> Iterable[SlowCommand]:
+        for slow in list(self.clients.onlookers.slow)[:MAX_SLOW_COMMANDS]:
             words = b" ".join(slow.words).decode("utf-8", "backslashreplace")
-            yield SlowCommand(slow.wall_s, slow.took_us, words[:SHOWN], slow.address)
+            yield SlowCommand(slow.wall_s, slow.took_us, words[:MAX_COMMAND_CHARS], slow.address)
 
     def ineffective_settings(self) -> dict[str, list[str]]:
         """Return for each keyspace one sentence per setting that has no effect on it."""
-        return ineffective_settings(self.context.settings, self.control.catalogue, self.directory)
+        return ineffective_settings(self.context.settings, self.metadata.catalogue, self.router)
 
-    def judge(self, verdict: Verdict) -> None:
+    def record_verdict(self, verdict: Verdict) -> None:
         """Record a result of the consistency probe, and log an event if it shows a new violation."""
-        if verdict.keyspace in self.verdicts or len(self.verdicts) < MOST_VERDICTS:
+        if verdict.keyspace in self.verdicts or len(self.verdicts) < MAX_VERDICTS:
             before = self.verdicts.get(verdict.keyspace)
             self.verdicts[verdict.keyspace] = verdict
             if not verdict.holds and (before is None or before.holds):
@@ -142,72 +142,75 @@ class ClusterStatus:
 
     # -- peers
 
-    def look(self) -> None:
+    def poll_peers(self) -> None:
         """Request the status of each connected peer, at most once per `POLL_INTERVAL_NS`."""
         now_ns = self.context.now_ns
         for peer in self.peers.up:
-            if now_ns - self._asked_ns.get(peer, -ASK_NS) >= ASK_NS:
-                self._asked_ns[peer] = now_ns
-                question = StatusRequest(self._newest.get(peer, 0))
-                self.context.send(peer, 0, messages.KIND_LOOK, messages.encode(question))
+            if now_ns - self._polled_ns.get(peer, -POLL_INTERVAL_NS) >= POLL_INTERVAL_NS:
+                self._polled_ns[peer] = now_ns
+                request = StatusRequest(self._newest_event.get(peer, 0))
+                self.context.send(peer, 0, messages.KIND_LOOK, messages.encode(request))
 
-    def on_look(self, peer: int, number: int, request: StatusRequest) -> None:
+    def on_status_request(self, peer: int, number: int, request: StatusRequest) -> None:
         """Send this node's status to the peer that requested it."""
-        sight = self.mine(request.since)
-        self.context.send(peer, 0, messages.KIND_SIGHT, messages.encode(sight))
+        status = self.local_status(request.since)
+        self.context.send(peer, 0, messages.KIND_SIGHT, messages.encode(status))
 
-    def on_sight(self, peer: int, number: int, sight: NodeStatus) -> None:
+    def on_status(self, peer: int, number: int, status: NodeStatus) -> None:
         """Validate and cache a peer's status."""
-        if any(len(counts) != COUNTS for counts in (sight.sync, *sight.latency.values())):
+        if any(len(counts) != HISTOGRAM_LENGTH for counts in (status.sync, *status.latency.values())):
             raise msgspec.ValidationError("the latency histogram has different buckets")
-        self._seen[peer] = (self.context.now_ns, sight)
-        self._hear(peer, sight.events)
+        self._peer_statuses[peer] = (self.context.now_ns, status)
+        self._collect_events(peer, status.events)
 
-    def _hear(self, node: int, events: Iterable[Event]) -> None:
+    def _collect_events(self, node: int, events: Iterable[Event]) -> None:
         """Append one node's events, given in timestamp order, skipping those already collected."""
-        last = self._newest.get(node, 0)
+        last = self._newest_event.get(node, 0)
         new = [event for event in events if event.at > last]
         if new:
-            self._newest[node] = new[-1].at
-            self._heard += new
-            self._count += len(new)
+            self._newest_event[node] = new[-1].at
+            self._events += new
+            self._event_count += len(new)
 
-    def fresh(self) -> dict[int, tuple[int, NodeStatus]]:
+    def recent_statuses(self) -> dict[int, tuple[int, NodeStatus]]:
         """Return the arrival time and status of each peer with a recent status, and this node's current
         status.
         """
         now_ns = self.context.now_ns
-        found = {peer: seen for peer, seen in self._seen.items() if now_ns - seen[0] < FRESH_NS}
-        return {**found, self.context.node: (now_ns, self.mine(self._newest.get(self.context.node, 0)))}
+        found = {
+            peer: cached for peer, cached in self._peer_statuses.items() if now_ns - cached[0] < STATUS_TTL_NS
+        }
+        return {
+            **found,
+            self.context.node: (now_ns, self.local_status(self._newest_event.get(self.context.node, 0))),
+        }
 
     # -- the cluster
 
-    def cluster(self, since: int = 0) -> dict[str, Any]:
+    def to_json(self, since: int = 0) -> dict[str, Any]:
         """Poll the peers, and return the cached status of the whole cluster as JSON-compatible data.
 
         `since` is the `heard` cursor of an earlier result. Only events collected after it are included,
         unsorted.
         """
-        self.look()
-        now_ns, sights = self.context.now_ns, self.fresh()
-        mine = sights[self.context.node][1]
-        self._hear(mine.node, mine.events)
-        new = self._count - since if since <= self._count else self._count
-        catalogue = self.control.catalogue
+        self.poll_peers()
+        now_ns, statuses = self.context.now_ns, self.recent_statuses()
+        local = statuses[self.context.node][1]
+        self._collect_events(local.node, local.events)
+        new = self._event_count - since if since <= self._event_count else self._event_count
+        catalogue = self.metadata.catalogue
         return {
-            "node": mine.node,
+            "node": local.node,
             "at_ms": self.context.system_ms,
             "logs_ahead_ms": {
-                log.name: log.clock_lead_ms()
-                for log in self.directory.replicas.values()
-                if log.clock_lead_ms()
+                log.name: log.clock_lead_ms() for log in self.router.replicas.values() if log.clock_lead_ms()
             },
             "nodes": [
-                {"node": node, **addresses, **_told(sights.get(node), now_ns)}
+                {"node": node, **addresses, **_status_json(statuses.get(node), now_ns)}
                 for node, addresses in self.peers.addresses().items()
             ],
             "edges_ns": BUCKETS_NS,
-            "leader": self.directory.default.leader,
+            "leader": self.router.default.leader,
             "version": catalogue.version,
             "keyspaces": list(self._keyspaces(catalogue)),
             "alerts": [
@@ -222,26 +225,26 @@ class ClusterStatus:
                 if not until_s or until_s > self.context.wall_ms // 1000
             },
             "decisions": [{"at_ms": at_ms, "reason": reason} for at_ms, reason in catalogue.decisions],
-            "events": [_event(event) for event in list(self._heard)[-new:]] if new else [],
-            "heard": self._count,
+            "events": [_event_json(event) for event in list(self._events)[-new:]] if new else [],
+            "heard": self._event_count,
         }
 
     def _keyspaces(self, catalogue: Catalogue) -> Iterable[dict[str, Any]]:
         """Yield a description of each keyspace, including its shards and their lower bounds."""
         groups = {group.number: group for group in catalogue.keyspaces.values()}
-        placed, default = catalogue.shard_maps(), self.directory.default
+        shard_maps, default = catalogue.shard_maps(), self.router.default
         for name in [
             definition.DEFAULT,
-            *sorted(placed.keys() - {*catalogue.dropped_with_keys, definition.DEFAULT}),
+            *sorted(shard_maps.keys() - {*catalogue.dropped_with_keys, definition.DEFAULT}),
         ]:
-            shards = placed.get(name, Shards(WHOLE, (b"",), (default.number,)))
-            first, move = groups.get(shards.groups[0]), catalogue.migrations.get(name)
+            shards = shard_maps.get(name, Shards(WHOLE, (b"",), (default.number,)))
+            first, migration = groups.get(shards.groups[0]), catalogue.migrations.get(name)
             yield {
                 "name": name,
                 "replication": first.replication if first is not None else default.protocol.name,
                 "level": first.level if first is not None else default.level,
                 "state": migrations.state_of(catalogue, name),
-                "stage": move.stage if move is not None else "",
+                "stage": migration.stage if migration is not None else "",
                 "trouble": catalogue.errors.get(name, ""),
                 "partition": shards.partition,
                 "shards": [
@@ -249,22 +252,22 @@ class ClusterStatus:
                     for start, number in zip(shards.starts, shards.groups, strict=True)
                 ],
             }
-        for served in self.directory.chartered.values():
+        for replica in self.router.chartered.values():
             yield {
-                "name": served.name,
-                "replication": served.protocol.name,
-                "level": served.level,
+                "name": replica.name,
+                "replication": replica.protocol.name,
+                "level": replica.level,
                 "state": "active",
                 "stage": "",
                 "trouble": ", ".join(
-                    f"node {node} sent conflicting votes" for node in served.core.block_store.double_votes
+                    f"node {node} sent conflicting votes" for node in replica.core.block_store.double_votes
                 ),
                 "partition": WHOLE,
-                "shards": [{"number": served.number, "start": ""}],
+                "shards": [{"number": replica.number, "start": ""}],
             }
 
 
-def _event(event: Event) -> dict[str, Any]:
+def _event_json(event: Event) -> dict[str, Any]:
     """Convert an event for JSON. The timestamp is a string, because it is too large for a
     JavaScript number.
     """
@@ -275,36 +278,36 @@ def _event(event: Event) -> dict[str, Any]:
     }
 
 
-def _told(seen: tuple[int, NodeStatus] | None, now_ns: int) -> dict[str, Any]:
+def _status_json(cached: tuple[int, NodeStatus] | None, now_ns: int) -> dict[str, Any]:
     """Convert a cached node status for JSON, adding its age and omitting its events."""
-    if seen is None:
+    if cached is None:
         return {}
-    at_ns, sight = seen
-    told: dict[str, Any] = msgspec.to_builtins(sight)
-    del told["events"]
-    return {"age_ms": (now_ns - at_ns) // MILLISECOND_NS, "sight": told}
+    at_ns, status = cached
+    fields: dict[str, Any] = msgspec.to_builtins(status)
+    del fields["events"]
+    return {"age_ms": (now_ns - at_ns) // MILLISECOND_NS, "sight": fields}
 
 
-def _group(served: Replica) -> GroupStatus:
+def _group_status(group: Replica) -> GroupStatus:
     """Return the status of a local replica."""
-    status = served.status()
+    status = group.status()
     last, peers = status.get("last", 0), status.get("peers", {})
     return GroupStatus(
-        number=served.number,
+        number=group.number,
         role=str(status.get("role", "")),
-        leader=served.leader,
+        leader=group.leader,
         lacks={
             int(node): last - peer["match"] for node, peer in peers.items() if peer.get("match", last) < last
         },
         waiting=int(status.get("waiting_commands", 0)),
-        bytes=served.size(),
-        commands=served.commands,
-        trouble=served.health(),
-        ahead_ms=served.clock_lead_ms(),
+        bytes=group.size(),
+        commands=group.commands,
+        trouble=group.health(),
+        ahead_ms=group.clock_lead_ms(),
     )
 
 
-def _counts(histogram: Histogram) -> tuple[int, ...]:
+def _encode_histogram(histogram: Histogram) -> tuple[int, ...]:
     return (histogram.sum_ns, *histogram.buckets)
 
 

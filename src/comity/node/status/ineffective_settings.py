@@ -16,7 +16,7 @@ from comity.placement import HASH
 
 
 def ineffective_settings(
-    settings: DynamicConfig, catalogue: Catalogue, directory: KeyRouter
+    settings: DynamicConfig, catalogue: Catalogue, router: KeyRouter
 ) -> dict[str, list[str]]:
     """Return for each affected keyspace one sentence per setting that has no effect on it."""
     found: dict[str, list[str]] = {}
@@ -24,17 +24,17 @@ def ineffective_settings(
         return found
     if any(f"{DEFAULT}:{name}" in settings.given for name in ("maxmemory", "maxmemory-policy")):
         found[DEFAULT] = ["settings with the prefix `default:` have no effect: set them without a prefix"]
-    for served in directory.chartered.values():
-        if settings.number("maxmemory", served.name):
-            found[served.name] = [f"{served.name}:maxmemory has no effect: Byzantine keyspaces never evict"]
+    for group in router.chartered.values():
+        if settings.number("maxmemory", group.name):
+            found[group.name] = [f"{group.name}:maxmemory has no effect: Byzantine keyspaces never evict"]
     for name, shards in catalogue.shard_maps().items():
         number = shards.groups[0]
-        protocol = directory.serving(number).protocol
-        if number not in directory.unsupported and not is_log(protocol):
+        protocol = router.serving(number).protocol
+        if number not in router.unsupported and not is_log(protocol):
             found[name] = list(_without_log(settings, name, protocol, hashed=shards.partition == HASH))
     if settings.text("notify-keyspace-events"):
-        voters = directory.default.core.members.voters
-        for name, nodes in _nodes_without_replica(catalogue, directory, voters).items():
+        voters = router.default.core.members.voters
+        for name, nodes in _nodes_without_replica(catalogue, router, voters).items():
             where = ", ".join(map(str, sorted(nodes)))
             found.setdefault(name, []).append(
                 f"notify-keyspace-events has no effect for keys that a node does not hold (node {where})"
@@ -43,14 +43,14 @@ def ineffective_settings(
 
 
 def _nodes_without_replica(
-    catalogue: Catalogue, directory: KeyRouter, voters: Collection[int]
+    catalogue: Catalogue, router: KeyRouter, voters: Collection[int]
 ) -> dict[str, set[int]]:
     """Return for each log-replicated keyspace the voters that lack a replica of at least one of its
     shards.
     """
     found: dict[str, set[int]] = {}
     for group in catalogue.keyspaces.values():
-        if directory.serving(group.number).has_log and (others := set(voters).difference(group.nodes)):
+        if router.serving(group.number).has_log and (others := set(voters).difference(group.nodes)):
             found.setdefault(group.keyspace, set()).update(others)
     return found
 

@@ -1,4 +1,4 @@
-"""This node's readiness check, and the data that `comity status` shows."""
+"""The node's readiness check, and the data that `comity status` shows."""
 
 from __future__ import annotations
 
@@ -23,33 +23,35 @@ class LocalStatus:
 
     context: NodeContext
     config: HostConfig
-    journal: WriteAheadLog
-    directory: KeyRouter
+    wal: WriteAheadLog
+    router: KeyRouter
     clients: ClientManager
     peers: Peers
     disk: DiskHealth
     access: AccessControl
     audit: AuditTrail
-    keyspaces: CatalogueReconciler
+    reconciler: CatalogueReconciler
 
     @property
-    def open(self) -> bool:
+    def is_insecure(self) -> bool:
         """Whether the node is reachable from other machines and grants full access without a password."""
         default = self.access.users[DEFAULT]
         return self.config.insecure and default.unrestricted and default.user.nopass
 
     def health(self) -> tuple[bool, str]:
         """Return whether this node can serve every keyspace, and a message that explains its state."""
-        trouble = self._trouble()
-        if not trouble:
+        reason = self._unready_reason()
+        if not reason:
             return (
                 True,
-                "ready; insecure: anyone who can reach a port has full access" if self.open else "ready",
+                "ready; insecure: anyone who can reach a port has full access"
+                if self.is_insecure
+                else "ready",
             )
-        refusal = self.peers.refusal()
-        return False, f"{trouble}; {refusal}" if refusal else trouble
+        rejection = self.peers.refusal()
+        return False, f"{reason}; {rejection}" if rejection else reason
 
-    def _trouble(self) -> str:
+    def _unready_reason(self) -> str:
         if fatal := self.context.fatal:
             return f"stopped: {fatal}"
         if not self.context.serving:
@@ -64,22 +66,22 @@ class LocalStatus:
             return "this node is not a member of the cluster: it was removed, or is still being added"
         if self.audit.trouble:
             return f"the audit log cannot be written: {self.audit.trouble}"
-        for served in self.directory.replicas.values():
-            reason = served.health() if served.number not in self.directory.remotes else ""
+        for group in self.router.replicas.values():
+            reason = group.health() if group.number not in self.router.remotes else ""
             if reason:
-                return f"keyspace {served.keyspace_name} {reason}"
-        if not self.keyspaces.control.ready:
+                return f"keyspace {group.keyspace_name} {reason}"
+        if not self.reconciler.metadata.ready:
             return "starting: this node has not loaded the list of keyspaces yet"
         return (
             ""
-            if self.keyspaces.format.settled()
+            if self.reconciler.cluster_version.is_negotiated()
             else "starting: the nodes are negotiating the cluster format version"
         )
 
     def status(self) -> dict[str, Any]:
         """Return the node's status as JSON-compatible data, for /status and COMITY.STATUS."""
         healthy, text = self.health()
-        context, config, journal = self.context, self.config, self.journal
+        context, config, wal = self.context, self.config, self.wal
         return {
             "node": config.node,
             "cluster": config.cluster,
@@ -90,25 +92,25 @@ class LocalStatus:
             "newest_format": config.formats.newest,
             "ready": healthy,
             "health": text,
-            "lacking": sorted(set(self.directory.unsupported.values())),
-            "insecure": self.open,
+            "lacking": sorted(set(self.router.unsupported.values())),
+            "insecure": self.is_insecure,
             "stopping": context.stopping,
             "links": {peer: peer in self.peers.up for peer in sorted(self.peers.links)},
             "addresses": self.peers.addresses(),
-            "groups": {served.name: served.status() for served in self.directory.replicas.values()},
-            "elsewhere": {remote.name: remote.status() for remote in self.directory.remotes.values()},
+            "groups": {group.name: group.status() for group in self.router.replicas.values()},
+            "elsewhere": {remote.name: remote.status() for remote in self.router.remotes.values()},
             "catalogue": {
-                "version": self.keyspaces.control.catalogue.version,
-                "confirmed": self.keyspaces.confirmed,
-                "settings": self.keyspaces.configured.status(),
+                "version": self.reconciler.metadata.catalogue.version,
+                "confirmed": self.reconciler.confirmed,
+                "settings": self.reconciler.static_keyspaces.status(),
             },
             "connections": len(self.clients.connections),
             "disk": self.disk.reason or "ok",
             "journal": {
-                "segments": journal.segments,
-                "bytes": journal.size,
-                "frames": journal.frames_written,
-                "recovered_frames": journal.frames_recovered,
+                "segments": wal.segments,
+                "bytes": wal.size,
+                "frames": wal.frames_written,
+                "recovered_frames": wal.frames_recovered,
             },
-            "store": self.directory.default.machine.stats(),
+            "store": self.router.default.machine.stats(),
         }

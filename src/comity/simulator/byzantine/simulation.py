@@ -142,7 +142,7 @@ def _is_affected(process: Process) -> bool:
 def _put(host: Host, **fields: Any) -> None:
     catalogue: Catalogue = replace(host.control.catalogue, **fields)
     users = {b"default": b"off", b"liar": b"on nopass ~* &* +@all"}
-    host.control.put(definition.with_users(catalogue, users), _ignore)
+    host.control.propose(definition.with_users(catalogue, users), _ignore)
 
 
 def _claim(host: Host, number: int) -> None:
@@ -160,7 +160,7 @@ def _claim(host: Host, number: int) -> None:
         initial_nodes=own,
         view=View(1, own),
     )
-    host.control.put(replace(host.control.catalogue, keyspaces={NAME: group}, numbers=1), _ignore)
+    host.control.propose(replace(host.control.catalogue, keyspaces={NAME: group}, numbers=1), _ignore)
 
 
 def _expel(host: Host) -> None:

@@ -429,7 +429,9 @@ class Nemesis:
                 return catalogue
             after = _split_or_merge(catalogue, name, wanted, part) if part else wanted
             wished = migrations.with_desired_state(catalogue, name, after)
-            return begin_if_ready(wished, name, host.keyspaces.governor.nodes, host.control.driver)
+            return begin_if_ready(
+                wished, name, host.keyspaces.controller.candidate_nodes, host.control.local_worker
+            )
 
         leader.stimulus(leader.life, host.control.change, edit, name, lambda _: True, _ignore_reply)
 

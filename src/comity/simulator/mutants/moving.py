@@ -24,7 +24,7 @@ from comity.store.migration_cursor import MigrationCursor
 from comity.store.receipts import Receipt, Receipts
 from comity.store.state_machine import StateMachine
 
-_step, _seal = MigrationWorker.step, LogSource.seal
+_step, _seal = MigrationWorker.step, LogSource.freeze
 _find_receipt = Receipts.find
 _apply_batch, _propose_batches = vars(StateMachine)["_apply_batch"], vars(WritePipeline)["_propose_batches"]
 
@@ -33,8 +33,8 @@ def step_and_delete(self: MigrationWorker) -> None:
     """Delete the source's keys as soon as they are copied, before the catalogue records the new owner."""
     done = self.done
     _step(self)
-    if self.done and not done and self.move.stage == FROZEN and self.move.targets:
-        self._send(self.source.served.number, [[b"FLUSHALL"]])
+    if self.done and not done and self.migration.stage == FROZEN and self.migration.targets:
+        self._send(self.source.group.number, [[b"FLUSHALL"]])
 
 
 def apply_by_any_map(self: StateMachine, context: CommandContext, batch: Batch, index: int) -> Answer | None:
@@ -47,7 +47,7 @@ def apply_by_any_map(self: StateMachine, context: CommandContext, batch: Batch, 
 
 def freeze_in_memory(self: LogSource, since: int, absent: Sequence[int]) -> None:
     """Freeze the source, and note the freeze in the current leader's memory."""
-    vars(self.served)["refuses_before"] = since
+    vars(self.group)["refuses_before"] = since
     _seal(self, since, absent)
 
 
@@ -154,7 +154,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="only the current leader knows that a migration source is frozen",
         rule="the freeze is a log entry and survives a change of leader",
         replacements=(
-            (LogSource, "seal", freeze_in_memory),
+            (LogSource, "freeze", freeze_in_memory),
             (WritePipeline, "_propose_batches", propose_marked),
             (StateMachine, "_apply_batch", apply_unless_marked),
         ),
@@ -175,7 +175,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="move-forgets-clients",
         wrong="a migration does not copy the request deduplication records",
         rule="a request's record migrates with its key (RIFL 2015)",
-        replacements=((LogSource, "clients", always(iter(()))),),
+        replacements=((LogSource, "export_sessions", always(iter(()))),),
         plan=world(
             Settings(jitter_us=1000, remembered=2),
             often("reshape", 500, 0),

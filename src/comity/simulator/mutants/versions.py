@@ -30,7 +30,7 @@ def start_with_newest(self: Host, *arguments: Any, **options: Any) -> None:
 
 def finalized_by_most(self: ClusterVersion, catalogue: Catalogue) -> Catalogue:
     """Activate a format as soon as a majority supports it."""
-    members = self.control.members.everyone()
+    members = self.metadata.members.everyone()
     reading = sum(self.peers.read.get(node, UNANNOUNCED).include(self.newest) for node in members)
     return with_format(catalogue, self.newest) if 2 * reading > len(members) else catalogue
 
@@ -56,7 +56,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="new-format-unasked",
         wrong="a new cluster format version is activated without a finalize command",
         rule="any node can be downgraded until the upgrade is finalized",
-        replacements=((ClusterVersion, "_unasked", lambda _: True),),
+        replacements=((ClusterVersion, "_upgrades_automatically", lambda _: True),),
         plan=rolling,
         nodes=3,
     ),

@@ -97,7 +97,7 @@ def test_new_leader_proposes_nothing_before_it_has_checked_its_clock():
     connection = cluster.connect(leader)
     cluster.send(leader, connection, ("SET", "a", "1"))
     assert not cluster.received(leader, connection)
-    cluster.hosts[leader].clock.wake()
+    cluster.hosts[leader].clock.on_timer()
     cluster.turn(leader)
     assert cluster.received(leader, connection) == b"+OK\r\n"
 

@@ -33,12 +33,12 @@ def test_late_or_duplicate_report_does_not_replace_a_newer_one() -> None:
     leader = _cluster().leader()
     assert leader is not None
     assert leader.host is not None
-    controller = leader.host.keyspaces.governor
+    controller = leader.host.keyspaces.controller
     newest = _report(9, 5, version=4)
     for report in (_report(9, 4), newest, _report(9, 4), _report(8, 99), newest):
-        controller.heard(2, report)
+        controller.record_report(2, report)
     assert controller.reports[2] is newest
-    controller.heard(2, _report(10, 1, version=3))
+    controller.record_report(2, _report(10, 1, version=3))
     assert controller.reports[2].version == 3, "a report after a restart replaces older ones"
 
 
@@ -46,10 +46,10 @@ def test_joining_replica_is_caught_up_once_it_reports_no_apply_lag() -> None:
     leader = _cluster().leader()
     assert leader is not None
     assert leader.host is not None
-    controller, keyspace = leader.host.keyspaces.governor, cast("GroupSpec", SimpleNamespace(number=7))
+    controller, keyspace = leader.host.keyspaces.controller, cast("GroupSpec", SimpleNamespace(number=7))
 
     def receive(node: int, report: NodeReport) -> list[int]:
-        controller.heard(node, report)
+        controller.record_report(node, report)
         return list(controller._caught_up(keyspace, 2))
 
     assert receive(3, _report(9, 1)) == []
@@ -74,14 +74,14 @@ def test_reports_of_non_members_are_discarded() -> None:
     assert leader is not None
     host = leader.host
     assert host is not None
-    controller = host.keyspaces.governor
-    controller.heard(99, _report(1, 1))
+    controller = host.keyspaces.controller
+    controller.record_report(99, _report(1, 1))
     assert 99 not in controller.reports
-    controller.due_ns = host.context.now_ns
-    controller.wake(host.context.now_ns)
+    controller.deadline_ns = host.context.now_ns
+    controller.on_timer(host.context.now_ns)
     controller.reports[99] = _report(1, 1)  # As if node 99 had just been removed.
-    controller.due_ns = host.context.now_ns
-    controller.wake(host.context.now_ns)
+    controller.deadline_ns = host.context.now_ns
+    controller.on_timer(host.context.now_ns)
     assert 99 not in controller.reports
 
 

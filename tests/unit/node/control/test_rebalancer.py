@@ -10,7 +10,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.catalogue import Catalogue
-from comity.node.control.rebalancer import REST_NS
+from comity.node.control.rebalancer import COOLDOWN_NS
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime.messages import KIND_RELAY
 from comity.node.runtime.turn import Turn
@@ -28,7 +28,7 @@ def run_load(cluster: Cluster, slow: int, milliseconds: int) -> None:
     """Write to all shards while node `slow` reports 90 % CPU utilization and the others 10 %."""
     for node, host in cluster.hosts.items():
         share = 90 if node == slow else 10
-        host.keyspaces.effort.spent_ns = lambda share=share: cluster.now_ns * share // 100  # type: ignore[misc]
+        host.keyspaces.load_meter.cpu_time_ns = lambda share=share: cluster.now_ns * share // 100  # type: ignore[misc]
     connection = cluster.connect(1)
     for number in range(milliseconds // 100):
         cluster.send(1, connection, *(("SET", f"k:{key}", number) for key in range(20)))
@@ -91,17 +91,17 @@ def test_cooldown_of_a_group_doubles_with_each_move() -> None:
     """A hot shard makes each node that receives it busy, so without backoff it would move forever."""
     cluster = Cluster(3)
     cluster.elect()
-    balancing = cluster.hosts[1].keyspaces.governor.balancing
+    balancing = cluster.hosts[1].keyspaces.controller.rebalancer
     cooldowns = []
     for _ in range(4):
-        balancing._rest("o:1")
-        until_ns, lasts_ns = balancing._rests["o:1"]
-        cooldowns.append(lasts_ns // REST_NS)
+        balancing._start_cooldown("o:1")
+        until_ns, lasts_ns = balancing._cooldowns["o:1"]
+        cooldowns.append(lasts_ns // COOLDOWN_NS)
         cluster.hosts[1].context.now_ns = until_ns + 1
     assert cooldowns == [1, 2, 4, 8]
     cluster.hosts[1].context.now_ns = until_ns + lasts_ns + 1
-    balancing._rest("o:2")
-    assert list(balancing._rests) == ["o:2"], "a cooldown is dropped after twice its length"
+    balancing._start_cooldown("o:2")
+    assert list(balancing._cooldowns) == ["o:2"], "a cooldown is dropped after twice its length"
 
 
 def test_large_shard_is_split_and_merged_again_when_empty() -> None:

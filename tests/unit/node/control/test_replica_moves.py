@@ -74,7 +74,7 @@ def place_replicas(cluster: Cluster, nodes: tuple[int, ...]) -> None:
     found = keyspace(cluster)
     after = catalogue.alter(host.control.catalogue, "k", found.level, nodes, len(nodes))
     host.at(cluster.now_ns, cluster.wall_ms)
-    host.control.put(after, lambda replies: None)
+    host.control.propose(after, lambda replies: None)
     cluster.turn(host.config.node)
 
 
@@ -287,7 +287,7 @@ def test_watch_is_proxied_in_any_letter_case(word: str) -> None:
 def test_nodes_without_replicas_send_heartbeats_so_no_replica_is_avoided() -> None:
     cluster = cluster_with(nodes=5, kind="chain")
     cluster.run(8000)
-    control = cluster.hosts[metadata_leader(cluster)].keyspaces.governor
+    control = cluster.hosts[metadata_leader(cluster)].keyspaces.controller
     assert control.avoided == ()
     assert set(keyspace(cluster).view.nodes) == set(keyspace(cluster).nodes)
 

@@ -17,7 +17,7 @@ import msgspec
 
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.options import majority_settles
-from comity.node.control.migration.log_source import Leaving, Source
+from comity.node.control.migration.log_source import KeyCopies, MigrationSource
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
@@ -28,55 +28,57 @@ from comity.replica import EVENTUAL, NEVER, Answered, KeyOperation, Outcome
 from comity.store.commands.migration import decode_give_reply
 from comity.store.keyed_store import CLIENT
 
-TOLD_AT_ONCE = 1000
-TOLD_BYTES = 4 << 20
-ASK_AGAIN_NS = 60 * MILLISECOND_NS
-SILENT_NS = 300 * MILLISECOND_NS
-REMEMBERED = 30_000
-WAITING = 10_000
+MAX_PAGE_KEYS = 1000
+MAX_PAGE_BYTES = 4 << 20
+RETRANSMIT_NS = 60 * MILLISECOND_NS
+RESPONSE_TIMEOUT_NS = 300 * MILLISECOND_NS
+MAX_SEEN_KEYS = 30_000
+MAX_QUEUED_KEYS = 10_000
 """No more pages are requested while this many keys are waiting to be read."""
 
 
 class DirtyKeyFeed:
     """One replica's paged feed of existing and newly written keys, for a migration worker."""
 
-    def __init__(self, served: KeyedReplica, move: int) -> None:
-        self.served = served
-        self.move = move
-        self.said = DirtyKeysResponse(move, 0, [], more=True)
+    def __init__(self, group: KeyedReplica, migration_id: int) -> None:
+        self.group = group
+        self.migration_id = migration_id
+        self.last_response = DirtyKeysResponse(migration_id, 0, [], more=True)
         """The last response, which is sent again if the request is retransmitted."""
-        self.changed = served.machine.track_writes()
+        self.dirty_keys = group.machine.track_writes()
         self._position: int | None = 0
         self._rewound = False
 
-    def tell(self, number: int, since: int, rewound: bool = False) -> DirtyKeysResponse:
+    def page(self, number: int, since: int, rewound: bool = False) -> DirtyKeysResponse:
         """Return the page with sequence number `number`: dirty keys first, then the next keys of the full
         scan.
         """
-        if number == self.said.number:
-            return self.said
+        if number == self.last_response.number:
+            return self.last_response
         if rewound and not self._rewound:
             self._rewound, self._position = True, 0
-        served, context = self.served, self.served.context
-        keys = list(islice(self.changed, TOLD_AT_ONCE))
+        group, context = self.group, self.group.context
+        keys = list(islice(self.dirty_keys, MAX_PAGE_KEYS))
         changed = len(keys)
         for key in keys:
-            del self.changed[key]
-        if self._position is not None and len(keys) < TOLD_AT_ONCE:
-            keys += self._walk()
-        over = served.idle and context.version >= since and not served.core.status().get("hints")
-        more = bool(self.changed) or self._position is not None
-        self.said = DirtyKeysResponse(self.move, number, keys, more, over and not more, changed=changed)
-        return self.said
+            del self.dirty_keys[key]
+        if self._position is not None and len(keys) < MAX_PAGE_KEYS:
+            keys += self._scan()
+        quiesced = group.idle and context.version >= since and not group.core.status().get("hints")
+        more = bool(self.dirty_keys) or self._position is not None
+        self.last_response = DirtyKeysResponse(
+            self.migration_id, number, keys, more, quiesced and not more, changed=changed
+        )
+        return self.last_response
 
-    def _walk(self) -> list[bytes]:
+    def _scan(self) -> list[bytes]:
         keys: list[bytes] = []
         last, size = -1, 0
-        for place, name, _ in self.served.machine.peek_walk(self._position or 0):
-            if (len(keys) >= TOLD_AT_ONCE or size >= TOLD_BYTES) and place != last:
-                self._position = place
+        for position, name, _ in self.group.machine.peek_walk(self._position or 0):
+            if (len(keys) >= MAX_PAGE_KEYS or size >= MAX_PAGE_BYTES) and position != last:
+                self._position = position
                 return keys
-            last = place
+            last = position
             if name[:1] == CLIENT:
                 keys.append(name[1:])
                 size += len(name)
@@ -89,99 +91,103 @@ class DirtyKeyFeeds:
     """The dirty-key feeds of this node's leaderless replicas that are migration sources."""
 
     context: NodeContext
-    directory: KeyRouter
-    _givers: dict[int, DirtyKeyFeed] = field(default_factory=dict)
+    router: KeyRouter
+    _feeds: dict[int, DirtyKeyFeed] = field(default_factory=dict)
     """The feeds, by the ID of their source group."""
-    _leaving: set[int] = field(default_factory=set)
+    _sources: set[int] = field(default_factory=set)
     """The IDs of the source groups of all migrations."""
 
     def adopt(self, catalogue: Catalogue) -> None:
         """Close the feeds of groups that are no longer migration sources."""
-        self._leaving = {source for move in catalogue.migrations.values() for source in move.sources}
-        for number in [number for number in self._givers if number not in self._leaving]:
-            self._givers.pop(number).served.machine.stop_tracking_writes()
+        self._sources = {
+            source for migration_id in catalogue.migrations.values() for source in migration_id.sources
+        }
+        for number in [number for number in self._feeds if number not in self._sources]:
+            self._feeds.pop(number).group.machine.stop_tracking_writes()
 
-    def on_asked(self, peer: int, number: int, request: DirtyKeysRequest) -> None:
+    def on_request(self, peer: int, number: int, request: DirtyKeysRequest) -> None:
         """Handle a remote migration worker's request for a page of keys."""
-        self.ask(number, request, partial(self._answer, peer, number))
+        self.fetch_page(number, request, partial(self._send_response, peer, number))
 
-    def _answer(self, peer: int, number: int, told: DirtyKeysResponse) -> None:
-        self.context.send(peer, number, messages.KIND_LEAVING_TOLD, messages.encode(told))
+    def _send_response(self, peer: int, number: int, response: DirtyKeysResponse) -> None:
+        self.context.send(peer, number, messages.KIND_LEAVING_TOLD, messages.encode(response))
 
-    def ask(self, number: int, asked: DirtyKeysRequest, then: Callable[[DirtyKeysResponse], None]) -> None:
+    def fetch_page(
+        self, number: int, request: DirtyKeysRequest, on_page: Callable[[DirtyKeysResponse], None]
+    ) -> None:
         """Pass the requested page of keys of a source group to `on_page`, opening the feed on the first
         request.
         """
-        served = self.directory.replicas.get(number)
-        if not isinstance(served, KeyedReplica) or number not in self._leaving:
+        group = self.router.replicas.get(number)
+        if not isinstance(group, KeyedReplica) or number not in self._sources:
             return  # This node may not know of the migration yet. The worker will retry.
-        giver = self._givers.get(number)
-        if giver is None or giver.served is not served or giver.move != asked.move:
-            if asked.number != 1:
-                then(DirtyKeysResponse(asked.move, asked.number, [], more=True, lost=True))
+        feed = self._feeds.get(number)
+        if feed is None or feed.group is not group or feed.migration_id != request.move:
+            if request.number != 1:
+                on_page(DirtyKeysResponse(request.move, request.number, [], more=True, lost=True))
                 return
-            giver = self._givers[number] = DirtyKeyFeed(served, asked.move)
-        told = giver.tell(asked.number, asked.since, asked.rewound)
-        if served.protocol.semantics != "lattice" or not (told.over or told.keys or told.number == 1):
-            then(told)
+            feed = self._feeds[number] = DirtyKeyFeed(group, request.move)
+        response = feed.page(request.number, request.since, request.rewound)
+        if group.protocol.semantics != "lattice" or not (
+            response.over or response.keys or response.number == 1
+        ):
+            on_page(response)
             return
         # With CRDTs, the worker must have received this replica's writes before it reads these keys. A
         # session token from a local read ensures that.
 
-        def answered(outcome: Outcome) -> None:
+        def on_read(outcome: Outcome) -> None:
             token = outcome.token if isinstance(outcome, Answered) else b""
-            then(msgspec.structs.replace(told, token=token))
+            on_page(msgspec.structs.replace(response, token=token))
 
-        payload = served.semantics.payload(2, [[b"EXISTS", b""]], b"")
-        served.execute_internal(
-            KeyOperation(key=b"", payload=payload, writes=False, level=EVENTUAL), answered
-        )
+        payload = group.semantics.payload(2, [[b"EXISTS", b""]], b"")
+        group.execute_internal(KeyOperation(key=b"", payload=payload, writes=False, level=EVENTUAL), on_read)
 
 
 class SourceReplica(msgspec.Struct, eq=False):
     """The worker's paging state for one replica of the source group."""
 
-    number: int = 0
+    request_number: int = 0
     """The sequence number of the last request."""
-    heard: int = 0
+    response_number: int = 0
     """The sequence number of the last response."""
-    first_ns: int = 0
+    first_sent_ns: int = 0
     """When the last request was first sent."""
-    asked_ns: int = 0
-    since: int = NEVER
+    last_sent_ns: int = 0
+    freeze_version: int = NEVER
     """The freeze version sent in the last request, see `KeyedSource.freeze_version`."""
-    more: bool = True
-    over: bool = False
+    has_more: bool = True
+    is_final: bool = False
 
 
-class RegisterSource(Source):
+class KeyedSource(MigrationSource):
     """A migration source that collects keys from all replicas of a leaderless group."""
 
-    served: KeyedReplica
+    group: KeyedReplica
 
     def __init__(
         self,
-        served: KeyedReplica,
+        group: KeyedReplica,
         prefix: bytes,
-        move: int,
-        givers: DirtyKeyFeeds,
+        migration_id: int,
+        feeds: DirtyKeyFeeds,
         on_ready: Callable[[int], None],
         *,
-        patient: bool = True,
+        wait_for_all: bool = True,
     ) -> None:
-        super().__init__(served, prefix, on_ready)
-        self.patient = patient
+        super().__init__(group, prefix, on_ready)
+        self.wait_for_all = wait_for_all
         """Whether to wait for unresponsive replicas that may hold the only copy of a write."""
-        self.context = served.context
-        self.move = move
-        self.givers = givers
-        self.holders: dict[int, SourceReplica] = {}
+        self.context = group.context
+        self.migration_id = migration_id
+        self.feeds = feeds
+        self.replicas: dict[int, SourceReplica] = {}
         self.token = b""
-        self.since = NEVER
+        self.freeze_version = NEVER
         """The catalogue version that froze the source; NEVER while it is not frozen."""
         self.absent: Sequence[int] = ()
         self._keys: dict[bytes, None] = {}
-        self._met: OrderedDict[bytes, None] = OrderedDict()
+        self._seen: OrderedDict[bytes, None] = OrderedDict()
         """The keys most recently seen in the replicas' full scans, used to skip duplicates from other
         replicas.
         """
@@ -189,103 +195,121 @@ class RegisterSource(Source):
         """The keys being read, each with whether to read it again. Concurrent reads could finish out of
         order.
         """
-        self._read: Leaving = []
-        self._learned = 0
+        self._read: KeyCopies = []
+        self._new_keys = 0
         self._rewound = False
-        self._ask()
+        self._request_pages()
 
     # -- listing keys
 
-    def _ask(self, *, everybody: bool = False) -> None:
+    def _request_pages(self, *, from_all: bool = False) -> None:
         """Request the next page from replicas that have more keys, and retransmit unanswered requests."""
-        now_ns, nodes = self.context.now_ns, self.served.core.current.nodes
+        now_ns, nodes = self.context.now_ns, self.group.core.current.nodes
         for node in nodes:
-            holder = self.holders.setdefault(node, SourceReplica())
-            if holder.heard == holder.number:
-                if not (everybody or holder.more):
+            replica = self.replicas.setdefault(node, SourceReplica())
+            if replica.response_number == replica.request_number:
+                if not (from_all or replica.has_more):
                     continue
-                holder.number += 1
-                holder.first_ns, holder.since = now_ns, self.since
-            elif now_ns - holder.asked_ns < ASK_AGAIN_NS:
+                replica.request_number += 1
+                replica.first_sent_ns, replica.freeze_version = now_ns, self.freeze_version
+            elif now_ns - replica.last_sent_ns < RETRANSMIT_NS:
                 continue
-            holder.asked_ns = now_ns
-            asked = DirtyKeysRequest(self.move, holder.number, holder.since, self._rewound)
+            replica.last_sent_ns = now_ns
+            request = DirtyKeysRequest(
+                self.migration_id, replica.request_number, replica.freeze_version, self._rewound
+            )
             if node == self.context.node:
-                self.givers.ask(self.served.number, asked, partial(self.told, node))
+                self.feeds.fetch_page(self.group.number, request, partial(self.on_page, node))
             else:
-                body = messages.encode(asked)
-                self.context.send(node, self.served.number, messages.KIND_LEAVING_ASKED, body)
+                body = messages.encode(request)
+                self.context.send(node, self.group.number, messages.KIND_LEAVING_ASKED, body)
 
-    def told(self, node: int, told: DirtyKeysResponse) -> None:
+    def on_page(self, node: int, response: DirtyKeysResponse) -> None:
         """Queue the keys in a replica's response for reading, ignoring stale and duplicate responses."""
-        holder = self.holders.get(node)
-        if holder is None or told.move != self.move or told.number != holder.number or told.lost:
-            if holder is not None and told.lost:
-                self.trouble = f"node {node} lost track of the keys written during the migration"
+        replica = self.replicas.get(node)
+        if (
+            replica is None
+            or response.move != self.migration_id
+            or response.number != replica.request_number
+            or response.lost
+        ):
+            if replica is not None and response.lost:
+                self.error = f"node {node} lost track of the keys written during the migration"
             return
-        if holder.heard == told.number:
+        if replica.response_number == response.number:
             return
-        holder.heard, holder.more, holder.over = told.number, told.more, told.over
-        met = [key for key in told.keys[told.changed :] if key not in self._met]
-        self._met.update(dict.fromkeys(met))
-        while len(self._met) > REMEMBERED:
-            self._met.popitem(last=False)
-        self._keys.update(dict.fromkeys(told.keys[: told.changed] + met))
-        self._learned += told.changed + len(met)
-        if told.keys or self.since < NEVER:
-            self.on_ready(0 if told.keys else MILLISECOND_NS)
-        if told.token:
-            self.token = self.served.join_tokens(self.token, told.token)
+        replica.response_number, replica.has_more, replica.is_final = (
+            response.number,
+            response.more,
+            response.over,
+        )
+        unseen = [key for key in response.keys[response.changed :] if key not in self._seen]
+        self._seen.update(dict.fromkeys(unseen))
+        while len(self._seen) > MAX_SEEN_KEYS:
+            self._seen.popitem(last=False)
+        self._keys.update(dict.fromkeys(response.keys[: response.changed] + unseen))
+        self._new_keys += response.changed + len(unseen)
+        if response.keys or self.freeze_version < NEVER:
+            self.on_ready(0 if response.keys else MILLISECOND_NS)
+        if response.token:
+            self.token = self.group.join_tokens(self.token, response.token)
 
-    def _needed(self) -> list[SourceReplica]:
+    def _required_replicas(self) -> list[SourceReplica]:
         """Return the replicas whose responses are required.
 
         Before the freeze, slow replicas are skipped if the migration is forced, or if a responsive majority
         has every acknowledged write.
         """
-        nodes = self.served.core.current.nodes
-        holders = [
-            self.holders.setdefault(node, SourceReplica()) for node in nodes if node not in self.absent
+        nodes = self.group.core.current.nodes
+        replicas = [
+            self.replicas.setdefault(node, SourceReplica()) for node in nodes if node not in self.absent
         ]
-        if self.since == NEVER and (majority_settles(self.served.protocol) or not self.patient):
-            late_ns = self.context.now_ns - SILENT_NS
-            here = [
-                holder for holder in holders if holder.heard == holder.number or holder.first_ns > late_ns
+        if self.freeze_version == NEVER and (majority_settles(self.group.protocol) or not self.wait_for_all):
+            late_ns = self.context.now_ns - RESPONSE_TIMEOUT_NS
+            responsive = [
+                replica
+                for replica in replicas
+                if replica.response_number == replica.request_number or replica.first_sent_ns > late_ns
             ]
-            return here if 2 * len(here) > len(nodes) or not self.patient else holders
-        return holders
+            return responsive if 2 * len(responsive) > len(nodes) or not self.wait_for_all else replicas
+        return replicas
 
     # -- reading
 
-    def next(self, most: int) -> Leaving:
+    def next_batch(self, limit: int) -> KeyCopies:
         """Start reading queued keys, and return up to `limit` keys whose reads have completed."""
-        if self.served.protocol.semantics == "lattice" and not all(holder.heard for holder in self._needed()):
-            self._ask()  # A key reported by one replica may have a newer value at another.
+        if self.group.protocol.semantics == "lattice" and not all(
+            replica.response_number for replica in self._required_replicas()
+        ):
+            self._request_pages()  # A key reported by one replica may have a newer value at another.
             return []
-        unheard = any(holder.more or holder.heard < holder.number for holder in self._needed())
-        if unheard and len(self._keys) < WAITING:
-            self._ask()
-        for _ in range(min(most - len(self._reading), len(self._keys))):
-            self._ask_for(self._keys.popitem()[0])
-        found, self._read = self._read[:most], self._read[most:]
-        self.brought += len(found)
+        incomplete = any(
+            replica.has_more or replica.response_number < replica.request_number
+            for replica in self._required_replicas()
+        )
+        if incomplete and len(self._keys) < MAX_QUEUED_KEYS:
+            self._request_pages()
+        for _ in range(min(limit - len(self._reading), len(self._keys))):
+            self._read_key(self._keys.popitem()[0])
+        found, self._read = self._read[:limit], self._read[limit:]
+        self.keys_copied += len(found)
         return found
 
-    def _ask_for(self, key: bytes) -> None:
+    def _read_key(self, key: bytes) -> None:
         self._reading[key] = key in self._reading
         if self._reading[key]:
             return
-        served = self.served
-        level = served.guarantees.levels[0]
+        group = self.group
+        level = group.guarantees.levels[0]
         # If read and write quorums need not overlap, read from all replicas.
         quorum = (
-            served.guarantees.replication_factor
-            if level == EVENTUAL and served.protocol.semantics != "lattice"
+            group.guarantees.replication_factor
+            if level == EVENTUAL and group.protocol.semantics != "lattice"
             else 0
         )
-        served.export_key(key, partial(self._answered, key), self.token, quorum)
+        group.export_key(key, partial(self._on_read, key), self.token, quorum)
 
-    def _answered(self, key: bytes, outcome: Outcome) -> None:
+    def _on_read(self, key: bytes, outcome: Outcome) -> None:
         if self._reading.pop(key):
             self._keys[key] = None
         self.on_ready(0)
@@ -294,46 +318,50 @@ class RegisterSource(Source):
         elif outcome.reply[:1] == b"$":
             self._read.append((key, decode_give_reply(outcome.reply)))
         else:
-            self.trouble = outcome.reply[1:].strip().decode("utf-8", "replace")
+            self.error = outcome.reply[1:].strip().decode("utf-8", "replace")
 
-    def again(self, keys: list[bytes]) -> None:
+    def requeue(self, keys: list[bytes]) -> None:
         """Queue these keys to be read and copied again."""
         self._keys.update(dict.fromkeys(keys))
 
     def rewind(self) -> None:
         """Restart the full scan on every replica."""
         self._rewound = True
-        self._met.clear()
-        self._ask(everybody=True)
+        self._seen.clear()
+        self._request_pages(from_all=True)
 
     @property
-    def rests(self) -> bool:
+    def is_drained(self) -> bool:
         """Whether all required replicas have returned their last page, and every key has been handed out."""
-        heard = all(holder.heard == holder.number and not holder.more for holder in self._needed())
+        heard = all(
+            replica.response_number == replica.request_number and not replica.has_more
+            for replica in self._required_replicas()
+        )
         return heard and not (self._keys or self._reading or self._read)
 
-    def look(self) -> int:
+    def collect_changes(self) -> int:
         """Poll the replicas for new writes, and return the number of keys reported since the
         previous call.
         """
-        learned, self._learned = self._learned, 0
+        new_keys, self._new_keys = self._new_keys, 0
         # A replica that was idle under an earlier, cancelled freeze must confirm the current one.
-        self.sealed = self.since < NEVER and all(
-            holder.over and holder.since == self.since for holder in self._needed()
+        self.frozen = self.freeze_version < NEVER and all(
+            replica.is_final and replica.freeze_version == self.freeze_version
+            for replica in self._required_replicas()
         )
-        if not self.sealed or learned:
-            self._ask(everybody=True)
-        return learned
+        if not self.frozen or new_keys:
+            self._request_pages(from_all=True)
+        return new_keys
 
-    def seal(self, since: int, absent: Sequence[int]) -> None:
+    def freeze(self, since: int, absent: Sequence[int]) -> None:
         """Start polling for the replicas to finish pending operations. The routers already hold back new
         ones.
         """
-        if self.since != since:
-            self.since, self.absent = since, absent
-            self.look()
+        if self.freeze_version != since:
+            self.freeze_version, self.absent = since, absent
+            self.collect_changes()
 
-    def open(self) -> None:
+    def unfreeze(self) -> None:
         """Cancel the freeze."""
-        super().open()
-        self.since = NEVER
+        super().unfreeze()
+        self.freeze_version = NEVER

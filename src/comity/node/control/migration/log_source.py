@@ -14,41 +14,41 @@ from comity.store.commands.patches import PatchSender, is_large
 from comity.store.layout import Cell
 from comity.store.migration_cursor import MigrationCursor
 
-Leaving = list[tuple[bytes, list[list[bytes]]]]
+KeyCopies = list[tuple[bytes, list[list[bytes]]]]
 """Keys, each with the commands that recreate its value in another group."""
 
 
-class Source(abc.ABC):
+class MigrationSource(abc.ABC):
     """Supplies the keys of a migrating group to a worker, while clients keep writing to them."""
 
-    def __init__(self, served: LocalReplica, prefix: bytes, on_ready: Callable[[int], None]) -> None:
-        self.served = served
+    def __init__(self, group: LocalReplica, prefix: bytes, on_ready: Callable[[int], None]) -> None:
+        self.group = group
         self.prefix = prefix
         """The prefix of the keys to migrate; empty for all keys."""
-        self.sealed = False
+        self.frozen = False
         """Whether the freeze has taken effect, so that no more writes are accepted."""
-        self.trouble = self.impossible = ""
+        self.error = self.fatal_error = ""
         """`error` makes the controller restart the migration, and `fatal_error` makes it abort the
         migration.
         """
-        self.brought = 0
+        self.keys_copied = 0
         """The number of keys handed to the worker, including repeats."""
         self.on_ready = on_ready
         """Called with a delay in nanoseconds, after which more keys may be available."""
 
     @abc.abstractmethod
-    def next(self, most: int) -> Leaving:
+    def next_batch(self, limit: int) -> KeyCopies:
         """Return about `limit` keys that still need copying, with their current values."""
 
     @abc.abstractmethod
-    def again(self, keys: list[bytes]) -> None:
+    def requeue(self, keys: list[bytes]) -> None:
         """Queue these keys to be copied again."""
 
     def postpone(self, keys: list[bytes]) -> None:
         """Requeue keys that were not sent because an earlier version was still in flight."""
-        self.again(keys)
+        self.requeue(keys)
 
-    def send_changes(self, in_flight: Container[bytes]) -> None:
+    def enable_patches(self, in_flight: Container[bytes]) -> None:
         """Switch to incremental patches for large values if supported, and skip the keys in `in_flight`."""
 
     @abc.abstractmethod
@@ -57,63 +57,63 @@ class Source(abc.ABC):
 
     @property
     @abc.abstractmethod
-    def rests(self) -> bool:
+    def is_drained(self) -> bool:
         """Whether there are no keys to hand out until the next `collect_changes`."""
 
     @abc.abstractmethod
-    def look(self) -> int:
+    def collect_changes(self) -> int:
         """Queue the keys written since the previous call, and return the number of changed keys."""
 
     @abc.abstractmethod
-    def seal(self, since: int, absent: Sequence[int]) -> None:
+    def freeze(self, since: int, absent: Sequence[int]) -> None:
         """Stop accepting writes, as of catalogue version `since`. Replicas in `absent` are not waited for."""
 
-    def open(self) -> None:
+    def unfreeze(self) -> None:
         """Cancel the freeze."""
-        self.sealed = False
+        self.frozen = False
 
     @property
-    def decided(self) -> bool:
+    def txns_decided(self) -> bool:
         """Whether the source has no prepared transaction whose outcome is still unknown."""
         return True
 
     @property
-    def forgotten(self) -> bool:
+    def txns_finished(self) -> bool:
         """Whether the source holds no transaction record that another group may still ask about."""
         return True
 
-    def clients(self, export: ClientExport) -> Iterator[list[bytes]]:
+    def export_sessions(self, export: ClientExport) -> Iterator[list[bytes]]:
         """Return commands that copy the source's deduplication table to a target log."""
         return iter(())
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Release the source's resources when its worker stops."""
 
 
-class LogSource(Source):
+class LogSource(MigrationSource):
     """A migration source that reads a local log replica, whose state is final once it has applied
     the freeze.
     """
 
-    def __init__(self, served: LogReplicaBase, prefix: bytes, on_ready: Callable[[int], None]) -> None:
-        super().__init__(served, prefix, on_ready)
-        self.machine = served.machine
-        self.departure = MigrationCursor(self.machine.context, prefix)
-        self.machine.migration_cursors.append(self.departure)
-        self._sealing = 0
+    def __init__(self, group: LogReplicaBase, prefix: bytes, on_ready: Callable[[int], None]) -> None:
+        super().__init__(group, prefix, on_ready)
+        self.machine = group.machine
+        self.cursor = MigrationCursor(self.machine.context, prefix)
+        self.machine.migration_cursors.append(self.cursor)
+        self._pending_freeze = 0
         """The catalogue version of the freeze command in flight; 0 if there is none."""
         self._in_flight: Container[bytes] | None = None
         """The keys that must wait for an earlier version to arrive. None while values are sent whole."""
         self._senders: dict[bytes, PatchSender] = {}
         """The large values of which a target has a copy, or a part of one."""
 
-    def next(self, most: int) -> Leaving:
+    def next_batch(self, limit: int) -> KeyCopies:
         """Return the next keys from the migration cursor, with the commands that copy them."""
-        if self.departure.emptied:
-            self.trouble = "all keys were deleted or replaced during the migration"
+        if self.cursor.emptied:
+            self.error = "all keys were deleted or replaced during the migration"
             return []
-        found = self.departure.next(most)
-        self.brought += len(found)
+        found = self.cursor.next(limit)
+        self.keys_copied += len(found)
         return [(key, self._commands(key, cell)) for key, cell in dict(found).items()]
 
     def _commands(self, key: bytes, cell: Cell | None) -> list[list[bytes]]:
@@ -131,74 +131,74 @@ class LogSource(Source):
             sender = self._senders[key] = PatchSender(cell[0], copied=False)
         commands = sender.commands(key, cell[0], cell[2])
         if not sender.complete:
-            self.departure.requeue([key])
-            self.brought -= 1  # The key counts once, with its last chunk.
+            self.cursor.requeue([key])
+            self.keys_copied -= 1  # The key counts once, with its last chunk.
         return commands
 
-    def send_changes(self, in_flight: Container[bytes]) -> None:
+    def enable_patches(self, in_flight: Container[bytes]) -> None:
         """Switch to incremental patches for large values, and skip the keys in `in_flight`."""
         self._in_flight = in_flight
 
     def postpone(self, keys: list[bytes]) -> None:
         """Requeue keys that were not sent. Their patch senders still have the unsent changes."""
-        self.departure.requeue(keys)
+        self.cursor.requeue(keys)
 
-    def again(self, keys: list[bytes]) -> None:
+    def requeue(self, keys: list[bytes]) -> None:
         """Copy these keys again in full, because the state of their copies is unknown."""
         for key in keys:
             if key in self._senders:
                 self._senders.pop(key).close()
-        self.departure.requeue(keys)
+        self.cursor.requeue(keys)
 
     def rewind(self) -> None:
         """Restart the scan of all keys."""
-        self.departure.rewind()
+        self.cursor.rewind()
 
     @property
-    def rests(self) -> bool:
+    def is_drained(self) -> bool:
         """Whether the scan has finished and no changed keys are queued."""
-        return self.departure.walked and self.departure.is_drained
+        return self.cursor.walked and self.cursor.is_drained
 
-    def look(self) -> int:
+    def collect_changes(self) -> int:
         """Queue the keys written since the previous call, and return the number of changed keys."""
-        return self.departure.collect_changes()
+        return self.cursor.collect_changes()
 
     @property
-    def decided(self) -> bool:
+    def txns_decided(self) -> bool:
         """Whether the log has no prepared transaction whose outcome is still unknown."""
         return not self.machine.context.txns.votes
 
     @property
-    def forgotten(self) -> bool:
+    def txns_finished(self) -> bool:
         """Whether the log holds no transaction record that another group may still ask about."""
         return not self.machine.context.txns.has_pending
 
-    def seal(self, since: int, absent: Sequence[int]) -> None:
+    def freeze(self, since: int, absent: Sequence[int]) -> None:
         """Append a freeze command, after which the log rejects writes routed under an older catalogue."""
 
-        def sealed(replies: list[bytes]) -> None:
-            if self._sealing == since:  # Otherwise the reply belongs to a freeze that was cancelled.
-                self.sealed, self._sealing = replies == [resp.OK], 0
+        def on_reply(replies: list[bytes]) -> None:
+            if self._pending_freeze == since:  # Otherwise the reply belongs to a freeze that was cancelled.
+                self.frozen, self._pending_freeze = replies == [resp.OK], 0
 
-        if self._sealing == since:
+        if self._pending_freeze == since:
             return
-        self._sealing = since
-        if submit(self.served, [[SEAL, b"%d" % since]], sealed, new_session(self.served.context)):
-            self._sealing = 0
+        self._pending_freeze = since
+        if submit(self.group, [[SEAL, b"%d" % since]], on_reply, new_session(self.group.context)):
+            self._pending_freeze = 0
 
-    def open(self) -> None:
+    def unfreeze(self) -> None:
         """Cancel the freeze, and ignore the reply to any freeze command in flight."""
-        super().open()
-        self._sealing = 0
+        super().unfreeze()
+        self._pending_freeze = 0
 
-    def clients(self, export: ClientExport) -> Iterator[list[bytes]]:
+    def export_sessions(self, export: ClientExport) -> Iterator[list[bytes]]:
         """Return commands that copy the deduplication table: all of it at first, and later only the
         changes.
         """
-        return export.commands(self.machine.context.clients, self.departure.forgotten)
+        return export.commands(self.machine.context.clients, self.cursor.forgotten)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Unregister the migration cursor, and stop tracking changes to large values."""
-        self.machine.migration_cursors.remove(self.departure)
+        self.machine.migration_cursors.remove(self.cursor)
         for sender in self._senders.values():
             sender.close()

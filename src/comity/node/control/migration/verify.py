@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from comity.node.control.migration.log_source import Leaving
+from comity.node.control.migration.log_source import KeyCopies
 from comity.store.commands.migration import decode_give_reply
 from comity.store.registers import Registers, payload_of
 
-SKEW_MS = 10_000
+CLOCK_SKEW_MS = 10_000
 """The allowance for clock skew: a key that expires within this time may already be gone on another node."""
-TRIES = 5
+MAX_ATTEMPTS = 5
 
 
 class CopyVerifier:
@@ -17,40 +17,43 @@ class CopyVerifier:
     def __init__(self) -> None:
         self.compared = 0
         self._scratch = Registers()
-        self._missed: dict[bytes, int] = {}
+        self._failures: dict[bytes, int] = {}
 
-    def differing(self, keys: Leaving, replies: list[bytes], now_ms: int) -> Leaving:
+    def find_mismatches(self, keys: KeyCopies, replies: list[bytes], now_ms: int) -> KeyCopies:
         """Return the keys whose value at the target differs, given the target's replies to COMITY.GIVE."""
-        there = {
+        at_target = {
             commands[0][1]: commands
             for commands in (decode_give_reply(each) for each in replies if each[:1] == b"$")
         }
-        found = []
+        mismatches = []
         for key, commands in keys:
-            other = there.get(key)
+            other = at_target.get(key)
             if other == commands or (
-                other is not None and self._content(other, now_ms) == self._content(commands, now_ms)
+                other is not None
+                and self._canonical_value(other, now_ms) == self._canonical_value(commands, now_ms)
             ):
                 self.compared += 1
-                self._missed.pop(key, None)
+                self._failures.pop(key, None)
             else:
-                found.append((key, commands))
-        return found
+                mismatches.append((key, commands))
+        return mismatches
 
-    def _content(self, commands: list[list[bytes]], now_ms: int) -> bytes:
+    def _canonical_value(self, commands: list[list[bytes]], now_ms: int) -> bytes:
         """Return the value and expiry that copy commands produce, in a form that is independent of
         chunking.
         """
         key, change = commands[0][1], self._scratch.change
         value = change(payload_of(2, commands, key), None, 1)[0]
-        return change(payload_of(2, [[b"DUMP", key], [b"PEXPIRETIME", key]], key), value, now_ms + SKEW_MS)[1]
+        return change(
+            payload_of(2, [[b"DUMP", key], [b"PEXPIRETIME", key]], key), value, now_ms + CLOCK_SKEW_MS
+        )[1]
 
-    def objection(self, keys: list[bytes]) -> str:
+    def record_mismatches(self, keys: list[bytes]) -> str:
         """Count a failed verification for each key. Return an error once one has failed
         `MAX_ATTEMPTS` times.
         """
         for key in keys:
-            self._missed[key] = self._missed.get(key, 0) + 1
-            if self._missed[key] >= TRIES:
-                return f"key {key[:64]!r} still differs at the destination after {TRIES} copies"
+            self._failures[key] = self._failures.get(key, 0) + 1
+            if self._failures[key] >= MAX_ATTEMPTS:
+                return f"key {key[:64]!r} still differs at the destination after {MAX_ATTEMPTS} copies"
         return ""

@@ -41,15 +41,15 @@ def test_create_migrates_only_the_keys_with_the_keyspace_prefix(kind: str) -> No
 
 def test_slow_migration_keeps_all_client_once_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """The export of client records resumes where it stopped after each throttling pause."""
-    on_replies = MigrationWorker._told
+    on_replies = MigrationWorker._on_replies
 
     def slowly(driver: MigrationWorker, sent: InflightCopy, replies: list[bytes]) -> None:
         on_replies(driver, sent, replies)
-        driver.rests_ns = driver.context.now_ns + 30 * MILLISECOND_NS
+        driver.paused_until_ns = driver.context.now_ns + 30 * MILLISECOND_NS
 
-    monkeypatch.setattr(MigrationWorker, "_told", slowly)
+    monkeypatch.setattr(MigrationWorker, "_on_replies", slowly)
     monkeypatch.setattr(client_export, "CLIENTS_PER_COMMAND", 10)
-    monkeypatch.setattr(worker, "FEW", -1)  # Prolong the copy phase.
+    monkeypatch.setattr(worker, "FREEZE_THRESHOLD_KEYS", -1)  # Prolong the copy phase.
     cluster = Cluster(3)
     leader = cluster.elect()
     keys = [f"k:{number}" for number in range(600)]
@@ -71,7 +71,7 @@ def test_slow_migration_keeps_all_client_once_records(monkeypatch: pytest.Monkey
 
 
 def _workers(host: Host) -> Iterable[MigrationWorker]:
-    return host.keyspaces.drivers.drivers.values()
+    return host.keyspaces.migration_workers.workers.values()
 
 
 def test_drop_requires_delete_or_keep() -> None:

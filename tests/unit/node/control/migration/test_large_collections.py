@@ -192,14 +192,14 @@ def migrate(cluster, *change, writes):
 
 @pytest.mark.parametrize(("nodes", "shards"), [(1, 2), (3, 6)], ids=["local targets", "remote targets"])
 def test_migration_of_busy_collections_sends_each_element_once(monkeypatch, nodes, shards):
-    on_replies = MigrationWorker._told
+    on_replies = MigrationWorker._on_replies
 
     def on_replies_slowly(driver, sent, replies):
         """Make each round trip take time, so that clients write between the chunks."""
         on_replies(driver, sent, replies)
-        driver.rests_ns = driver.context.now_ns + 4 * MILLISECOND_NS
+        driver.paused_until_ns = driver.context.now_ns + 4 * MILLISECOND_NS
 
-    monkeypatch.setattr(MigrationWorker, "_told", on_replies_slowly)
+    monkeypatch.setattr(MigrationWorker, "_on_replies", on_replies_slowly)
     cluster = cluster_with_keyspace("REPLICAS", 1, nodes=nodes)
     size = 4000
     for name in "LSHZX":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node.control.migration.keyed_source import RegisterSource
+from comity.node.control.migration.keyed_source import KeyedSource
 from comity.node.control.migration.log_source import LogSource
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.runtime.messages import DirtyKeysRequest, DirtyKeysResponse
@@ -18,13 +18,13 @@ def test_cancelled_freeze_does_not_complete_the_next_freeze() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     source = LogSource(cluster.hosts[leader].default, b"k:", lambda _: None)
-    source.seal(1, ())
-    source.open()
+    source.freeze(1, ())
+    source.unfreeze()
     cluster.run(100)
-    assert not source.sealed
-    source.seal(2, ())
+    assert not source.frozen
+    source.freeze(2, ())
     cluster.run(100)
-    assert source.sealed
+    assert source.frozen
 
 
 def test_leaderless_source_polls_its_replicas_again_after_a_cancelled_freeze() -> None:
@@ -35,16 +35,16 @@ def test_leaderless_source_polls_its_replicas_again_after_a_cancelled_freeze() -
     host = cluster.hosts[1]
     group = host.directory.route_key(b"k:1")
     assert isinstance(group, KeyedReplica)
-    source = RegisterSource(group, b"k:", 7, host.keyspaces.drivers.givers, lambda _: None)
-    source.seal(5, ())
+    source = KeyedSource(group, b"k:", 7, host.keyspaces.migration_workers.feeds, lambda _: None)
+    source.freeze(5, ())
     for _ in range(2):
-        for node, replica in source.holders.items():
-            source.told(node, DirtyKeysResponse(7, replica.number, [], more=False, over=True))
-        source.look()
-    assert source.sealed
-    source.open()
-    source.seal(9, ())
-    assert not source.sealed
+        for node, replica in source.replicas.items():
+            source.on_page(node, DirtyKeysResponse(7, replica.request_number, [], more=False, over=True))
+        source.collect_changes()
+    assert source.frozen
+    source.unfreeze()
+    source.freeze(9, ())
+    assert not source.frozen
 
 
 def test_stalled_migration_buffers_only_the_names_of_written_keys(
@@ -75,11 +75,11 @@ def test_dirty_keys_response_of_a_gossip_replica_carries_a_session_token() -> No
     cluster.run(1000)
     host = cluster.hosts[3]
     number = host.directory.route_key(b"k:1").number
-    feeds, responses = host.keyspaces.drivers.givers, list[DirtyKeysResponse]()
-    feeds._leaving.add(number)
-    feeds.ask(number, DirtyKeysRequest(7, 1, 1 << 40), responses.append)
+    feeds, responses = host.keyspaces.migration_workers.feeds, list[DirtyKeysResponse]()
+    feeds._sources.add(number)
+    feeds.fetch_page(number, DirtyKeysRequest(7, 1, 1 << 40), responses.append)
     assert cluster.call(3, ("INCR", "k:1")) == b":1\r\n"
-    feeds.ask(number, DirtyKeysRequest(7, 2, 1 << 40), responses.append)
+    feeds.fetch_page(number, DirtyKeysRequest(7, 2, 1 << 40), responses.append)
     cluster.turn(3)
     assert [(each.keys, each.over) for each in responses] == [([], False), ([b"k:1"], False)]
     assert responses[1].token
