@@ -514,9 +514,7 @@ class MigrationWorkers:
     def _open_source(
         self, name: str, migration: Migration, group: Replica, on_ready: Callable[[int], None]
     ) -> MigrationSource:
-        """Create the `MigrationSource` for a replica. If the group outlives the migration, only the keyspace's keys
-        leave.
-        """
+        """Create the source for a replica. If the group is kept, only the keyspace's own keys migrate."""
         prefix = (
             f"{name}:".encode() if group.number in migration.retained_sources and name != DEFAULT else b""
         )
