@@ -1,4 +1,4 @@
-"""The state of SWIM probes in flight: this node's own, and indirect ones for other nodes (SWIM 3.1)."""
+"""The state of SWIM probing (SWIM 3.1): this node's probe, indirect probes for others, and local health."""
 
 from __future__ import annotations
 
@@ -30,3 +30,30 @@ class Relay:
         self.target = target
         self.nack_ns = nack_ns
         self.expires_ns = expires_ns
+
+
+class LocalHealth:
+    """Lifeguard's local health multiplier (LHA-Probe), a node's estimate of its own slowness.
+
+    The score runs from 0 (healthy) to `max_score` and stretches this node's probe timeout and period.
+    A slow node misses replies that were sent in time, and would otherwise suspect healthy members.
+    """
+
+    __slots__ = ("max_score", "score")
+
+    def __init__(self, max_score: int) -> None:
+        self.max_score = max_score
+        self.score = 0
+
+    @property
+    def multiplier(self) -> int:
+        """The factor for timeouts; 1 when healthy."""
+        return self.score + 1
+
+    def improve(self) -> None:
+        """Lower the score after a probe was acknowledged, directly or indirectly."""
+        self.score = max(0, self.score - 1)
+
+    def degrade(self) -> None:
+        """Raise the score after a failed probe, a missed nack, or refuting a suspicion of this node."""
+        self.score = min(self.max_score, self.score + 1)

@@ -13,11 +13,10 @@ from typing import Any
 
 from comity.detectors.detector import Detector, Status, _no_log
 from comity.detectors.dissemination import UpdateBuffer, times_to_send
-from comity.detectors.health import LocalHealth
 from comity.detectors.membership import MemberState, MemberTable
 from comity.detectors.messages import MAX_INCARNATION, Ack, Nack, Ping, PingRequest, Update
 from comity.detectors.options import SwimOptions
-from comity.detectors.probe import Probe, Relay
+from comity.detectors.probe import LocalHealth, Probe, Relay
 from comity.detectors.suspicion import Suspicion
 from comity.replica import NEVER, NodeId, SeededRng, Send
 

@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 
 from comity.store.command_table import INTERNAL, find
 from comity.store.crdt import CrdtSemantics
+from comity.store.crdt import Payload as LatticePayload
 from comity.store.crdt import payload_of as lattice_payload_of
 from comity.store.crdt import rejection as lattice_refusal
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
-from comity.store.crdt.payloads import Payload as LatticePayload
 from comity.store.registers import (
     MAX_REGISTER_BYTES,
     TOO_LARGE,

@@ -12,8 +12,7 @@ from comity.checkers import MODELS, Event, EventType, History, Status, Verdict, 
 from comity.checkers.analysis import Analysis
 from comity.checkers.report import html
 from comity.checkers.report.descriptions import ANOMALY_MEANINGS, MODEL_MEANINGS, headline
-from comity.checkers.report.html import page, page_data
-from comity.checkers.report.page import PAGE
+from comity.checkers.report.html import PAGE, page, page_data
 from comity.checkers.transactions import BREAKS
 
 

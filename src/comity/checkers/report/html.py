@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from importlib.resources import files
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,7 +14,6 @@ from comity.checkers.datatypes import TRANSACTION_TYPES
 from comity.checkers.history import History, Operation, Outcome, Table, canonical, thaw
 from comity.checkers.models import SINGLE_OBJECT, TRANSACTIONAL, weaker_than
 from comity.checkers.report.descriptions import ANOMALY_MEANINGS, MODEL_MEANINGS, headline
-from comity.checkers.report.page import PAGE
 from comity.checkers.verdict import Status, Verdict
 
 MAX_OPERATIONS = 200_000
@@ -32,6 +32,20 @@ DATA_MARK: Final = "/*DATA*/"
 _LETTERS: Final = {Outcome.OK: "o", Outcome.FAIL: "f", Outcome.INFO: "i"}
 _WIDER: Final = {"write-skew": "G2-item", "long-fork": "G-nonadjacent"}
 _READS: Final = {"r", "read", "get"}
+
+
+def _asset(name: str) -> str:
+    return (files(__package__) / name).read_text(encoding="utf-8")
+
+
+# Both files share one scope: page.js renders the summary and findings, timeline.js the timeline.
+_SCRIPT = _asset("page.js") + _asset("timeline.js")
+PAGE = _asset("page.html").replace("/*STYLE*/", _asset("page.css")).replace("/*SCRIPT*/", _SCRIPT)
+"""The page template, with its style and script inlined. The script inserts values as text, never as markup.
+
+Drawing a frame does not scan all operations. Those of one process do not overlap, so the script
+binary-searches each row for the first visible one, and skips ahead when several share a pixel.
+"""
 
 
 def write_page(path: Path, name: str, history: History, analysis: Analysis) -> None:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from comity.formats.resp import OK
 from comity.store.crdt import cell, cells
 from comity.store.crdt.changes import Changes
 from comity.store.crdt.commands import CrdtContext, rejection
-from comity.store.crdt.payloads import Payload
 from comity.store.reclaim import Marker, Reclaim
 
 MAX_CACHED_STATES = 32
@@ -18,6 +17,17 @@ MAX_CACHED_STATE_BYTES = 4096
 """Larger states are rare and are not cached."""
 MAX_TOMBSTONES = 8
 """A live key may keep this many tombstones, because collecting them rewrites its whole state."""
+
+Payload = tuple[int, Sequence[list[bytes]]]
+"""A gossip operation: (RESP version of the replies, one client's commands on one key).
+
+Only the resulting deltas are replicated. A payload stays on the receiving node, so it is never encoded.
+"""
+
+
+def payload_of(protocol: int, commands: Sequence[list[bytes]]) -> Payload:
+    """Return the payload for commands on one key, with replies in RESP version `protocol`."""
+    return protocol, commands
 
 
 class CrdtSemantics:
