@@ -130,6 +130,12 @@ def test_per_node_traffic_grows_for_heartbeats_but_not_for_swim() -> None:
         assert [round(traffic(contender, nodes, 1)[0]) for nodes in (3, 10, 40)] == [2, 2, 2]
 
 
+def test_traffic_is_measured_over_the_given_duration() -> None:
+    run = DetectorCluster(PLAIN, Scenario(name="calm"), 3, SECOND // 4, 1).simulate()
+    assert traffic(PLAIN, 3, 1, SECOND // 4) == (run.messages / 0.75, run.size / 0.75)
+    assert traffic(PLAIN, 3, 1, SECOND // 4) != traffic(PLAIN, 3, 1)
+
+
 def test_member_falsely_declared_dead_is_revived() -> None:
     cluster = DetectorCluster(PLAIN, SLOW, 10, 120 * SECOND, 2)
     run = cluster.simulate()

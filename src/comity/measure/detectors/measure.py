@@ -185,7 +185,7 @@ def traffic(
     contender: Contender, nodes: int, seed: int, duration_ns: int = 20 * SECOND_NS
 ) -> tuple[float, float]:
     """Return the messages and bytes sent per node and second without faults."""
-    calm, duration_ns = Scenario(name="calm"), 20 * SECOND_NS
+    calm = Scenario(name="calm")
     if contender.all_to_all:
         messages, size = Links(contender, calm, nodes, duration_ns, seed).traffic()
     else:
