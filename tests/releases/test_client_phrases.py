@@ -14,9 +14,9 @@ from comity.store import client_sessions
     [
         (b"this client id is not known", b"-%b\r\n" % client_sessions.UNKNOWN_CLIENT),
         (b"clients that number their requests", b"-%b\r\n" % client_sessions.TOO_MANY_FORGOTTEN),
-        (b"in no transaction", coordinator.NO_LOG),
-        (b"in no transaction", coordinator.LOSES),
-        (b"CLIENT ", multi.NOT_ONCE),
+        (b"in no transaction", coordinator.LEADERLESS_UNSUPPORTED),
+        (b"in no transaction", coordinator.LOSSY_UNSUPPORTED),
+        (b"CLIENT ", multi.ONCE_UNSUPPORTED),
         (b"once every node", REQUIRES_FINALIZE.encode()),
     ],
 )

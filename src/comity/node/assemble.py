@@ -220,7 +220,7 @@ class Components:
             seed,
             self.admission,
             hooks.cpu_time_ns,
-            self.scripts.recall,
+            self.scripts.requeue_pending,
         )
         local = LocalStatus(
             context,
@@ -268,7 +268,7 @@ class Components:
             self.client_commands,
             CachingCommands(*common, self.caches),
             DiagnosticCommands(*common),
-            ConfigCommands(*common, updates, users.require),
+            ConfigCommands(*common, updates, users.set_default_password),
             UpgradeCommands(*common, updates, self.keyspaces.cluster_version),
             FunctionCommands(*common, updates, self.scripts),
             ClockCommands(*common, self.clock),
@@ -309,7 +309,7 @@ class Components:
             scripts=self.scripts,
             blocking=self.waiting,
             cross_shard=self.cross_shard,
-            can_commit_across_shards=lambda: self.across.possible,
+            can_commit_across_shards=lambda: self.across.is_enabled,
             scatter_gather=self.scatter_gather,
         )
         dispatcher = Dispatcher(self.admission, self.directory, executors)

@@ -98,7 +98,7 @@ class Host(Components):
         context = self.context
         if (
             context.stirred
-            or self.across.waits
+            or self.across.has_pending_work
             or context.frames
             or self.peers.links_changed
             or context.stopping
@@ -234,8 +234,8 @@ class Host(Components):
         for _ in range(PASSES_PER_TURN):
             if clients.resumable:
                 self.client_input.resume()
-            if across.waits:
-                across.consider()
+            if across.has_pending_work:
+                across.tick()
             stirred, context.stirred = context.stirred, {}
             if not stirred:
                 break
@@ -255,8 +255,8 @@ class Host(Components):
                 self.scheduler.schedule(served)
             self.jobs.consider()
             self.keyspaces.tick()
-            if self.scripts.waits:
-                self.scripts.consider()
+            if self.scripts.has_pending_work:
+                self.scripts.tick()
             if self.waiting.waiters:
                 self.waiting.consider()
         self._behind = len(again)
@@ -285,7 +285,7 @@ class Host(Components):
             turn.links = self.peers.take_links()
         turn.cluster_key = self.keyspaces.cluster_key.poll_new_key()
         # If work is left over, ask for another turn immediately.
-        if again or clients.resumable or context.stirred or across.waits:
+        if again or clients.resumable or context.stirred or across.has_pending_work:
             context.stirred.update(again)
             self.deadline_ns = now
         else:

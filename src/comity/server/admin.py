@@ -150,20 +150,26 @@ class AdminPort:
                 name, _, password = base64.b64decode(password, validate=True).partition(b":")
             except binascii.Error:
                 return None
-        found = self.driver.enter(host.logins.recognise, request.remote, name, password)
-        if found is None or found.refusal:
+        found = self.driver.enter(host.logins.check_credentials, request.remote, name, password)
+        if found is None or found.rejection:
             return None
         rights = found.rights
-        if found.slow:
+        if found.argon2_hashes:
             if len(self._checking) >= MAX_ARGON2_CHECKS:
                 return None
-            checked = asyncio.get_running_loop().run_in_executor(None, matches_argon2, found.slow, password)
+            checked = asyncio.get_running_loop().run_in_executor(
+                None, matches_argon2, found.argon2_hashes, password
+            )
             self._checking.add(checked)
             checked.add_done_callback(self._checking.discard)
-            rights = host.logins.entered(name, found.slow) if await checked else None
+            rights = (
+                host.logins.permissions_if_unchanged(name, found.argon2_hashes) if await checked else None
+            )
             if rights is not None:
-                self.driver.enter(host.logins.remember, name, found.slow, password)
-        self.driver.enter(lambda: host.logins.judge(request.remote, name, right=rights is not None))
+                self.driver.enter(host.logins.cache_verified, name, found.argon2_hashes, password)
+        self.driver.enter(
+            lambda: host.logins.record_attempt(request.remote, name, matched=rights is not None)
+        )
         return rights
 
     async def health(self, request: Request, rights: Rights) -> Response:

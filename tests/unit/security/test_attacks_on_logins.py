@@ -153,7 +153,7 @@ def test_other_user_names_do_not_reset_throttling(
     cluster: AclCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A throttled client tries thousands of other user names to evict its record of failed logins."""
-    monkeypatch.setattr("comity.node.commands.authentication.MOST_REMEMBERED", 50)
+    monkeypatch.setattr("comity.node.commands.authentication.MAX_CACHE_ENTRIES", 50)
     connection = cluster.connect(1)
     for _ in range(25):
         cluster.ask(1, connection, "AUTH", "app", "guess")

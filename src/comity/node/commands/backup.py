@@ -35,14 +35,14 @@ from comity.store.snapshots import SnapshotChunkData, SnapshotSender
 
 _Replica = TypeVar("_Replica", bound=LocalReplica)
 
-ANSWER_BYTES = 1 << 20
+MAX_REPLY_BYTES = 1 << 20
 """The soft size limit of a reply: its last entry or value may exceed it."""
-READ_NS = 300 * MILLISECOND_NS
-LENT_NS = 60 * SECOND_NS
+READ_TIMEOUT_NS = 300 * MILLISECOND_NS
+SNAPSHOT_IDLE_NS = 60 * SECOND_NS
 """A snapshot is closed when it has not been read for this long."""
-HEARD_NS = SECOND_NS
+PEER_TIMEOUT_NS = SECOND_NS
 """Nodes that share a keyspace signal every 100 ms. A peer that is silent for this long counts as cut off."""
-LATER = object()
+REPLY_LATER = object()
 
 
 @dataclass(eq=False)
@@ -60,53 +60,53 @@ class BackupCommands(Commands):
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.backup": self._backup}
         self.barrier = WriteBarrier(self.context, self.directory)
-        self.timer = self.context.timers.register(TimerId.BACKUP, self.wake)
-        self._answers: dict[type, Callable[[Connection, Any], object]] = {
-            backup_messages.GetCatalogue: self._greet,
+        self.timer = self.context.timers.register(TimerId.BACKUP, self.on_timer)
+        self._request_handlers: dict[type, Callable[[Connection, Any], object]] = {
+            backup_messages.GetCatalogue: self._get_catalogue,
             backup_messages.PauseWrites: lambda connection, _: self.barrier.hold(connection),
             backup_messages.ResumeWrites: lambda connection, _: self.barrier.release(connection),
             backup_messages.Fetch: self._fetch,
-            backup_messages.ReadSnapshot: self._lend,
+            backup_messages.ReadSnapshot: self._read_snapshot,
             backup_messages.Sample: self._sample,
             backup_messages.Changed: self._changed,
-            backup_messages.ScanKeys: self._walk,
+            backup_messages.ScanKeys: self._scan_keys,
             backup_messages.Read: self._read,
         }
-        self._run = ""
-        self._partner: Connection | None = None
-        self._told, self._told_ns = Progress(), 0
-        self._asked: dict[int, int] = {}
+        self._run_id = ""
+        self._backup_connection: Connection | None = None
+        self._progress, self._progress_ns = Progress(), 0
+        self._last_changed_request: dict[int, int] = {}
         """The sequence number of the last `Changed` request, by group."""
-        self._reading: Callable[[], None] | None = None
-        self._lent: tuple[int, SnapshotSender] | None = None
-        self._lent_ns = 0
-        self._lending = False
+        self._finish_read: Callable[[], None] | None = None
+        self._snapshot: tuple[int, SnapshotSender] | None = None
+        self._snapshot_read_ns = 0
+        self._is_reading_snapshot = False
         self.context.settings.watch(self._configure)
 
     def _configure(self) -> None:
-        run, tails = self.context.settings.text(RUN), self.context.tails
-        if run == self._run:
+        run_id, tails = self.context.settings.text(RUN), self.context.tails
+        if run_id == self._run_id:
             return
         # A new run inherits the old progress, or a backup process that keeps restarting would look healthy.
-        if not self._run:
-            self._told, self._told_ns = Progress(), self.context.now_ns
-        self._run, self._partner, tails.wanted = run, None, bool(run)
-        self._asked.clear()
-        for number, served in self.directory.replicas.items():
+        if not self._run_id:
+            self._progress, self._progress_ns = Progress(), self.context.now_ns
+        self._run_id, self._backup_connection, tails.wanted = run_id, None, bool(run_id)
+        self._last_changed_request.clear()
+        for number, group in self.directory.replicas.items():
             tails.drop(number)
-            if served.keyed:
-                served.machine.unsaved = None
+            if group.keyed:
+                group.machine.unsaved = None
 
     def progress(self) -> Progress | None:
         """Return the backup's last reported progress, aged to the present, or None if backups are
         disabled.
         """
-        if not self._run:
+        if not self._run_id:
             return None
-        silent_ms = (self.context.now_ns - self._told_ns) // MILLISECOND_NS
-        trouble = "the backup process is not responding" if silent_ms > 10_000 else self._told.trouble
-        age_ms = min(self._told.age_ms + silent_ms, NEVER)
-        return msgspec.structs.replace(self._told, age_ms=age_ms, trouble=trouble)
+        silent_ms = (self.context.now_ns - self._progress_ns) // MILLISECOND_NS
+        trouble = "the backup process is not responding" if silent_ms > 10_000 else self._progress.trouble
+        age_ms = min(self._progress.age_ms + silent_ms, NEVER)
+        return msgspec.structs.replace(self._progress, age_ms=age_ms, trouble=trouble)
 
     def _backup(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if len(args) == 1:
@@ -119,52 +119,56 @@ class BackupCommands(Commands):
             return resp.error(
                 "ERR COMITY.BACKUP is not allowed in a transaction or while the node is starting"
             )
-        if connection is not self._partner and not isinstance(request, backup_messages.GetCatalogue):
+        if connection is not self._backup_connection and not isinstance(
+            request, backup_messages.GetCatalogue
+        ):
             return resp.error("ERR this connection does not own the running backup")
         # Yield to other clients.
         self.clients.read_bytes += READ_BYTES_PER_TURN
-        answer = self._answers[type(request)](connection, request)
-        return None if answer is LATER else resp.bulk(backup_messages.encode(answer))
+        answer = self._request_handlers[type(request)](connection, request)
+        return None if answer is REPLY_LATER else resp.bulk(backup_messages.encode(answer))
 
-    def _later(self, connection: Connection) -> Callable[[object], None]:
+    def _defer_reply(self, connection: Connection) -> Callable[[object], None]:
         connection.begin(LOG, NOBODY)
-        route = self.admission.routes.by_name[b"COMITY.BACKUP"]
-        run = CommandGroup(
-            connection, NO_EXECUTOR, route, LOG, "", [[route.command.name]], self.context.now_ns
+        info = self.admission.routes.by_name[b"COMITY.BACKUP"]
+        request = CommandGroup(
+            connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
         )
-        return lambda answer: self.clients.deliver([run], [resp.bulk(backup_messages.encode(answer))])
+        return lambda answer: self.clients.deliver([request], [resp.bulk(backup_messages.encode(answer))])
 
-    def _held(self, number: int, kind: type[_Replica]) -> _Replica:
-        served = self.directory.replicas.get(number)
-        if not isinstance(served, kind) or served.installing:
+    def _local_replica(self, number: int, kind: type[_Replica]) -> _Replica:
+        group = self.directory.replicas.get(number)
+        if not isinstance(group, kind) or group.installing:
             raise CommandError(b"ERR this node no longer has a replica of that shard")
-        return served
+        return group
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Reply to a pending read of a leaderless group with the values so far, and close an idle
         snapshot.
         """
-        reading, self._reading = self._reading, None
+        reading, self._finish_read = self._finish_read, None
         if reading is not None:
             reading()
-        if self.context.now_ns >= self._lent_ns + LENT_NS:
+        if self.context.now_ns >= self._snapshot_read_ns + SNAPSHOT_IDLE_NS:
             self._close_snapshot()
-        self.timer.set(self._lent_ns + LENT_NS if self._lent else NEVER)
+        self.timer.set(self._snapshot_read_ns + SNAPSHOT_IDLE_NS if self._snapshot else NEVER)
 
-    def _greet(self, connection: Connection, request: backup_messages.GetCatalogue) -> Greeting:
+    def _get_catalogue(self, connection: Connection, request: backup_messages.GetCatalogue) -> Greeting:
         context, version = self.context, self.control.version
-        if self._run and request.run == self._run:
-            told, before = request.progress, self.progress() or Progress()
-            if not told.newest_ms:
-                told = msgspec.structs.replace(told, newest_ms=before.newest_ms, age_ms=before.age_ms)
-            self._partner, self._told, self._told_ns = connection, told, context.now_ns
+        if self._run_id and request.run == self._run_id:
+            reported, before = request.progress, self.progress() or Progress()
+            if not reported.newest_ms:
+                reported = msgspec.structs.replace(reported, newest_ms=before.newest_ms, age_ms=before.age_ms)
+            self._backup_connection, self._progress, self._progress_ns = connection, reported, context.now_ns
             for number in context.tails.of:
                 context.tails.trim(number, request.fetched.get(number, 0))
         addresses = {member.node: member.redis for member in self.directory.default.known_members()}
         groups = self.groups() if version >= request.version and not self.directory.unsupported else None
-        heard = [peer for peer, at_ns in self.peers.heard_ns.items() if context.now_ns - at_ns < HEARD_NS]
+        reachable = [
+            peer for peer, at_ns in self.peers.heard_ns.items() if context.now_ns - at_ns < PEER_TIMEOUT_NS
+        ]
         return Greeting(
-            context.node, context.incarnation, self._run, version, addresses, groups, tuple(heard)
+            context.node, context.incarnation, self._run_id, version, addresses, groups, tuple(reachable)
         )
 
     def groups(self) -> dict[int, Group]:
@@ -172,25 +176,34 @@ class BackupCommands(Commands):
         backups.
         """
         found = {
-            number: Group(served.name, served.protocol.name, served.level, fixed=True)
-            for number, served in self.directory.replicas.items()
+            number: Group(group.name, group.protocol.name, group.level, fixed=True)
+            for number, group in self.directory.replicas.items()
         }
         for each in self.control.catalogue.keyspaces.values():
             if each.space:
                 found.pop(each.number, None)
                 continue
-            served = self.directory.serving(each.number)
-            nodes = each.view.nodes if served.uses_views else ()
-            holders = 0 if served.has_log else served.guarantees.replication_factor
-            if holders and (old := each.view.outgoing):  # The new replicas may still be empty.
-                nodes, holders = tuple(dict.fromkeys(old + nodes)), min(holders, len(old), len(nodes))
+            group = self.directory.serving(each.number)
+            nodes = each.view.nodes if group.uses_views else ()
+            replica_count = 0 if group.has_log else group.guarantees.replication_factor
+            if replica_count and (old := each.view.outgoing):  # The new replicas may still be empty.
+                nodes, replica_count = (
+                    tuple(dict.fromkeys(old + nodes)),
+                    min(replica_count, len(old), len(nodes)),
+                )
             elif (
-                served.has_log and served.guarantees.may_lose_writes
+                group.has_log and group.guarantees.may_lose_writes
             ):  # Only the first replica has every acknowledged write.
                 nodes = nodes[:1]
-            quorum = served.guarantees.write_quorum if holders else 0
+            quorum = group.guarantees.write_quorum if replica_count else 0
             found[each.number] = Group(
-                each.name, each.replication, each.level, each.ordered, nodes, holders, write_quorum=quorum
+                each.name,
+                each.replication,
+                each.level,
+                each.ordered,
+                nodes,
+                replica_count,
+                write_quorum=quorum,
             )
         return found
 
@@ -198,38 +211,38 @@ class BackupCommands(Commands):
 
     def _fetch(self, connection: Connection, request: backup_messages.Fetch) -> backup_messages.Fetched:
         found: backup_messages.Fetched = {}
-        room = ANSWER_BYTES
+        bytes_left = MAX_REPLY_BYTES
         for number, (position, last) in request.wanted.items():
-            served = self.directory.replicas.get(number)
-            if served is not None and served.has_log and not served.installing:
-                applied = served.machine.applied_term, served.machine.applied
+            group = self.directory.replicas.get(number)
+            if group is not None and group.has_log and not group.installing:
+                applied = group.machine.applied_term, group.machine.applied
                 tail = self.context.tails.of.get(number) or Tail(applied)
-                entries = found[number] = tail.after(position, last, room)
-                room -= sum([len(entry.payload) + ENTRY_BYTES for entry in entries or ()])
+                entries = found[number] = tail.after(position, last, bytes_left)
+                bytes_left -= sum([len(entry.payload) + ENTRY_BYTES for entry in entries or ()])
         return found
 
     def _sample(
         self, connection: Connection, request: backup_messages.Sample
     ) -> tuple[backup_messages.Position, bytes]:
-        machine = self._held(request.group, LogReplica).machine
+        machine = self._local_replica(request.group, LogReplica).machine
         return (machine.applied_term, machine.applied), sample_of(machine.context, machine.applied)
 
-    def _lend(self, connection: Connection, request: backup_messages.ReadSnapshot) -> object:
-        context, machine = self.context, self._held(request.group, LogReplica).machine
-        if self._lending:
+    def _read_snapshot(self, connection: Connection, request: backup_messages.ReadSnapshot) -> object:
+        context, machine = self.context, self._local_replica(request.group, LogReplica).machine
+        if self._is_reading_snapshot:
             raise CommandError(b"ERR another snapshot chunk is being read; wait for its reply")
         if machine.flushed < request.index <= machine.applied:
             self.jobs.flush_soon()
             self.jobs.consider()
-        if self._lent is None or self._lent[0] != request.group or not request.cursor:
+        if self._snapshot is None or self._snapshot[0] != request.group or not request.cursor:
             self._close_snapshot()
-            self._lent = request.group, SnapshotSender(self.jobs.engine, request.group, 1)
-        self._lent_ns, self._lending = context.now_ns, True
-        self.timer.advance(context.now_ns + LENT_NS)
-        sender, answer = self._lent[1], self._later(connection)
+            self._snapshot = request.group, SnapshotSender(self.jobs.engine, request.group, 1)
+        self._snapshot_read_ns, self._is_reading_snapshot = context.now_ns, True
+        self.timer.advance(context.now_ns + SNAPSHOT_IDLE_NS)
+        sender, answer = self._snapshot[1], self._defer_reply(connection)
         found: SnapshotChunkData | None = None
 
-        def run() -> None:
+        def read_chunk() -> None:
             nonlocal found
             try:
                 found = sender.chunk(request.cursor, request.index, context.bounds.snapshot_chunk_bytes, 0)
@@ -237,62 +250,65 @@ class BackupCommands(Commands):
                 sender.close()  # The storage engine was repaired in the meantime.
 
         def then() -> None:
-            self._lending = False
+            self._is_reading_snapshot = False
             answer(found)
 
-        self.jobs.add("snapshot-read", run, then)
-        return LATER
+        self.jobs.add("snapshot-read", read_chunk, then)
+        return REPLY_LATER
 
     def _close_snapshot(self) -> None:
-        if self._lent is not None:
-            self.jobs.add("snapshot-read", self._lent[1].close, lambda: None)
-            self._lent = None
+        if self._snapshot is not None:
+            self.jobs.add("snapshot-read", self._snapshot[1].close, lambda: None)
+            self._snapshot = None
 
     # -- leaderless groups
 
     def _changed(self, connection: Connection, request: backup_messages.Changed) -> list[bytes] | None:
-        keys: list[bytes] | None = self._held(request.group, KeyedReplica).machine.take_unsaved()
-        before, self._asked[request.group] = self._asked.get(request.group), request.number
+        keys: list[bytes] | None = self._local_replica(request.group, KeyedReplica).machine.take_unsaved()
+        before, self._last_changed_request[request.group] = (
+            self._last_changed_request.get(request.group),
+            request.number,
+        )
         return keys if before == request.number - 1 else None
 
-    def _walk(self, connection: Connection, request: backup_messages.ScanKeys) -> backup_messages.Walked:
-        cells = self._held(request.group, KeyedReplica).machine.peek_walk(
+    def _scan_keys(self, connection: Connection, request: backup_messages.ScanKeys) -> backup_messages.Walked:
+        cells = self._local_replica(request.group, KeyedReplica).machine.peek_walk(
             int.from_bytes(request.position, "big")
         )
         found: list[tuple[bytes, bytes]] = []
         last, size = -1, 0
-        for looked, (place, name, cell) in enumerate(cells):
-            if (looked >= MOST_KEYS or size >= ANSWER_BYTES) and place != last:
-                return found, place.to_bytes(8, "big")
-            last, size = place, size + len(name) + len(cell)
+        for scanned, (position, name, cell) in enumerate(cells):
+            if (scanned >= MOST_KEYS or size >= MAX_REPLY_BYTES) and position != last:
+                return found, position.to_bytes(8, "big")
+            last, size = position, size + len(name) + len(cell)
             if name[:1] == CLIENT:
-                found.append((place.to_bytes(8, "big"), name[1:]))
+                found.append((position.to_bytes(8, "big"), name[1:]))
         return found, None
 
     def _read(self, connection: Connection, request: backup_messages.Read) -> object:
-        served = self._held(request.group, KeyedReplica)
+        group = self._local_replica(request.group, KeyedReplica)
         keys: dict[bytes, None] = {}
         size = 0
         for key in request.keys:
-            if size < ANSWER_BYTES:
+            if size < MAX_REPLY_BYTES:
                 keys[key] = None
-                size += len(key) + served.key_size(key)
-        if not keys or self._reading is not None or served.internal_operations > 4 * MOST_KEYS:
+                size += len(key) + group.key_size(key)
+        if not keys or self._finish_read is not None or group.internal_operations > 4 * MOST_KEYS:
             return {}
         found: backup_messages.Values = {}
-        reading = self._reading = partial(self._later(connection), found)
-        self.timer.set(self.context.now_ns + READ_NS)
-        room = ANSWER_BYTES
+        reading = self._finish_read = partial(self._defer_reply(connection), found)
+        self.timer.set(self.context.now_ns + READ_TIMEOUT_NS)
+        bytes_left = MAX_REPLY_BYTES
 
-        def told(key: bytes, outcome: Outcome) -> None:
-            nonlocal room
+        def on_value(key: bytes, outcome: Outcome) -> None:
+            nonlocal bytes_left
             del keys[key]
-            if isinstance(outcome, Answered) and outcome.reply[:1] == b"$" and room > 0:
+            if isinstance(outcome, Answered) and outcome.reply[:1] == b"$" and bytes_left > 0:
                 found[key] = decode_give_reply(outcome.reply)
-                room -= len(outcome.reply)
-            if not keys and self._reading is reading:
-                self.wake()
+                bytes_left -= len(outcome.reply)
+            if not keys and self._finish_read is reading:
+                self.on_timer()
 
         for key in list(keys):
-            served.export_key(key, partial(told, key))
-        return LATER
+            group.export_key(key, partial(on_value, key))
+        return REPLY_LATER

@@ -11,7 +11,7 @@ from comity.node.dispatch.tracking import TrackingTable
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.errors import CommandError
 
-MOST_PREFIXES = 1000
+MAX_PREFIXES = 1000
 MODES = {b"BCAST", b"OPTIN", b"OPTOUT", b"NOLOOP"}
 NOT_TRACKING = (
     b"ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode "
@@ -30,23 +30,23 @@ OVERLAPS = (
 class CachingCommands(Commands):
     """The CLIENT subcommands that configure client-side caching."""
 
-    caches: TrackingTable
+    tracking: TrackingTable
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
-            "client|tracking": self._tracking,
+            "client|tracking": self._client_tracking,
             "client|caching": _caching,
             "client|getredir": _getredir,
             "client|trackinginfo": _trackinginfo,
         }
 
-    def _tracking(self, connection: Connection, args: list[bytes]) -> bytes:
+    def _client_tracking(self, connection: Connection, args: list[bytes]) -> bytes:
         switch = args[2].upper()
         if switch not in (b"ON", b"OFF"):
             raise syntax_error()
-        wanted, modes = self._options(connection, args[3:])
+        tracking, modes = self._parse_options(connection, args[3:])
         if switch == b"OFF":
-            self.caches.part(connection)
+            self.tracking.part(connection)
             return resp.OK
         before = connection.tracking
         if {b"OPTIN", b"OPTOUT"} <= modes:
@@ -55,18 +55,20 @@ class CachingCommands(Commands):
             raise CommandError(b"ERR OPTIN and OPTOUT are not compatible with BCAST")
         if before is not None and bool(before.prefixes) != (b"BCAST" in modes):
             raise CommandError(OTHER_MODE % b"BCAST")
-        if before is not None and before.only and wanted.only not in ("", before.only):
+        if before is not None and before.only and tracking.only not in ("", before.only):
             raise CommandError(OTHER_MODE % b"OPTIN/OPTOUT")
         if b"BCAST" in modes:
-            wanted.prefixes = _joined(before.prefixes if before is not None else (), wanted.prefixes)
-        elif wanted.prefixes:
+            tracking.prefixes = _merge_prefixes(
+                before.prefixes if before is not None else (), tracking.prefixes
+            )
+        elif tracking.prefixes:
             raise CommandError(b"ERR PREFIX option requires BCAST mode to be enabled")
-        self.caches.follow(connection, wanted)
+        self.tracking.follow(connection, tracking)
         return resp.OK
 
-    def _options(self, connection: Connection, words: list[bytes]) -> tuple[Tracking, set[bytes]]:
+    def _parse_options(self, connection: Connection, words: list[bytes]) -> tuple[Tracking, set[bytes]]:
         """Parse the options of CLIENT TRACKING into tracking settings and the set of mode flags."""
-        wanted, modes, given = Tracking(connection.number), set[bytes](), iter(words)
+        tracking, modes, given = Tracking(connection.number), set[bytes](), iter(words)
         for word in given:
             option = word.upper()
             if option in MODES:
@@ -74,45 +76,49 @@ class CachingCommands(Commands):
             elif option not in (b"REDIRECT", b"PREFIX") or (value := next(given, None)) is None:
                 raise syntax_error()
             elif option == b"PREFIX":
-                wanted.prefixes = (*wanted.prefixes, value)
-            elif wanted.redirect:
+                tracking.prefixes = (*tracking.prefixes, value)
+            elif tracking.redirect:
                 raise CommandError(b"ERR A client can only redirect to a single other client")
             else:
-                wanted.redirect = integer(value)
-                if wanted.redirect not in self.clients.connections:
+                tracking.redirect = integer(value)
+                if tracking.redirect not in self.clients.connections:
                     raise CommandError(b"ERR The client ID you want redirect to does not exist")
-        wanted.noloop = b"NOLOOP" in modes
-        wanted.only = next((mode.decode().lower() for mode in (b"OPTIN", b"OPTOUT") if mode in modes), "")
-        return wanted, modes
+        tracking.noloop = b"NOLOOP" in modes
+        tracking.only = next((mode.decode().lower() for mode in (b"OPTIN", b"OPTOUT") if mode in modes), "")
+        return tracking, modes
 
 
-def _joined(held: tuple[bytes, ...], more: tuple[bytes, ...]) -> tuple[bytes, ...]:
+def _merge_prefixes(existing: tuple[bytes, ...], requested: tuple[bytes, ...]) -> tuple[bytes, ...]:
     """Return a client's tracked prefixes with the new ones added. Raises `CommandError` if any two
     overlap.
     """
-    fresh = [prefix for prefix in dict.fromkeys(more or (() if held else (b"",))) if prefix not in held]
-    if len(held) + len(fresh) > MOST_PREFIXES:
-        raise CommandError(b"ERR a client can track at most %d prefixes" % MOST_PREFIXES)
-    for at, prefix in enumerate(fresh):
-        for other in (*held, *fresh[at + 1 :]):
+    added = [
+        prefix
+        for prefix in dict.fromkeys(requested or (() if existing else (b"",)))
+        if prefix not in existing
+    ]
+    if len(existing) + len(added) > MAX_PREFIXES:
+        raise CommandError(b"ERR a client can track at most %d prefixes" % MAX_PREFIXES)
+    for at, prefix in enumerate(added):
+        for other in (*existing, *added[at + 1 :]):
             if prefix.startswith(other) or other.startswith(prefix):
                 raise CommandError(OVERLAPS % (prefix[:128], other[:128]))
-    return (*held, *fresh)
+    return (*existing, *added)
 
 
 def _caching(connection: Connection, args: list[bytes]) -> bytes:
-    tracking, said = connection.tracking, args[2].upper()
+    tracking, value = connection.tracking, args[2].upper()
     if tracking is None or not tracking.only:
         raise CommandError(NOT_TRACKING)
-    if said not in (b"YES", b"NO"):
+    if value not in (b"YES", b"NO"):
         raise syntax_error()
-    mode = "optin" if said == b"YES" else "optout"
+    mode = "optin" if value == b"YES" else "optout"
     if tracking.only != mode:
         raise CommandError(
             b"ERR CLIENT CACHING %b is only valid when tracking is enabled in %b mode."
-            % (said, mode.upper().encode())
+            % (value, mode.upper().encode())
         )
-    tracking.said = said == b"YES"
+    tracking.said = value == b"YES"
     return resp.OK
 
 
@@ -126,8 +132,8 @@ def _trackinginfo(connection: Connection, args: list[bytes]) -> bytes:
     redirect, prefixes = -1, tuple[bytes, ...]()
     if tracking is not None:
         redirect, prefixes = tracking.redirect, tracking.prefixes
-        said = "" if tracking.said is None else f"caching-{'yes' if tracking.said else 'no'}"
-        flags += [tracking.only, said, "bcast" if prefixes else "", "noloop" if tracking.noloop else ""]
+        value = "" if tracking.said is None else f"caching-{'yes' if tracking.said else 'no'}"
+        flags += [tracking.only, value, "bcast" if prefixes else "", "noloop" if tracking.noloop else ""]
         flags += ["broken_redirect" if tracking.broken else ""]
     pairs = [
         (

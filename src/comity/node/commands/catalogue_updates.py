@@ -25,7 +25,7 @@ class CatalogueUpdates:
 
     context: NodeContext
     clients: ClientManager
-    directory: KeyRouter
+    router: KeyRouter
     admission: Admission
     control: MetadataGroup
 
@@ -56,10 +56,10 @@ class CatalogueUpdates:
             return answer
 
         def begin(done: Callable[[bytes], None]) -> None:
-            told = lambda reply: done(answer if reply == resp.OK else reply)  # noqa: E731
+            on_result = lambda reply: done(answer if reply == resp.OK else reply)  # noqa: E731
 
             def change(_: object = None) -> None:
-                self.control.change(edit, what, holds, told, begun, refused)
+                self.control.change(edit, what, holds, on_result, begun, refused)
 
             def failed(error: Exception) -> None:
                 done(resp.error(f"ERR cannot use the external backend at {url}: nothing was done: {error}"))
@@ -77,13 +77,13 @@ class CatalogueUpdates:
         """Call `begin` with a callback that delivers the reply. Return an error if writes are not admitted
         now.
         """
-        refusal = self.admission.refusal(self.directory.default, write=True, removes=removes)
-        if refusal is not None:
-            return refusal
+        rejection = self.admission.refusal(self.router.default, write=True, removes=removes)
+        if rejection is not None:
+            return rejection
         connection.begin(LOG, NOBODY)
-        route = self.admission.routes.by_name[connection.command.upper().encode()]
-        run = CommandGroup(
-            connection, NO_EXECUTOR, route, LOG, "", [[route.command.name]], self.context.now_ns
+        info = self.admission.routes.by_name[connection.command.upper().encode()]
+        request = CommandGroup(
+            connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
         )
-        begin(lambda reply: self.clients.deliver([run], [reply]))
+        begin(lambda reply: self.clients.deliver([request], [reply]))
         return None

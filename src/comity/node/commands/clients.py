@@ -19,14 +19,14 @@ UNBLOCKED = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"
 BAD_ID = b"ERR client-id should be greater than 0"
 NO_INTEGER = b"ERR maxage is not an integer or out of range"
 BAD_AGE = b"ERR maxage should be greater than 0"
-MOST_PAUSE_MS = 1 << 53
+MAX_PAUSE_MS = 1 << 53
 
 
 @dataclass(eq=False)
 class ClientCommands(Commands):
     """The CLIENT subcommands that list, close, unblock and pause connections."""
 
-    waiting: BlockedClients
+    blocked: BlockedClients
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
@@ -36,8 +36,8 @@ class ClientCommands(Commands):
             "client|unblock": self._unblock,
             "client|pause": self._pause,
             "client|unpause": self._unpause,
-            "client|no-evict": _accept,
-            "client|no-touch": _accept,
+            "client|no-evict": _accept_and_ignore,
+            "client|no-touch": _accept_and_ignore,
         }
 
     # -- listing
@@ -51,7 +51,7 @@ class ClientCommands(Commands):
         flags = {
             "P": bool(channels),
             "x": connection.queued is not None,
-            "b": connection.number in self.waiting.waiters,
+            "b": connection.number in self.blocked.waiters,
             "t": tracking is not None,
             "R": tracking is not None and tracking.broken,
             "B": tracking is not None and bool(tracking.prefixes),
@@ -135,17 +135,17 @@ class ClientCommands(Commands):
             if len(args) % 2:
                 raise syntax_error()
             options |= {option.upper(): value for option, value in zip(args[2::2], args[3::2], strict=True)}
-        chosen = self._chosen(options)
+        chosen = self._matching(options)
         if options[b"SKIPME"].lower() == b"yes":
             chosen = [other for other in chosen if other is not connection]
         for other in chosen:
-            self.waiting.unblock(other.number, b"")
+            self.blocked.unblock(other.number, b"")
             self.clients.close(other)
         if len(args) > 3:
             return resp.integer(len(chosen))
         return resp.OK if chosen else resp.error("ERR No such client")
 
-    def _chosen(self, options: dict[bytes, bytes]) -> list[Connection]:
+    def _matching(self, options: dict[bytes, bytes]) -> list[Connection]:
         """Return the connections that match all filters of CLIENT KILL."""
         chosen = list(self.clients.connections.values())
         for option, value in options.items():
@@ -179,7 +179,7 @@ class ClientCommands(Commands):
         how = args[3].upper() if len(args) == 4 else b"TIMEOUT"
         if how not in (b"TIMEOUT", b"ERROR") or len(args) > 4:
             return resp.error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-        return resp.integer(self.waiting.unblock(integer(args[2]), UNBLOCKED if how == b"ERROR" else b""))
+        return resp.integer(self.blocked.unblock(integer(args[2]), UNBLOCKED if how == b"ERROR" else b""))
 
     # -- pausing
 
@@ -190,7 +190,7 @@ class ClientCommands(Commands):
         wait_ms = _integer(args[2], b"ERR timeout is not an integer or out of range")
         if wait_ms < 0:
             raise CommandError(b"ERR timeout is negative")
-        self.clients.pause.begin(min(wait_ms, MOST_PAUSE_MS) * MILLISECOND_NS, mode == b"WRITE")
+        self.clients.pause.begin(min(wait_ms, MAX_PAUSE_MS) * MILLISECOND_NS, mode == b"WRITE")
         return resp.OK
 
     def _unpause(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -198,7 +198,7 @@ class ClientCommands(Commands):
         return resp.OK
 
 
-def _accept(connection: Connection, args: list[bytes]) -> bytes:
+def _accept_and_ignore(connection: Connection, args: list[bytes]) -> bytes:
     """Accept CLIENT NO-EVICT and CLIENT NO-TOUCH for compatibility; they have no effect."""
     if args[2].upper() not in (b"ON", b"OFF"):
         raise syntax_error()

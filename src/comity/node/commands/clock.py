@@ -14,7 +14,7 @@ from comity.node.groups.log.replica import LogReplica
 from comity.store.batches import encode_rewind
 
 SHORT_TTL_S = 3600
-MOST_DIGITS = 10
+MAX_DIGITS = 10
 
 
 @dataclass(eq=False)
@@ -28,7 +28,7 @@ class ClockCommands(Commands):
 
     def _reset(self, connection: Connection, args: list[bytes]) -> bytes:
         context = self.context
-        if len(args) > 2 or not all(word.isdigit() and len(word) <= MOST_DIGITS for word in args[1:]):
+        if len(args) > 2 or not all(word.isdigit() and len(word) <= MAX_DIGITS for word in args[1:]):
             return resp.error("ERR syntax error: use COMITY.RESETCLOCK [seconds]")
         if context.format < WITH_ENTRY_FORMATS:
             return resp.error("ERR resetting the clock needs format 8: run `comity upgrade finalize` first")

@@ -20,7 +20,7 @@ from comity.store.errors import CommandError
 from comity.store.layout import HASH_BYTES
 
 NO_CLUSTER = b"-ERR This instance has cluster support disabled\r\n"
-MOST_KEYS = 10_000
+MAX_SCANNED_KEYS = 10_000
 """The largest group that may be scanned for the keys of a slot. Keys are not indexed by slot."""
 
 
@@ -41,13 +41,15 @@ class ClusterCommands(Commands):
             "cluster|keyslot": _keyslot,
             "cluster|countkeysinslot": self._count_keys,
             "cluster|getkeysinslot": self._list_keys,
-            "readonly": partial(_read_replicas, True),
-            "readwrite": partial(_read_replicas, False),
+            "readonly": partial(_set_replica_reads, True),
+            "readwrite": partial(_set_replica_reads, False),
             "asking": _asking,
         }
-        self.handlers: dict[str, Handler] = {name: self._clustered(answer) for name, answer in found.items()}
+        self.handlers: dict[str, Handler] = {
+            name: self._cluster_port_only(answer) for name, answer in found.items()
+        }
 
-    def _clustered(self, answer: Callable[[Connection, list[bytes]], bytes]) -> Handler:
+    def _cluster_port_only(self, answer: Callable[[Connection, list[bytes]], bytes]) -> Handler:
         """Wrap a handler so that it refreshes the slot map first, and rejects clients on the
         ordinary port.
         """
@@ -62,7 +64,7 @@ class ClusterCommands(Commands):
 
     # -- slot ownership
 
-    def _owned(self) -> dict[int, list[tuple[int, int]]]:
+    def _ranges_by_owner(self) -> dict[int, list[tuple[int, int]]]:
         """Return the inclusive slot ranges of each node that owns slots."""
         owned: dict[int, list[tuple[int, int]]] = {}
         for first, last, nodes in self.slots.ranges:
@@ -76,7 +78,7 @@ class ClusterCommands(Commands):
 
         Redis Cluster clients expect a node to be either a master or a replica, never both.
         """
-        owned = self._owned()
+        owned = self._ranges_by_owner()
         found: dict[int, list[int]] = {node: [] for node in owned}
         for _, _, nodes in self.slots.ranges:
             for node in nodes[1:]:
@@ -85,15 +87,15 @@ class ClusterCommands(Commands):
         return found
 
     def _slots(self, connection: Connection, args: list[bytes]) -> bytes:
-        owned = self._owned()
+        owned = self._ranges_by_owner()
         rows = []
         for first, last, nodes in self.slots.ranges:
-            told = [node for at, node in enumerate(nodes) if not at or node not in owned]
-            described = [self._place(connection, node) for node in told]
+            listed = [node for at, node in enumerate(nodes) if not at or node not in owned]
+            described = [self._encode_endpoint(connection, node) for node in listed]
             rows.append(resp.array([resp.integer(first), resp.integer(last), *described]))
         return resp.array(rows)
 
-    def _place(self, connection: Connection, node: int) -> bytes:
+    def _encode_endpoint(self, connection: Connection, node: int) -> bytes:
         host, port = self.slots.addresses[node]
         more = resp.mapping([], connection.protocol)
         return resp.array(
@@ -103,14 +105,14 @@ class ClusterCommands(Commands):
     def _shards(self, connection: Connection, args: list[bytes]) -> bytes:
         replicas, protocol = self._replicas(), connection.protocol
         shards = []
-        for owner, ranges in self._owned().items():
-            slots = [resp.integer(edge) for stretch in ranges for edge in stretch]
-            nodes = [self._described(node, node == owner, protocol) for node in (owner, *replicas[owner])]
+        for owner, ranges in self._ranges_by_owner().items():
+            slots = [resp.integer(edge) for slot_range in ranges for edge in slot_range]
+            nodes = [self._describe_node(node, node == owner, protocol) for node in (owner, *replicas[owner])]
             pairs = [(resp.bulk(b"slots"), resp.array(slots)), (resp.bulk(b"nodes"), resp.array(nodes))]
             shards.append(resp.mapping(pairs, protocol))
         return resp.array(shards)
 
-    def _described(self, node: int, owns: bool, protocol: int) -> bytes:
+    def _describe_node(self, node: int, owns: bool, protocol: int) -> bytes:
         host, port = self.slots.addresses[node]
         fields = {
             b"id": resp.bulk(self.slots.id_of(node)),
@@ -124,7 +126,7 @@ class ClusterCommands(Commands):
         return resp.mapping([(resp.bulk(name), value) for name, value in fields.items()], protocol)
 
     def _nodes(self, connection: Connection, args: list[bytes]) -> bytes:
-        slots, owned = self.slots, self._owned()
+        slots, owned = self.slots, self._ranges_by_owner()
         masters = {node: owner for owner, nodes in self._replicas().items() for node in nodes}
         addresses = slots.peers.addresses()
         lines = []
@@ -152,7 +154,7 @@ class ClusterCommands(Commands):
             "cluster_slots_pfail": 0,
             "cluster_slots_fail": 0,
             "cluster_known_nodes": len(self.slots.addresses),
-            "cluster_size": len(self._owned()),
+            "cluster_size": len(self._ranges_by_owner()),
             "cluster_current_epoch": self.context.version,
             "cluster_my_epoch": self.context.version,
             "cluster_stats_messages_sent": 0,
@@ -176,23 +178,23 @@ class ClusterCommands(Commands):
         return resp.integer(sum(1 for _ in self._keys(_slot(args[2]))))
 
     def _list_keys(self, connection: Connection, args: list[bytes]) -> bytes:
-        slot, most = _slot(args[2]), integer(args[3])
-        if most < 0:
+        slot, limit = _slot(args[2]), integer(args[3])
+        if limit < 0:
             raise CommandError(b"ERR Invalid slot or number of keys")
         found = self._keys(slot)
-        return resp.array([resp.bulk(key) for _, key in zip(range(most), found, strict=False)])
+        return resp.array([resp.bulk(key) for _, key in zip(range(limit), found, strict=False)])
 
     def _keys(self, slot: int) -> Iterator[bytes]:
         """Yield the keys of a hash slot that are in this node's log-replicated groups."""
-        for served in self.directory.replicas.values():
-            if served.keyed:
+        for group in self.directory.replicas.values():
+            if group.keyed:
                 continue
-            context = served.machine.context
-            if context.keys > MOST_KEYS:
+            context = group.machine.context
+            if context.keys > MAX_SCANNED_KEYS:
                 raise CommandError(b"ERR this node has too many keys to search by slot: use SCAN")
             for place, _ in context.live():
                 key = place[HASH_BYTES:]
-                if slot_of(key) == slot and self.directory.route_key(key) is served:
+                if slot_of(key) == slot and self.directory.route_key(key) is group:
                     yield key
 
 
@@ -207,8 +209,8 @@ def _slot(text: bytes) -> int:
     return slot
 
 
-def _read_replicas(wanted: bool, connection: Connection, args: list[bytes]) -> bytes:
-    connection.reads_replicas = wanted
+def _set_replica_reads(enabled: bool, connection: Connection, args: list[bytes]) -> bytes:
+    connection.reads_replicas = enabled
     return resp.OK
 
 

@@ -20,8 +20,8 @@ from comity.node.runtime.errors import TOO_OLD
 from comity.store.commands import encodings
 from comity.store.commands.arguments import integer
 
-MOST_PATTERNS = 100
-PATTERN_BYTES = 256
+MAX_PATTERNS = 100
+MAX_PATTERN_BYTES = 256
 """CONFIG GET ignores longer patterns: compiled patterns are cached, and setting names are short."""
 IN_TRANSACTION = resp.error("ERR CONFIG SET is not allowed in a transaction, because it changes all nodes")
 
@@ -30,8 +30,8 @@ IN_TRANSACTION = resp.error("ERR CONFIG SET is not allowed in a transaction, bec
 class ConfigCommands(Commands):
     """The CONFIG subcommands, which show settings and change them for the cluster or for one node."""
 
-    decisions: CatalogueUpdates
-    require: Callable[[Connection, bytes], bytes | None]
+    updates: CatalogueUpdates
+    set_default_password: Callable[[Connection, bytes], bytes | None]
     """Sets the password of the user `default`, for CONFIG SET requirepass."""
 
     def __post_init__(self) -> None:
@@ -54,24 +54,26 @@ class ConfigCommands(Commands):
             encodings.LIMITS[name] = min(self.context.settings.number(name.decode()), encodings.MAX_LIMIT)
 
     def _resetstat(self, connection: Connection, args: list[bytes]) -> bytes:
-        for route in self.admission.routes.by_name.values():
-            route.calls = route.rejected = route.failed = 0
+        for info in self.admission.routes.by_name.values():
+            info.calls = info.rejected = info.failed = 0
         self.context.metrics.errors.clear()
         self.context.metrics.latency.clear()
         return resp.OK
 
     def _get(self, connection: Connection, args: list[bytes]) -> bytes:
-        if len(args) > 2 + MOST_PATTERNS:
-            return resp.error(f"ERR CONFIG GET accepts at most {MOST_PATTERNS} patterns")
-        settings, matching = self._all(), dict[str, str]()
-        for pattern in [word.decode("latin-1").lower() for word in args[2:] if len(word) <= PATTERN_BYTES]:
+        if len(args) > 2 + MAX_PATTERNS:
+            return resp.error(f"ERR CONFIG GET accepts at most {MAX_PATTERNS} patterns")
+        settings, matching = self._all_settings(), dict[str, str]()
+        for pattern in [
+            word.decode("latin-1").lower() for word in args[2:] if len(word) <= MAX_PATTERN_BYTES
+        ]:
             matching |= {
                 name: value for name, value in settings.items() if fnmatchcase(name.lower(), pattern)
             }
         pairs = [(resp.bulk(name.encode()), resp.bulk(value.encode())) for name, value in matching.items()]
         return resp.mapping(pairs, connection.protocol)
 
-    def _all(self) -> dict[str, str]:
+    def _all_settings(self) -> dict[str, str]:
         """Return all settings as text, under their Redis names where Redis has an equivalent."""
         bounds, settings = self.context.bounds, self.context.settings
         found = {
@@ -87,11 +89,11 @@ class ConfigCommands(Commands):
         for name in SETTINGS:
             found[name] = found[name.replace("listpack", "ziplist")] = settings.text(name)
         found |= {name: value for name, value in settings.given.items() if ":" in name}
-        own = msgspec.structs.asdict(bounds)
-        return found | {f"comity-{name.replace('_', '-')}": str(value) for name, value in own.items()}
+        values = msgspec.structs.asdict(bounds)
+        return found | {f"comity-{name.replace('_', '-')}": str(value) for name, value in values.items()}
 
     def _describe(self) -> bytes:
-        catalogue, found = self.decisions.control.catalogue, {}
+        catalogue, found = self.updates.control.catalogue, {}
         for name in sorted({*SETTINGS, *catalogue.settings}):
             setting = SETTINGS.get(name.rpartition(":")[2])
             if setting is not None and (name.encode() not in encodings.IGNORED or name in catalogue.settings):
@@ -99,7 +101,9 @@ class ConfigCommands(Commands):
                     "value": catalogue.settings.get(name, setting.default),
                     "default": setting.default,
                     "exceptions": {
-                        node: own[name] for node, own in catalogue.node_overrides.items() if name in own
+                        node: values[name]
+                        for node, values in catalogue.node_overrides.items()
+                        if name in values
                     },
                     "summary": setting.summary,
                 }
@@ -108,7 +112,7 @@ class ConfigCommands(Commands):
     def _history(self) -> bytes:
         if self.context.format < WITH_REVISIONS:
             return TOO_OLD
-        revisions = self.decisions.control.catalogue.revisions
+        revisions = self.updates.control.catalogue.revisions
         rows = [
             {field.encode_name: getattr(each, field.name) for field in msgspec.structs.fields(each)}
             for each in revisions
@@ -119,7 +123,11 @@ class ConfigCommands(Commands):
         if len(args) % 2:
             return resp.error("ERR wrong number of arguments for 'config|set' command")
         if len(args) == 4 and args[2].lower() == b"requirepass":
-            return IN_TRANSACTION if connection.command == "exec" else self.require(connection, args[3])
+            return (
+                IN_TRANSACTION
+                if connection.command == "exec"
+                else self.set_default_password(connection, args[3])
+            )
         return self._change(connection, ALL_NODES, zip(args[2::2], args[3::2], strict=True))
 
     def _set_on(self, connection: Connection, args: list[bytes]) -> bytes | None:
@@ -131,7 +139,7 @@ class ConfigCommands(Commands):
         return self._change(connection, integer(args[2]), [(word, None) for word in args[3:]])
 
     def _undo(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        catalogue = self.decisions.control.catalogue
+        catalogue = self.updates.control.catalogue
         try:
             undone = find_revision(catalogue, integer(args[2]))
         except KeyspaceError as error:
@@ -158,28 +166,28 @@ class ConfigCommands(Commands):
                 name, text = read_setting(word.decode(), None if value is None else value.decode())
                 if name in wanted:
                     raise SettingError("duplicate parameter")
-                self._check_place(name, node, text)
+                self._check_scope(name, node, text)
                 wanted[name] = None if node == ALL_NODES and text == setting_of(name).default else text
             except (SettingError, UnicodeDecodeError) as error:
-                fixed = self._all().get(shown(word).lower())
+                fixed = self._all_settings().get(shown(word).lower())
                 if not str(error) and value is not None and fixed == value.decode("latin-1"):
                     continue
                 if not str(error) and fixed is None:
                     return resp.error(
                         f"ERR Unknown option or number of arguments for CONFIG SET - '{shown(word)}'"
                     )
-                why = str(error) or "can't set immutable config: set it when the node starts"
+                reason = str(error) or "can't set immutable config: set it when the node starts"
                 return resp.error(
-                    f"ERR CONFIG SET failed (possibly related to argument '{shown(word)}') - {why}"
+                    f"ERR CONFIG SET failed (possibly related to argument '{shown(word)}') - {reason}"
                 )
-        return self._keep(connection, node, wanted, undoes)
+        return self._store(connection, node, wanted, undoes)
 
-    def _check_place(self, name: str, node: int, text: str | None) -> None:
+    def _check_scope(self, name: str, node: int, text: str | None) -> None:
         """Raise `SettingError` if the setting is scoped to an unknown keyspace or node, or cannot be per
         node.
         """
         keyspace, colon, _ = name.rpartition(":")
-        catalogue = self.decisions.control.catalogue
+        catalogue = self.updates.control.catalogue
         known = catalogue.has(keyspace) or keyspace.encode() in self.directory.by_name
         if colon and not known and name not in catalogue.settings:
             raise SettingError(f"there is no keyspace {keyspace[:64]!r}")
@@ -187,13 +195,13 @@ class ConfigCommands(Commands):
             return
         if not setting_of(name).of_node:
             raise SettingError("this setting has no per-node override; use CONFIG SET")
-        control = self.decisions.control
+        control = self.updates.control
         members = sorted(control.members.everyone())
         left_behind = text is None and node in control.catalogue.node_overrides
         if node not in members and not left_behind:
             raise SettingError(f"there is no node {node}; the members are {', '.join(map(str, members))}")
 
-    def _keep(
+    def _store(
         self, connection: Connection, node: int, wanted: dict[str, str | None], undoes: int
     ) -> bytes | None:
         user = connection.rights.name if connection.rights is not None else b""
@@ -206,11 +214,11 @@ class ConfigCommands(Commands):
             undoes=undoes,
         )
         unrecorded = [name for name in wanted if not setting_of(name).recorded]
-        least = WITH_ELEMENTS if node == ALL_NODES else WITH_REVISIONS
-        return self.decisions.change(
+        min_format = WITH_ELEMENTS if node == ALL_NODES else WITH_REVISIONS
+        return self.updates.change(
             connection,
             lambda catalogue: with_revision(catalogue, revision, unrecorded),
             "the configuration change",
             lambda catalogue: not differing_settings(catalogue, node, wanted),
-            since=max([least, *(setting_of(name).since for name in wanted)]),
+            since=max([min_format, *(setting_of(name).since for name in wanted)]),
         )

@@ -21,15 +21,15 @@ from comity.store.errors import CommandError
 REDIS_VERSION = b"7.4.0"
 """The Redis version that this server reports and imitates. Clients use it for feature detection."""
 
-NAME_BYTES = 1 << 10
+MAX_NAME_BYTES = 1 << 10
 
-NO_HELLO = (
+HELLO_NEEDS_AUTH = (
     b"-NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH "
     b"<user> <pass> option can be used to authenticate the client and select the RESP protocol version at "
     b"the same time\r\n"
 )
 
-ALL = 1 << 62
+SUPPRESS_ALL_REPLIES = 1 << 62
 """The number of replies to suppress for CLIENT REPLY OFF: in effect, all of them."""
 
 
@@ -38,7 +38,7 @@ class ConnectionCommands(Commands):
     """The commands that read or change the state of the client's own connection."""
 
     version: str
-    logins: Authenticator
+    authenticator: Authenticator
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
@@ -117,7 +117,7 @@ class ConnectionCommands(Commands):
                 position += 3
             elif option == b"SETNAME" and position + 1 < len(args):
                 name = args[position + 1]
-                if _bad_name(name):
+                if _is_invalid_name(name):
                     return resp.error(
                         "ERR Client names cannot contain spaces, newlines or special characters."
                     )
@@ -125,10 +125,14 @@ class ConnectionCommands(Commands):
             else:
                 return resp.error(f"ERR Syntax error in HELLO option '{shown(args[position])}'")
         if login is not None:
-            return self.logins.attempt(connection, *login, lambda: self._greeted(connection, protocol, name))
-        return NO_HELLO if connection.rights is None else self._greeted(connection, protocol, name)
+            return self.authenticator.log_in(
+                connection, *login, lambda: self._finish_hello(connection, protocol, name)
+            )
+        return (
+            HELLO_NEEDS_AUTH if connection.rights is None else self._finish_hello(connection, protocol, name)
+        )
 
-    def _greeted(self, connection: Connection, protocol: int, name: bytes) -> bytes:
+    def _finish_hello(self, connection: Connection, protocol: int, name: bytes) -> bytes:
         connection.protocol = protocol
         connection.name = name
         leads = self.directory.default.core.leader == self.context.node
@@ -160,7 +164,7 @@ class ConnectionCommands(Commands):
         if wanted == b"ON":
             connection.silent = 0
             return resp.OK
-        connection.silent = max(connection.silent, ALL if wanted == b"OFF" else 1)
+        connection.silent = max(connection.silent, SUPPRESS_ALL_REPLIES if wanted == b"OFF" else 1)
         return None
 
 
@@ -169,7 +173,7 @@ def _id(connection: Connection, args: list[bytes]) -> bytes:
 
 
 def _setname(connection: Connection, args: list[bytes]) -> bytes:
-    if _bad_name(args[2]):
+    if _is_invalid_name(args[2]):
         return resp.error("ERR Client names cannot contain spaces, newlines or special characters.")
     connection.name = args[2]
     return resp.OK
@@ -183,7 +187,7 @@ def _setinfo(connection: Connection, args: list[bytes]) -> bytes:
     attribute = args[2].upper()
     if attribute not in (b"LIB-NAME", b"LIB-VER"):
         return resp.error(f"ERR Unrecognized option '{shown(args[2])}'")
-    if _bad_name(args[3]):
+    if _is_invalid_name(args[3]):
         return resp.error(
             f"ERR {shown(args[2]).lower()} cannot contain spaces, newlines or special characters."
         )
@@ -191,6 +195,6 @@ def _setinfo(connection: Connection, args: list[bytes]) -> bytes:
     return resp.OK
 
 
-def _bad_name(name: bytes) -> bool:
+def _is_invalid_name(name: bytes) -> bool:
     """Return True if a client name is too long or has characters that CLIENT LIST cannot show."""
-    return len(name) > NAME_BYTES or any(not 33 <= byte <= 126 for byte in name)
+    return len(name) > MAX_NAME_BYTES or any(not 33 <= byte <= 126 for byte in name)

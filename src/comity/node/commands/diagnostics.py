@@ -12,7 +12,7 @@ from comity.node.runtime.metrics import Histogram
 from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
 
-USUAL_ENTRIES = 10
+DEFAULT_SLOWLOG_ENTRIES = 10
 
 
 @dataclass(eq=False)
@@ -20,12 +20,12 @@ class DiagnosticCommands(Commands):
     """The handlers of MONITOR, SLOWLOG and LATENCY."""
 
     def __post_init__(self) -> None:
-        self.onlookers = self.clients.onlookers
+        self.monitor = self.clients.onlookers
         self.handlers: dict[str, Handler] = {
             "monitor": self._monitor,
-            "slowlog|get": self._slow,
-            "slowlog|len": always(lambda: resp.integer(len(self.onlookers.slow))),
-            "slowlog|reset": self._forget_slow,
+            "slowlog|get": self._slowlog_get,
+            "slowlog|len": always(lambda: resp.integer(len(self.monitor.slow))),
+            "slowlog|reset": self._slowlog_reset,
             "latency|latest": self._latest,
             "latency|history": self._history,
             "latency|histogram": self._histogram,
@@ -34,17 +34,17 @@ class DiagnosticCommands(Commands):
         }
 
     def _monitor(self, connection: Connection, args: list[bytes]) -> bytes:
-        connection.partings.add(self.onlookers.part)
-        self.onlookers.monitors[connection.number] = connection
+        connection.partings.add(self.monitor.part)
+        self.monitor.monitors[connection.number] = connection
         return resp.OK
 
     # -- SLOWLOG
 
-    def _slow(self, connection: Connection, args: list[bytes]) -> bytes:
-        count = integer(args[2]) if len(args) > 2 else USUAL_ENTRIES
+    def _slowlog_get(self, connection: Connection, args: list[bytes]) -> bytes:
+        count = integer(args[2]) if len(args) > 2 else DEFAULT_SLOWLOG_ENTRIES
         if count < -1:
             raise CommandError(b"ERR count should be greater than or equal to -1")
-        chosen = list(self.onlookers.slow)[: None if count == -1 else count]
+        chosen = list(self.monitor.slow)[: None if count == -1 else count]
         return resp.array(
             [
                 resp.array(
@@ -59,8 +59,8 @@ class DiagnosticCommands(Commands):
             ]
         )
 
-    def _forget_slow(self, connection: Connection, args: list[bytes]) -> bytes:
-        self.onlookers.slow.clear()
+    def _slowlog_reset(self, connection: Connection, args: list[bytes]) -> bytes:
+        self.monitor.slow.clear()
         return resp.OK
 
     # -- LATENCY

@@ -18,20 +18,20 @@ from comity.store.glob import matcher
 from comity.store.scripts.libraries import ENGINE, Library, LibraryError, decode_dump, encode_dump, name_of
 from comity.store.scripts.lua import ScriptError
 
-MOST_BYTES = 1 << 20
+MAX_TOTAL_CODE_BYTES = 1 << 20
 """The limit on the total size of all libraries. They are part of the catalogue, which is written as
 a whole.
 """
-MOST_LIBRARIES = 100
+MAX_LIBRARIES = 100
 """The limit on the number of libraries. A node loads them all at once, blocking its event loop."""
-TOO_MANY = f"the limit is {MOST_LIBRARIES} libraries and {MOST_BYTES:,} bytes of code in total"
+TOO_MANY = f"the limit is {MAX_LIBRARIES} libraries and {MAX_TOTAL_CODE_BYTES:,} bytes of code in total"
 
 
 @dataclass(eq=False)
 class FunctionCommands(Commands):
     """The FUNCTION subcommands, which load, list and delete the cluster's function libraries."""
 
-    decisions: CatalogueUpdates
+    updates: CatalogueUpdates
     scripts: ScriptExecutor
 
     def __post_init__(self) -> None:
@@ -48,17 +48,17 @@ class FunctionCommands(Commands):
 
     # -- loading and deleting
 
-    def _read_all(self, codes: list[bytes]) -> list[Library]:
+    def _compile_all(self, codes: list[bytes]) -> list[Library]:
         """Compile the libraries that a client has sent. Raises `CommandError` if one is invalid or over a
         limit.
         """
-        if len(codes) > MOST_LIBRARIES or sum(map(len, codes)) > MOST_BYTES:
+        if len(codes) > MAX_LIBRARIES or sum(map(len, codes)) > MAX_TOTAL_CODE_BYTES:
             raise CommandError(f"ERR {TOO_MANY}".encode())
         # Free the libraries that were compiled earlier but then rejected.
-        self.scripts.lua.retain({*self.decisions.control.catalogue.libraries.values()})
-        return [self._read(code) for code in codes]
+        self.scripts.lua.retain({*self.updates.control.catalogue.libraries.values()})
+        return [self._compile(code) for code in codes]
 
-    def _read(self, code: bytes) -> Library:
+    def _compile(self, code: bytes) -> Library:
         try:
             name = name_of(code)
             functions = self.scripts.lua.load(code)
@@ -74,14 +74,14 @@ class FunctionCommands(Commands):
         words = args[2:-1]
         if any(word.upper() != b"REPLACE" for word in words):
             return resp.error(f"ERR Unknown option given: {shown(words[0])}")
-        if refusal := self.directory.default.oom_rejection():
-            return refusal
-        (library,) = self._read_all([args[-1]])
-        return self._keep(
+        if rejection := self.directory.default.oom_rejection():
+            return rejection
+        (library,) = self._compile_all([args[-1]])
+        return self._store(
             connection, [library], replaces=bool(words), answer=resp.bulk(library.name.encode())
         )
 
-    def _keep(
+    def _store(
         self,
         connection: Connection,
         libraries: list[Library],
@@ -90,12 +90,12 @@ class FunctionCommands(Commands):
         answer: bytes = resp.OK,
     ) -> bytes | None:
         """Add libraries to the catalogue. `replaces` allows overwriting, and `flushes` deletes all others."""
-        staying = {} if flushes else dict(self.scripts.functions.libraries)
+        retained = {} if flushes else dict(self.scripts.functions.libraries)
         for library in libraries:
-            if library.name in staying and not replaces:
+            if library.name in retained and not replaces:
                 return resp.error(f"ERR Library '{library.name}' already exists")
-            staying.pop(library.name, None)
-        taken = {name.lower(): name for held in staying.values() for name in held.functions}
+            retained.pop(library.name, None)
+        taken = {name.lower(): name for stored in retained.values() for name in stored.functions}
         for name in [name for library in libraries for name in library.functions]:
             if name.lower() in taken:
                 return resp.error(f"ERR Function {name} already exists")
@@ -103,12 +103,12 @@ class FunctionCommands(Commands):
 
         def edit(catalogue: Catalogue) -> Catalogue:
             before = {} if flushes else catalogue.libraries
-            if not replaces and (twice := before.keys() & codes.keys()):
-                raise KeyspaceError(f"Library '{min(twice)}' already exists")
-            held = {**before, **codes}
-            if len(held) > MOST_LIBRARIES or sum(map(len, held.values())) > MOST_BYTES:
+            if not replaces and (duplicates := before.keys() & codes.keys()):
+                raise KeyspaceError(f"Library '{min(duplicates)}' already exists")
+            stored = {**before, **codes}
+            if len(stored) > MAX_LIBRARIES or sum(map(len, stored.values())) > MAX_TOTAL_CODE_BYTES:
                 raise KeyspaceError(TOO_MANY)
-            return with_libraries(catalogue, held)
+            return with_libraries(catalogue, stored)
 
         def holds(catalogue: Catalogue) -> bool:
             return all(catalogue.libraries.get(name) == code for name, code in codes.items()) and not (
@@ -116,7 +116,7 @@ class FunctionCommands(Commands):
             )
 
         what = "the library change"
-        return self.decisions.change(connection, edit, what, holds, answer, since=WITH_ELEMENTS)
+        return self.updates.change(connection, edit, what, holds, answer, since=WITH_ELEMENTS)
 
     def _delete(self, connection: Connection, args: list[bytes]) -> bytes | None:
         name = shown(args[2])
@@ -124,10 +124,10 @@ class FunctionCommands(Commands):
             return resp.error("ERR Library not found")
 
         def edit(catalogue: Catalogue) -> Catalogue:
-            held = {other: code for other, code in catalogue.libraries.items() if other != name}
-            return with_libraries(catalogue, held)
+            stored = {other: code for other, code in catalogue.libraries.items() if other != name}
+            return with_libraries(catalogue, stored)
 
-        return self.decisions.change(
+        return self.updates.change(
             connection,
             edit,
             f"the deletion of library '{name}'",
@@ -140,7 +140,7 @@ class FunctionCommands(Commands):
             return _malformed("flush")
         if len(args) == 3 and args[2].upper() not in (b"ASYNC", b"SYNC"):
             return resp.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
-        return self._keep(connection, [], flushes=True)
+        return self._store(connection, [], flushes=True)
 
     # -- dump and restore
 
@@ -157,13 +157,13 @@ class FunctionCommands(Commands):
             return resp.error(
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."
             )
-        if refusal := self.directory.default.oom_rejection():
-            return refusal
+        if rejection := self.directory.default.oom_rejection():
+            return rejection
         try:
-            libraries = self._read_all(decode_dump(args[2]))
+            libraries = self._compile_all(decode_dump(args[2]))
         except FormatError as error:
             return resp.error(f"ERR {error}")
-        answer = self._keep(connection, libraries, policy == b"REPLACE", policy == b"FLUSH")
+        answer = self._store(connection, libraries, policy == b"REPLACE", policy == b"FLUSH")
         # Redis's RESTORE error has no quotes.
         if answer is not None and answer.startswith(b"-ERR Library '"):
             return replies.error(answer[1:-2].replace(b"'", b""))
@@ -187,7 +187,7 @@ class FunctionCommands(Commands):
         chosen = [
             library for library in self.scripts.functions.libraries.values() if matches(library.name.encode())
         ]
-        return resp.array([_described(library, with_code, protocol) for library in chosen])
+        return resp.array([_describe_library(library, with_code, protocol) for library in chosen])
 
     def _stats(self, connection: Connection, args: list[bytes]) -> bytes:
         protocol, libraries = connection.protocol, self.scripts.functions.libraries.values()
@@ -205,7 +205,7 @@ def _malformed(name: str) -> bytes:
     return resp.error(f"ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP.")
 
 
-def _described(library: Library, with_code: bool, protocol: int) -> bytes:
+def _describe_library(library: Library, with_code: bool, protocol: int) -> bytes:
     functions = []
     for name, function in library.functions.items():
         description = function.description

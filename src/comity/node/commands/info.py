@@ -17,12 +17,15 @@ from comity.node.runtime.config import SECOND_NS, HostConfig
 from comity.node.storage.health import DiskHealth
 from comity.node.txn.scripts import ScriptExecutor
 
-SELDOM = {"commandstats", "latencystats"}
+NON_DEFAULT_SECTIONS = {"commandstats", "latencystats"}
 """The sections that INFO omits by default."""
 
 Fields = dict[str, object]
 
-CLUSTERED: dict[str, Fields] = {"server": {"redis_mode": "cluster"}, "cluster": {"cluster_enabled": 1}}
+CLUSTER_PORT_FIELDS: dict[str, Fields] = {
+    "server": {"redis_mode": "cluster"},
+    "cluster": {"cluster_enabled": 1},
+}
 """The fields that differ for clients on the cluster port, by section."""
 
 
@@ -33,9 +36,9 @@ class InfoCommand(Commands):
     config: HostConfig
     peers: Peers
     disk: DiskHealth
-    waiting: BlockedClients
-    caches: TrackingTable
-    publishing: PubSub
+    blocked: BlockedClients
+    tracking: TrackingTable
+    pubsub: PubSub
     scripts: ScriptExecutor
     health: Callable[[], tuple[bool, str]]
 
@@ -57,15 +60,15 @@ class InfoCommand(Commands):
         }
 
     def _info(self, connection: Connection, args: list[bytes]) -> bytes:
-        asked = {section.lower().decode("latin-1") for section in args[1:]} or {"default"}
-        wanted = asked & self.sections.keys()
-        if asked & {"all", "everything"}:
+        requested = {section.lower().decode("latin-1") for section in args[1:]} or {"default"}
+        wanted = requested & self.sections.keys()
+        if requested & {"all", "everything"}:
             wanted = set(self.sections)
-        elif "default" in asked:
-            wanted |= self.sections.keys() - SELDOM
-        different = CLUSTERED if connection.clustered else {}
+        elif "default" in requested:
+            wanted |= self.sections.keys() - NON_DEFAULT_SECTIONS
+        different = CLUSTER_PORT_FIELDS if connection.clustered else {}
         parts = [
-            page(section, {**fields(), **different.get(section, {})})
+            format_section(section, {**fields(), **different.get(section, {})})
             for section, fields in self.sections.items()
             if section in wanted
         ]
@@ -86,12 +89,12 @@ class InfoCommand(Commands):
         }
 
     def _clients(self) -> Fields:
-        connections, waiters = self.clients.connections.values(), self.waiting.waiters.values()
+        connections, waiters = self.clients.connections.values(), self.blocked.waiters.values()
         return {
             "connected_clients": len(connections),
             "maxclients": self.context.bounds.connections,
-            "blocked_clients": len(self.waiting.waiters),
-            "tracking_clients": len(self.caches.tracked),
+            "blocked_clients": len(self.blocked.waiters),
+            "tracking_clients": len(self.tracking.tracked),
             "pubsub_clients": sum([bool(each.listens) for each in connections]),
             "watching_clients": sum([bool(each.watches) for each in connections]),
             "total_watched_keys": sum([len(each.watches) for each in connections]),
@@ -125,24 +128,24 @@ class InfoCommand(Commands):
         }
 
     def _stats(self) -> Fields:
-        metrics, publishing = self.context.metrics, self.publishing
-        gone = self.directory.default.machine.stats()
-        connections, readers = self.clients.connections.values(), self.caches.readers
+        metrics, pubsub = self.context.metrics, self.pubsub
+        stats = self.directory.default.machine.stats()
+        connections, readers = self.clients.connections.values(), self.tracking.readers
         return {
             "total_connections_received": metrics.connections,
-            "total_commands_processed": sum(route.calls for route in self.admission.routes.by_name.values()),
+            "total_commands_processed": sum(info.calls for info in self.admission.routes.by_name.values()),
             "rejected_connections": metrics.connections_refused,
             "total_net_input_bytes": metrics.received_bytes
             + sum([each.received_bytes for each in connections]),
             "total_net_output_bytes": metrics.sent_bytes + sum([each.sent_bytes for each in connections]),
-            "expired_keys": gone["expired"],
-            "evicted_keys": gone["evicted"],
-            "pubsub_channels": len(publishing.channels),
-            "pubsub_patterns": len(publishing.patterns),
-            "pubsubshard_channels": len(publishing.sharded),
+            "expired_keys": stats["expired"],
+            "evicted_keys": stats["evicted"],
+            "pubsub_channels": len(pubsub.channels),
+            "pubsub_patterns": len(pubsub.patterns),
+            "pubsubshard_channels": len(pubsub.sharded),
             "tracking_total_keys": len(readers),
             "tracking_total_items": sum(map(len, readers.values())),
-            "tracking_total_prefixes": len(self.caches.prefixes()),
+            "tracking_total_prefixes": len(self.tracking.prefixes()),
             "total_error_replies": sum(metrics.errors.values()),
             **{
                 f"acl_access_denied_{reason if reason != 'command' else 'cmd'}": count
@@ -164,13 +167,13 @@ class InfoCommand(Commands):
 
     def _commandstats(self) -> Fields:
         latency, found = self.context.metrics.latency, dict[str, object]()
-        for name, route in self.admission.routes.by_name.items():
-            if route.calls or route.rejected:
-                timed = latency.get(route.name)
+        for name, info in self.admission.routes.by_name.items():
+            if info.calls or info.rejected:
+                timed = latency.get(info.name)
                 spent_us = timed.sum_ns // 1000 if timed is not None else 0
                 found[f"cmdstat_{name.decode().lower()}"] = (
-                    f"calls={route.calls},usec={spent_us},usec_per_call={spent_us / max(route.calls, 1):.2f},"
-                    f"rejected_calls={route.rejected},failed_calls={route.failed}"
+                    f"calls={info.calls},usec={spent_us},usec_per_call={spent_us / max(info.calls, 1):.2f},"
+                    f"rejected_calls={info.rejected},failed_calls={info.failed}"
                 )
         return found
 
@@ -202,12 +205,12 @@ class InfoCommand(Commands):
             "applied": machine.applied,
             "durable": machine.durable,
             "keyspaces": ",".join(
-                sorted({served.keyspace_name for served in self.directory.replicas.values()})
+                sorted({group.keyspace_name for group in self.directory.replicas.values()})
             ),
         }
 
 
-def page(section: str, fields: Fields) -> str:
+def format_section(section: str, fields: Fields) -> str:
     """Format one section of the INFO reply."""
     lines: Iterable[str] = (f"{name}:{value}" for name, value in fields.items())
     return "\r\n".join([f"# {section.capitalize()}", *lines]) + "\r\n"

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from comity.keyspaces.catalogue import KeyspaceError
 
-WORDS = ("REPLICATION", "CONSISTENCY", "REPLICAS", "PARTITION", "SHARDS", "NODES")
+KEYWORDS = ("REPLICATION", "CONSISTENCY", "REPLICAS", "PARTITION", "SHARDS", "NODES")
 
 
-def text_of(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Decode an argument as UTF-8."""
     try:
         return data.decode()
@@ -17,38 +17,40 @@ def text_of(data: bytes) -> str:
         raise KeyspaceError(f"{data!r} is not valid UTF-8") from None
 
 
-def name_of(args: Sequence[bytes]) -> str:
+def parse_name(args: Sequence[bytes]) -> str:
     """Return the keyspace name of a KEYSPACE subcommand."""
     if len(args) < 3:
         raise KeyspaceError("the keyspace name is missing; see KEYSPACE HELP")
-    return text_of(args[2])
+    return decode_text(args[2])
 
 
-def options_of(args: Sequence[bytes]) -> tuple[dict[str, str], dict[str, str]]:
+def parse_options(args: Sequence[bytes]) -> tuple[dict[str, str], dict[str, str]]:
     """Parse the arguments after the keyspace name into keyword values and replication protocol options."""
     words: dict[str, str] = {}
     options: dict[str, str] = {}
     position = 3
     while position < len(args):
-        word = text_of(args[position]).upper()
+        word = decode_text(args[position]).upper()
         if word == "FORCE":
             words[word] = "yes"
             position += 1
-        elif word in WORDS and position + 1 < len(args):
-            words[word] = text_of(args[position + 1]).lower()
+        elif word in KEYWORDS and position + 1 < len(args):
+            words[word] = decode_text(args[position + 1]).lower()
             position += 2
         elif word == "URL" and position + 1 < len(args):
-            options["url"] = text_of(args[position + 1])
+            options["url"] = decode_text(args[position + 1])
             position += 2
         elif word == "OPTION" and position + 2 < len(args):
-            options[text_of(args[position + 1]).lower().replace("-", "_")] = text_of(args[position + 2])
+            options[decode_text(args[position + 1]).lower().replace("-", "_")] = decode_text(
+                args[position + 2]
+            )
             position += 3
         else:
             raise KeyspaceError(f"syntax error at {word!r}; see KEYSPACE HELP")
     return words, options
 
 
-def count_of(text: str, word: str) -> int:
+def parse_count(text: str, word: str) -> int:
     """Parse the value of the keyword `word` as a non-negative integer of at most four digits."""
     # Some characters are digits to isdigit() and not to int().
     if not (text.isascii() and text.isdigit()) or len(text) > 4:

@@ -34,7 +34,7 @@ from comity.keyspaces.options import (
 from comity.node.clients.command_info import READ
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.commands.keyspace_args import count_of, name_of, options_of, text_of
+from comity.node.commands.keyspace_args import decode_text, parse_count, parse_name, parse_options
 from comity.node.commands.keyspace_info import KeyspaceInfo
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
@@ -76,28 +76,28 @@ class KeyspaceCommands(Commands):
 
     peers: Peers
     control: MetadataGroup
-    decisions: CatalogueUpdates
-    keyspaces: CatalogueReconciler
+    updates: CatalogueUpdates
+    reconciler: CatalogueReconciler
     protocols: Mapping[str, AnyProtocol]
-    settings: Sequence[KeyspaceConfig]
+    static_keyspaces: Sequence[KeyspaceConfig]
     """The keyspaces that are defined in the node's startup configuration."""
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"keyspace": self._keyspace}
-        told = KeyspaceInfo(
+        info = KeyspaceInfo(
             self.context,
             self.directory,
             self.control,
-            self.keyspaces,
+            self.reconciler,
             self.protocols,
-            self.settings,
-            self.decisions,
+            self.static_keyspaces,
+            self.updates,
         )
         self._subcommands: dict[bytes, Handler] = {
             b"CREATE": self._create,
-            b"LIST": told.listed,
-            b"INFO": told.described,
-            b"EXPLAIN": told.explained,
+            b"LIST": info.list_keyspaces,
+            b"INFO": info.describe,
+            b"EXPLAIN": info.explain,
             b"ALTER": self._alter,
             b"LEAD": self._lead,
             b"DROP": self._drop,
@@ -115,22 +115,22 @@ class KeyspaceCommands(Commands):
                 f"ERR keyspace '{shown(args[2])}' is Byzantine, and its charter defines it: see "
                 "`comity charter amend --help`"
             )
-        looked, connection.looked = connection.looked, False
+        caught_up, connection.looked = connection.looked, False
         try:
             return handler(connection, args)
         except KeyspaceError as error:
             # The local catalogue may lag behind a change that another node has acknowledged, so catch up and
             # retry once before reporting the error.
-            return resp.error(f"ERR {error}") if looked else self._look(connection, args)
+            return resp.error(f"ERR {error}") if caught_up else self._catch_up_and_retry(connection, args)
 
-    def _look(self, connection: Connection, args: list[bytes]) -> bytes | None:
+    def _catch_up_and_retry(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Catch up with the metadata group through a linearizable read, then run the command again."""
         default = self.directory.default
-        refusal = self.decisions.admission.refusal(default, write=False)
-        if refusal is not None:
-            return refusal
+        rejection = self.updates.admission.refusal(default, write=False)
+        if rejection is not None:
+            return rejection
 
-        def learned(replies: list[bytes]) -> list[bytes] | None:
+        def on_caught_up(replies: list[bytes]) -> list[bytes] | None:
             if replies[0][:1] == b"-":
                 return replies
             self.control.refresh()
@@ -138,44 +138,51 @@ class KeyspaceCommands(Commands):
             self.clients.return_to(connection, [args])
             return None
 
-        route, now_ns = self.decisions.admission.routes.by_name[b"WATCH"], self.context.now_ns
-        run = CommandGroup(connection, default, route, READ, LINEARIZABLE, [[b"WATCH", b""]], now_ns)
-        run.finish = learned
-        default.take(run)
+        info, now_ns = self.updates.admission.routes.by_name[b"WATCH"], self.context.now_ns
+        request = CommandGroup(connection, default, info, READ, LINEARIZABLE, [[b"WATCH", b""]], now_ns)
+        request.finish = on_caught_up
+        default.take(request)
         return None
 
     def _create(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        name = name_of(args)
-        words, options = options_of(args)
-        replicas = count_of(words["REPLICAS"], "REPLICAS") if "REPLICAS" in words else 0
+        name = parse_name(args)
+        words, options = parse_options(args)
+        replicas = parse_count(words["REPLICAS"], "REPLICAS") if "REPLICAS" in words else 0
         if "REPLICAS" in words and not replicas:
             raise KeyspaceError("REPLICAS must be at least 1")
-        wish = KeyspaceSpec(
+        spec = KeyspaceSpec(
             name=name,
             replication=words.get("REPLICATION", "raft"),
             level=words.get("CONSISTENCY", ""),
             replicas=replicas,
             options=options,
             partition=words.get("PARTITION", ""),
-            shards=_shards_of(words, 0),
-            allowed_nodes=self._homes(words.get("NODES", "any")),
+            shards=_parse_shards(words, 0),
+            allowed_nodes=self._parse_allowed_nodes(words.get("NODES", "any")),
         )
         default = self.directory.default
-        nodes = self.keyspaces.controller.candidate_nodes
+        nodes = self.reconciler.controller.candidate_nodes
         edit = creation_edit(
-            self.protocols, default.core.members.voters, nodes, self.control.local_worker, wish
+            self.protocols, default.core.members.voters, nodes, self.control.local_worker, spec
         )
         edit(self.control.catalogue)
-        return self._begin(
+        return self._begin_change(
             connection,
             name,
             edit,
             f"keyspace '{name}'",
-            url=options.get("url", "") if wish.replication == ENGINE else "",
+            url=options.get("url", "") if spec.replication == ENGINE else "",
         )
 
-    def _begin(
-        self, connection: Connection, name: str, edit: Edit, what: str, *, ends: bool = False, url: str = ""
+    def _begin_change(
+        self,
+        connection: Connection,
+        name: str,
+        edit: Edit,
+        what: str,
+        *,
+        deletes_keys: bool = False,
+        url: str = "",
     ) -> bytes | None:
         """Start a slow keyspace change. Reply when it is done or, if that takes long, once it has durably
         begun.
@@ -188,14 +195,14 @@ class KeyspaceCommands(Commands):
             return name not in catalogue.desired and name not in catalogue.errors
 
         def begun(catalogue: Catalogue) -> bool:
-            move = catalogue.migrations.get(name)
-            over = move is not None and move.desired.drop and move.stage != migrations.COPYING
-            return name in catalogue.desired and (over or not ends)
+            migration = catalogue.migrations.get(name)
+            over = migration is not None and migration.desired.drop and migration.stage != migrations.COPYING
+            return name in catalogue.desired and (over or not deletes_keys)
 
         def refused(catalogue: Catalogue) -> str:
             return catalogue.errors.get(name, "")
 
-        return self.decisions.change(
+        return self.updates.change(
             connection,
             edit,
             what,
@@ -204,32 +211,32 @@ class KeyspaceCommands(Commands):
             begun=begun,
             refused=refused,
             url=url,
-            removes=ends,
+            removes=deletes_keys,
         )
 
-    def _wanted(self, name: str) -> DesiredState:
+    def _desired_state(self, name: str) -> DesiredState:
         """Return the current desired state of a keyspace."""
         return migrations.current_spec(self.control.catalogue, name, len(self.control.members.voters))
 
-    def _homes(self, text: str) -> tuple[int, ...]:
+    def _parse_allowed_nodes(self, text: str) -> tuple[int, ...]:
         """Parse the NODES option into the node IDs that may host a keyspace. An empty result allows
         any node.
         """
         if text == "any":
             return ()
-        homes = tuple(sorted({count_of(part.strip(), "NODES") for part in text.split(",")}))
+        allowed_nodes = tuple(sorted({parse_count(part.strip(), "NODES") for part in text.split(",")}))
         voters = self.control.members.voters
-        if strangers := [node for node in homes if node not in voters]:
+        if non_voters := [node for node in allowed_nodes if node not in voters]:
             raise KeyspaceError(
-                f"node {strangers[0]} is not a voting member; the voting members are "
+                f"node {non_voters[0]} is not a voting member; the voting members are "
                 f"{', '.join(map(str, voters))}"
             )
-        return homes
+        return allowed_nodes
 
     def _alter(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        name = name_of(args)
-        words, options = options_of(args)
-        before = self._wanted(name)
+        name = parse_name(args)
+        words, options = parse_options(args)
+        before = self._desired_state(name)
         replication = words.get("REPLICATION", before.replication)
         protocol = find_catalogue_protocol(self.protocols, replication)
         if name == definition.DEFAULT and (replication != "raft" or options):
@@ -241,13 +248,15 @@ class KeyspaceCommands(Commands):
             options = {key: str(value) for key, value in before.options.items()} | options
         chosen = checked_options(protocol, options)
         voters = self.control.members.voters
-        replicas = count_of(words["REPLICAS"], "REPLICAS") if "REPLICAS" in words else before.replicas
-        homes = self._homes(words["NODES"]) if "NODES" in words else before.allowed_nodes
+        replicas = parse_count(words["REPLICAS"], "REPLICAS") if "REPLICAS" in words else before.replicas
+        allowed_nodes = (
+            self._parse_allowed_nodes(words["NODES"]) if "NODES" in words else before.allowed_nodes
+        )
         if "REPLICAS" in words or "NODES" in words:
-            _check_room(name, replicas, homes, voters)
-        shards = _shards_of(words, before.shards)
+            _check_enough_nodes(name, replicas, allowed_nodes, voters)
+        shards = _parse_shards(words, before.shards)
         partition = words.get("PARTITION", before.partition if before.partition != WHOLE else "")
-        places = before.starts if partition == RANGE and shards == before.shards else ()
+        split_points = before.starts if partition == RANGE and shards == before.shards else ()
         if partition == RANGE == before.partition and 1 < shards != before.shards:
             if name in self.control.catalogue.desired:
                 raise KeyspaceError(
@@ -255,23 +264,27 @@ class KeyspaceCommands(Commands):
                     f"KEYSPACE INFO {name} shows that the migration has finished"
                 )
             placed = self.control.catalogue.shard_maps().get(name, migrations.METADATA_SHARDS)
-            places = choose_split_points(self.directory, name, placed, min(shards, MAX_SHARDS))
+            split_points = choose_split_points(self.directory, name, placed, min(shards, MAX_SHARDS))
         level = words.get("CONSISTENCY")
         if level is None and replication == before.replication and chosen == before.options:
             level = before.level
         known = find_protocol(self.protocols, before.replication)
-        usual = levels_of(known, before.options, before.replicas)[0]
-        if level is None and before.level != usual and before.level in levels_of(protocol, chosen, replicas):
+        default_level = levels_of(known, before.options, before.replicas)[0]
+        if (
+            level is None
+            and before.level != default_level
+            and before.level in levels_of(protocol, chosen, replicas)
+        ):
             level = before.level  # Keep a level that was chosen explicitly; the default is the strongest.
         after = DesiredState(
             replication=replication,
             level=chosen_level(protocol, chosen, replicas, level),
             replicas=replicas,
             options=chosen,
-            partition=checked_partition(protocol, partition, shards, len(places) + 1),
+            partition=checked_partition(protocol, partition, shards, len(split_points) + 1),
             shards=shards,
-            starts=places,
-            allowed_nodes=homes,
+            starts=split_points,
+            allowed_nodes=allowed_nodes,
             force="FORCE" in words,
         )
         as_it_is = msgspec.structs.replace(
@@ -283,38 +296,40 @@ class KeyspaceCommands(Commands):
         )
         moved = as_it_is != before or not can_move(protocol)
         if name in self.control.catalogue.desired or (moved and after != before):
-            _check_room(name, replicas, homes, voters)
+            _check_enough_nodes(name, replicas, allowed_nodes, voters)
 
             def edit(catalogue: Catalogue) -> Catalogue:
-                wished = migrations.with_desired_state(catalogue, name, after)
+                updated = migrations.with_desired_state(catalogue, name, after)
                 return begin_if_ready(
-                    wished, name, self.keyspaces.controller.candidate_nodes, self.control.local_worker
+                    updated, name, self.reconciler.controller.candidate_nodes, self.control.local_worker
                 )
 
             url = chosen["url"] if replication == ENGINE else ""
-            return self._begin(connection, name, edit, f"the change to keyspace '{name}'", url=url)
+            return self._begin_change(connection, name, edit, f"the change to keyspace '{name}'", url=url)
         return self._alter_in_place(connection, name, after)
 
     def _alter_in_place(self, connection: Connection, name: str, after: DesiredState) -> bytes | None:
         """Change a keyspace's consistency level and replica placement, without migrating to new groups."""
         members = self.control.members.voters
-        homes, layout = after.allowed_nodes or members, definition.layout_of(self.control.catalogue)
+        allowed_nodes, layout = after.allowed_nodes or members, definition.layout_of(self.control.catalogue)
 
-        def away(node: int) -> bool:
+        def is_unreachable(node: int) -> bool:
             return node != self.context.node and node not in self.peers.up
 
         chosen: dict[str, tuple[int, ...]] = {}
         for group in self.control.catalogue.groups_of(name):
             # Prefer the current replicas, a primary before its backups.
-            holding = [*group.view.nodes, *(node for node in group.nodes if node not in group.view.nodes)]
-            kept = [node for node in holding if node in members and node in group.nodes and node in homes]
-            others = [node for node in homes if node not in kept]
+            current = [*group.view.nodes, *(node for node in group.nodes if node not in group.view.nodes)]
+            kept = [
+                node for node in current if node in members and node in group.nodes and node in allowed_nodes
+            ]
+            others = [node for node in allowed_nodes if node not in kept]
             # Avoid unreachable nodes: the change completes only when every new replica has caught up.
             others = layout.choose(others, len(others), kept)
-            others.sort(key=away)
+            others.sort(key=is_unreachable)
             protocol = find_protocol(self.protocols, group.replication)
             if not is_log(protocol) or not has_managed_membership(protocol):
-                kept.sort(key=away)
+                kept.sort(key=is_unreachable)
             chosen[group.name] = tuple((kept + others)[: after.replicas])
             layout.add(chosen[group.name])
 
@@ -333,14 +348,14 @@ class KeyspaceCommands(Commands):
                 for group in now
             )
 
-        return self.decisions.change(connection, edit, f"the change to keyspace '{name}'", holds)
+        return self.updates.change(connection, edit, f"the change to keyspace '{name}'", holds)
 
     def _lead(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle KEYSPACE LEAD name node: list the node first in its shards, as their preferred leader."""
-        name = name_of(args)
+        name = parse_name(args)
         if len(args) != 4:
             raise KeyspaceError(f"specify a node ID, for example KEYSPACE LEAD {name} 2")
-        node, catalogue = count_of(text_of(args[3]), "LEAD"), self.control.catalogue
+        node, catalogue = parse_count(decode_text(args[3]), "LEAD"), self.control.catalogue
         one = catalogue.keyspaces.get(name)
         groups = catalogue.groups_of(name) or ([one] if one is not None else [])
         if not groups and name == definition.DEFAULT:
@@ -352,45 +367,45 @@ class KeyspaceCommands(Commands):
         kind = groups[0].replication
         if has_managed_membership(find_protocol(self.protocols, kind)):
             ordered, first = is_log(self.protocols[kind]), groups[0].view.nodes[0]
-            told = (
+            reason = (
                 f"node {first} leads because it is the first remaining replica"
                 if ordered
                 else "it is leaderless"
             )
-            raise KeyspaceError(f"cannot choose the leader of a {kind} keyspace: {told}")
-        held = [group.name for group in groups if node in group.nodes]
-        if not held:
-            holders = sorted({node for group in groups for node in group.nodes})
+            raise KeyspaceError(f"cannot choose the leader of a {kind} keyspace: {reason}")
+        replicated = [group.name for group in groups if node in group.nodes]
+        if not replicated:
+            replica_nodes = sorted({node for group in groups for node in group.nodes})
             raise KeyspaceError(
                 f"node {node} has no replica of this keyspace; its replicas are on nodes "
-                f"{', '.join(map(str, holders))}"
+                f"{', '.join(map(str, replica_nodes))}"
             )
 
         def edit(catalogue: Catalogue) -> Catalogue:
-            for group in left(catalogue):
+            for group in remaining(catalogue):
                 nodes = (node, *(other for other in group.nodes if other != node))
                 catalogue = definition.alter(catalogue, group.name, group.level, nodes, group.replicas)
             return catalogue
 
-        def left(catalogue: Catalogue) -> list[GroupSpec]:
+        def remaining(catalogue: Catalogue) -> list[GroupSpec]:
             """Return the groups in which the node has a replica but is not yet the preferred leader."""
-            now = [catalogue.keyspaces[name] for name in held if name in catalogue.keyspaces]
+            now = [catalogue.keyspaces[name] for name in replicated if name in catalogue.keyspaces]
             return [group for group in now if node in group.nodes[1:]]
 
         def holds(catalogue: Catalogue) -> bool:
-            return not left(catalogue)
+            return not remaining(catalogue)
 
-        return self.decisions.change(connection, edit, f"the leader change of keyspace '{name}'", holds)
+        return self.updates.change(connection, edit, f"the leader change of keyspace '{name}'", holds)
 
     def _drop(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        name = name_of(args)
+        name = parse_name(args)
         if name == definition.DEFAULT:
             raise KeyspaceError(
                 "the keyspace 'default' cannot be dropped: it stores all keys that belong to no other "
                 "keyspace"
             )
-        before = self._wanted(name)
-        word = text_of(args[3]).upper() if len(args) > 3 else ""
+        before = self._desired_state(name)
+        word = decode_text(args[3]).upper() if len(args) > 3 else ""
         if len(args) != 4 or word not in ("DELETE", "KEEP"):
             raise KeyspaceError(
                 "specify DELETE (remove the keys) or KEEP (move them to 'default'), for example "
@@ -402,7 +417,7 @@ class KeyspaceCommands(Commands):
             and is_log(find_protocol(self.protocols, before.replication))
             and name not in self.control.catalogue.migrations
         ):
-            return self.decisions.change(
+            return self.updates.change(
                 connection,
                 lambda catalogue: migrations.drop_keeping_keys(catalogue, name),
                 f"the removal of keyspace '{name}'",
@@ -417,32 +432,36 @@ class KeyspaceCommands(Commands):
 
         def edit(catalogue: Catalogue) -> Catalogue:
             definition.find(catalogue, name)
-            wished = migrations.with_desired_state(catalogue, name, after)
+            updated = migrations.with_desired_state(catalogue, name, after)
             return begin_if_ready(
-                wished, name, self.keyspaces.controller.candidate_nodes, self.control.local_worker
+                updated, name, self.reconciler.controller.candidate_nodes, self.control.local_worker
             )
 
-        return self._begin(connection, name, edit, f"the removal of keyspace '{name}'", ends=not is_kept)
+        return self._begin_change(
+            connection, name, edit, f"the removal of keyspace '{name}'", deletes_keys=not is_kept
+        )
 
     def _help(self, connection: Connection, args: list[bytes]) -> bytes:
         return resp.array([resp.simple(line) for line in HELP])
 
 
-def _shards_of(words: Mapping[str, str], otherwise: int) -> int:
+def _parse_shards(words: Mapping[str, str], otherwise: int) -> int:
     """Return the value of the SHARDS option, or `otherwise` if absent. Raises `KeyspaceError` if invalid."""
     if "SHARDS" not in words:
         return otherwise
-    count = count_of(words["SHARDS"], "SHARDS")
+    count = parse_count(words["SHARDS"], "SHARDS")
     if count < 1:
         raise KeyspaceError("SHARDS must be at least 1")
     return count
 
 
-def _check_room(name: str, replicas: int, homes: Collection[int], voters: Collection[int]) -> None:
+def _check_enough_nodes(
+    name: str, replicas: int, allowed_nodes: Collection[int], voters: Collection[int]
+) -> None:
     """Raise `KeyspaceError` unless there are enough eligible nodes for this number of replicas."""
-    count = len(homes or voters)
+    count = len(allowed_nodes or voters)
     if not 1 <= replicas <= count:
-        there = "NODES lists" if homes else "the cluster has"
+        there = "NODES lists" if allowed_nodes else "the cluster has"
         raise KeyspaceError(
             f"{replicas} replicas of {name!r} need {replicas} nodes, but {there} {count}: set "
             f"REPLICAS to at most {count}, or add nodes first"

@@ -21,7 +21,7 @@ from comity.node.runtime.messages import Verdict
 from comity.node.status.cluster import ClusterStatus
 from comity.observe.tables import aligned
 
-MOST_DIGITS = 20
+TIMESTAMP_DIGIT_LIMIT = 20
 """An event timestamp in a command must have fewer digits than this."""
 
 
@@ -30,7 +30,7 @@ class NodeCommands(Commands):
     """The commands with which operators and tools inspect this node."""
 
     status: Callable[[], dict[str, Any]]
-    sights: ClusterStatus
+    cluster_status: ClusterStatus
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
@@ -51,12 +51,12 @@ class NodeCommands(Commands):
         """Handle COMITY.DIGEST [keyspace]: return the local replica's applied index and a digest of its
         state.
         """
-        served = self.directory.by_name.get(args[1] if len(args) > 1 else b"default")
-        if served is None:
+        group = self.directory.by_name.get(args[1] if len(args) > 1 else b"default")
+        if group is None:
             return resp.error("ERR no such keyspace")
         # The digest reads every key, so yield to other clients.
         self.clients.read_bytes += READ_BYTES_PER_TURN
-        position, digest = served.digest() if isinstance(served, LocalReplica) else (0, b"")
+        position, digest = group.digest() if isinstance(group, LocalReplica) else (0, b"")
         return resp.array([resp.integer(position), resp.bulk(digest.hex().encode())])
 
     def _status(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -70,26 +70,26 @@ class NodeCommands(Commands):
 
     def _cluster(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.CLUSTER [since]: return the status of all nodes as JSON."""
-        return _since(args, lambda since: json.dumps(self.sights.to_json(since)).encode())
+        return _reply_since(args, lambda since: json.dumps(self.cluster_status.to_json(since)).encode())
 
     def _events(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.EVENTS [since]: return this node's event log as JSON."""
-        return _since(args, lambda since: msgspec.json.encode(self.context.events.since(since)))
+        return _reply_since(args, lambda since: msgspec.json.encode(self.context.events.since(since)))
 
     def _verdict(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.VERDICT json: record a result of the consistency probe, `comity watch`."""
         try:
-            self.sights.record_verdict(msgspec.json.decode(args[1], type=Verdict))
+            self.cluster_status.record_verdict(msgspec.json.decode(args[1], type=Verdict))
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             return resp.error(f"ERR invalid probe result: {error}")
         return resp.OK
 
 
-def _since(args: list[bytes], tell: Callable[[int], bytes]) -> bytes:
+def _reply_since(args: list[bytes], render: Callable[[int], bytes]) -> bytes:
     """Parse a command's optional timestamp argument (default 0), and reply with `render(timestamp)`."""
-    if len(args) > 2 or not (args[1:] == [] or (args[1].isdigit() and len(args[1]) < MOST_DIGITS)):
+    if len(args) > 2 or not (args[1:] == [] or (args[1].isdigit() and len(args[1]) < TIMESTAMP_DIGIT_LIMIT)):
         return resp.error(f"ERR syntax error: use {args[0].decode().upper()} [timestamp]")
-    return resp.bulk(tell(int(args[1]) if len(args) > 1 else 0))
+    return resp.bulk(render(int(args[1]) if len(args) > 1 else 0))
 
 
 def status_text(status: dict[str, Any]) -> str:

@@ -20,16 +20,16 @@ from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.notifications import events_of
 
-Listeners = dict[bytes, dict[int, Connection]]
+Subscribers = dict[bytes, dict[int, Connection]]
 """The subscribers of each channel or pattern, by connection number."""
 
-ONLY_THESE = (
+NOT_ALLOWED_WHILE_SUBSCRIBED = (
     b"-ERR Can't execute '%b': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in "
     b"this context\r\n"
 )
-CHANNEL_BYTES = 4096
-TOO_LONG = b"-ERR a channel name can have at most %d bytes\r\n" % CHANNEL_BYTES
-MOST_CHANNELS = 10_000
+MAX_CHANNEL_BYTES = 4096
+TOO_LONG = b"-ERR a channel name can have at most %d bytes\r\n" % MAX_CHANNEL_BYTES
+MAX_SUBSCRIPTIONS = 10_000
 """The maximum number of subscriptions of one connection."""
 
 
@@ -38,12 +38,12 @@ class PubSub(Commands):
     """The subscriptions of this node's clients, and the delivery of messages to them."""
 
     peers: Peers
-    own: Callable[[CommandGroup], None]
+    run_local: Callable[[CommandGroup], None]
     """Runs a command that the node answers itself."""
-    channels: Listeners = field(default_factory=dict)
-    patterns: Listeners = field(default_factory=dict)
-    sharded: Listeners = field(default_factory=dict)
-    heard: dict[int, tuple[int, int]] = field(default_factory=dict)
+    channels: Subscribers = field(default_factory=dict)
+    patterns: Subscribers = field(default_factory=dict)
+    sharded: Subscribers = field(default_factory=dict)
+    last_received: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The incarnation and sequence number of the last message from each peer, for deduplication."""
     _matchers: dict[bytes, Callable[[bytes], object | None]] = field(default_factory=dict)
 
@@ -57,96 +57,98 @@ class PubSub(Commands):
             "pubsub|shardnumsub": self._numsub,
             "pubsub|numpat": always(lambda: resp.integer(len(self.patterns))),
         }
-        for kind, listeners in (("", self.channels), ("p", self.patterns), ("s", self.sharded)):
-            self.handlers[f"{kind}subscribe"] = self._listener(kind, listeners)
-            self.handlers[f"{kind}unsubscribe"] = self._leaver(kind, listeners)
+        for kind, subscribers in (("", self.channels), ("p", self.patterns), ("s", self.sharded)):
+            self.handlers[f"{kind}subscribe"] = self._subscribe_handler(kind, subscribers)
+            self.handlers[f"{kind}unsubscribe"] = self._unsubscribe_handler(kind, subscribers)
         self.context.settings.watch(self._configure)
 
-    def take(self, run: CommandGroup) -> None:
+    def take(self, request: CommandGroup) -> None:
         """Handle a command from a subscribed RESP2 client.
 
         Only a few commands are allowed, because RESP2 cannot distinguish messages from replies.
         """
-        connection, name = run.connection, run.route.name
-        if "in_subscribe" not in run.route.command.flags:
-            self.clients.answer(connection, ONLY_THESE % name.encode())
+        connection, name = request.connection, request.route.name
+        if "in_subscribe" not in request.route.command.flags:
+            self.clients.answer(connection, NOT_ALLOWED_WHILE_SUBSCRIBED % name.encode())
         elif name == "ping":
-            said = run.commands[0][1] if len(run.commands[0]) > 1 else b""
-            self.clients.answer(connection, resp.array([resp.bulk(b"pong"), resp.bulk(said)]))
+            value = request.commands[0][1] if len(request.commands[0]) > 1 else b""
+            self.clients.answer(connection, resp.array([resp.bulk(b"pong"), resp.bulk(value)]))
         else:
-            self.own(run)
+            self.run_local(request)
 
     # -- subscriptions
 
-    def _listener(self, kind: str, listeners: Listeners) -> Handler:
-        def listen(connection: Connection, args: list[bytes]) -> bytes | None:
-            if len(connection.listens) + len(args) > MOST_CHANNELS:
-                return resp.error(f"ERR a connection can subscribe to at most {MOST_CHANNELS} channels")
-            if max(map(len, args[1:])) > CHANNEL_BYTES:
+    def _subscribe_handler(self, kind: str, subscribers: Subscribers) -> Handler:
+        def subscribe(connection: Connection, args: list[bytes]) -> bytes | None:
+            if len(connection.listens) + len(args) > MAX_SUBSCRIPTIONS:
+                return resp.error(f"ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels")
+            if max(map(len, args[1:])) > MAX_CHANNEL_BYTES:
                 return TOO_LONG
-            if listeners is self.patterns:
+            if subscribers is self.patterns:
                 for pattern in args[1:]:  # `matcher` raises if a pattern is too long.
                     self._matchers[pattern] = matcher(pattern)
-            connection.partings.add(self.part)
+            connection.partings.add(self.unsubscribe_all)
             self.context.timers.invalidate(TimerId.SENTINEL)  # It runs only while there are subscribers.
-            count, told = self._count(connection, listeners), []
+            count, confirmations = self._subscription_count(connection, subscribers), []
             for channel in args[1:]:
                 count += (kind, channel) not in connection.listens
-                listeners.setdefault(channel, {})[connection.number] = connection
-                connection.listens[kind, channel] = listeners
-                told.append(_told(connection, args[0], resp.bulk(channel), count))
-            return self._confirmed(connection, b"".join(told))
+                subscribers.setdefault(channel, {})[connection.number] = connection
+                connection.listens[kind, channel] = subscribers
+                confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
+            return self._confirm(connection, b"".join(confirmations))
 
-        return listen
+        return subscribe
 
-    def _leaver(self, kind: str, listeners: Listeners) -> Handler:
-        def leave(connection: Connection, args: list[bytes]) -> bytes | None:
-            held = [channel for of, channel in connection.listens if of == kind]
-            count, told = self._count(connection, listeners), []
-            for channel in args[1:] or held:
-                count -= self._leave(connection, kind, listeners, channel)
-                told.append(_told(connection, args[0], resp.bulk(channel), count))
-            none = _told(connection, args[0], resp.null(connection.protocol), count)
-            return self._confirmed(connection, b"".join(told) or none)
+    def _unsubscribe_handler(self, kind: str, subscribers: Subscribers) -> Handler:
+        def unsubscribe(connection: Connection, args: list[bytes]) -> bytes | None:
+            subscribed = [channel for of, channel in connection.listens if of == kind]
+            count, confirmations = self._subscription_count(connection, subscribers), []
+            for channel in args[1:] or subscribed:
+                count -= self._unsubscribe(connection, kind, subscribers, channel)
+                confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
+            none = _encode_confirmation(connection, args[0], resp.null(connection.protocol), count)
+            return self._confirm(connection, b"".join(confirmations) or none)
 
-        return leave
+        return unsubscribe
 
-    def _confirmed(self, connection: Connection, told: bytes) -> bytes | None:
+    def _confirm(self, connection: Connection, confirmations: bytes) -> bytes | None:
         """Return a subscription confirmation as the reply, or push it if CLIENT REPLY suppresses replies."""
         if not connection.silent:
-            return told
+            return confirmations
         connection.silent -= 1
-        self.clients.tell(connection, told)
+        self.clients.tell(connection, confirmations)
         return None
 
-    def _count(self, connection: Connection, listeners: Listeners) -> int:
+    def _subscription_count(self, connection: Connection, subscribers: Subscribers) -> int:
         """Return a connection's number of subscriptions. Shard channels are counted separately from
         the rest.
         """
-        apart = listeners is self.sharded
-        return sum([(held is self.sharded) == apart for held in connection.listens.values()])
+        apart = subscribers is self.sharded
+        return sum([(subscribed is self.sharded) == apart for subscribed in connection.listens.values()])
 
-    def _leave(self, connection: Connection, kind: str, listeners: Listeners, channel: bytes) -> bool:
+    def _unsubscribe(
+        self, connection: Connection, kind: str, subscribers: Subscribers, channel: bytes
+    ) -> bool:
         """Remove one subscription, and return whether it existed."""
         if connection.listens.pop((kind, channel), None) is None:
             return False
-        del listeners[channel][connection.number]
-        if not listeners[channel]:
-            del listeners[channel]
-            if listeners is self.patterns:
+        del subscribers[channel][connection.number]
+        if not subscribers[channel]:
+            del subscribers[channel]
+            if subscribers is self.patterns:
                 del self._matchers[channel]
         return True
 
-    def part(self, connection: Connection) -> None:
+    def unsubscribe_all(self, connection: Connection) -> None:
         """Remove all subscriptions of a connection."""
-        for (kind, channel), listeners in list(connection.listens.items()):
-            self._leave(connection, kind, listeners, channel)
+        for (kind, channel), subscribers in list(connection.listens.items()):
+            self._unsubscribe(connection, kind, subscribers, channel)
 
     # -- messages
 
     def _publish(self, connection: Connection, args: list[bytes]) -> bytes:
         """Broadcast a message to all nodes, and reply with the number of receivers on this node."""
-        if len(args[1]) > CHANNEL_BYTES:
+        if len(args[1]) > MAX_CHANNEL_BYTES:
             return TOO_LONG
         sharded = args[0].upper() == b"SPUBLISH"
         context = self.context
@@ -157,30 +159,30 @@ class PubSub(Commands):
             self.context.send(peer, 0, messages.KIND_PUBLICATION, publication)
         return resp.integer(self.deliver(args[1], args[2], sharded, connection))
 
-    def on_publication(self, peer: int, number: int, said: messages.Publication) -> None:
+    def on_publication(self, peer: int, number: int, publication: messages.Publication) -> None:
         """Deliver a message that was published on another node."""
-        if self._is_new(peer, said):
-            self.deliver(said.channel, said.message, said.sharded)
+        if self._is_new(peer, publication):
+            self.deliver(publication.channel, publication.message, publication.sharded)
 
-    def _is_new(self, peer: int, said: messages.Publication) -> bool:
+    def _is_new(self, peer: int, publication: messages.Publication) -> bool:
         """Record a peer's message number, and return False if the message is a duplicate or out of order."""
-        if (said.incarnation, said.number) <= self.heard.get(peer, (0, 0)):
+        if (publication.incarnation, publication.number) <= self.last_received.get(peer, (0, 0)):
             return False
-        self.heard[peer] = said.incarnation, said.number
+        self.last_received[peer] = publication.incarnation, publication.number
         return True
 
     def deliver(
         self, channel: bytes, message: bytes, sharded: bool = False, publisher: Connection | None = None
     ) -> int:
         """Send a message to this node's subscribers, and return the number of deliveries."""
-        listeners = self.sharded if sharded else self.channels
-        said = [resp.bulk(b"smessage" if sharded else b"message"), resp.bulk(channel), resp.bulk(message)]
-        count = self._tell(listeners.get(channel, {}).values(), said, publisher)
+        subscribers = self.sharded if sharded else self.channels
+        parts = [resp.bulk(b"smessage" if sharded else b"message"), resp.bulk(channel), resp.bulk(message)]
+        count = self._push(subscribers.get(channel, {}).values(), parts, publisher)
         if not sharded:
             for pattern, found in self.patterns.items():
                 if self._matches(pattern, channel):
-                    count += self._tell(
-                        found.values(), [resp.bulk(b"pmessage"), resp.bulk(pattern), *said[1:]], publisher
+                    count += self._push(
+                        found.values(), [resp.bulk(b"pmessage"), resp.bulk(pattern), *parts[1:]], publisher
                     )
         return count
 
@@ -190,7 +192,7 @@ class PubSub(Commands):
         except CommandError:  # The match exceeded its work limit.
             return False
 
-    def _tell(
+    def _push(
         self, connections: Collection[Connection], parts: list[bytes], publisher: Connection | None
     ) -> int:
         encoded = {2: resp.array(parts), 3: resp.push(parts)}
@@ -219,7 +221,7 @@ class PubSub(Commands):
 
     # -- PUBSUB
 
-    def _held(self, args: list[bytes]) -> Listeners:
+    def _subscribers_for(self, args: list[bytes]) -> Subscribers:
         return self.sharded if args[1].upper().startswith(b"SHARD") else self.channels
 
     def _channels(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -227,18 +229,18 @@ class PubSub(Commands):
         return resp.array(
             [
                 resp.bulk(channel)
-                for channel in self._held(args)
+                for channel in self._subscribers_for(args)
                 if matches(channel) and (rights is None or rights.allows_channel(channel, as_written=False))
             ]
         )
 
     def _numsub(self, connection: Connection, args: list[bytes]) -> bytes:
-        held = self._held(args)
-        pairs = [(resp.bulk(channel), resp.integer(len(held.get(channel, {})))) for channel in args[2:]]
+        subscribed = self._subscribers_for(args)
+        pairs = [(resp.bulk(channel), resp.integer(len(subscribed.get(channel, {})))) for channel in args[2:]]
         return resp.array([part for pair in pairs for part in pair])
 
 
-def _told(connection: Connection, name: bytes, channel: bytes, count: int) -> bytes:
+def _encode_confirmation(connection: Connection, name: bytes, channel: bytes, count: int) -> bytes:
     """Encode the confirmation of a subscribe or unsubscribe, with the resulting subscription count."""
     parts = [resp.bulk(name.lower()), channel, resp.integer(count)]
     return resp.push(parts) if connection.protocol == 3 else resp.array(parts)

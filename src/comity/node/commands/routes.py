@@ -17,7 +17,7 @@ ZONE = "zone"
 class RouteCommands(Commands):
     """The handler of COMITY.ROUTES, which reports the nodes, the shards' leaders and this node's latency."""
 
-    places: NodeLocator
+    locator: NodeLocator
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.routes": self._routes}
@@ -28,29 +28,29 @@ class RouteCommands(Commands):
         The totals are the node ID, the number of non-blocking commands, and their total time in microseconds.
         """
         by_name = self.admission.routes.by_name
-        usual = [
+        histograms = [
             each
             for name, each in self.context.metrics.latency.items()
-            if (route := by_name.get(name.upper().encode())) is not None and not route.command.timeout_at
+            if (info := by_name.get(name.upper().encode())) is not None and not info.command.timeout_at
         ]
-        count, took_ns = sum(each.count for each in usual), sum(each.sum_ns for each in usual)
+        count, took_ns = sum(each.count for each in histograms), sum(each.sum_ns for each in histograms)
         return resp.array(
             [
-                resp.array([self._node(node) for node in self.places.voters()]),
-                resp.array([self._keyspace(name) for name in self.places.keyspace_names()]),
+                resp.array([self._node(node) for node in self.locator.voters()]),
+                resp.array([self._keyspace(name) for name in self.locator.keyspace_names()]),
                 resp.array([*map(resp.integer, (self.context.node, count, took_ns // 1000))]),
             ]
         )
 
     def _node(self, node: int) -> bytes:
-        host, port = self.places.address_of(node)
-        machine = self.places.metadata.catalogue.machines.get(node, UNLABELLED)
+        host, port = self.locator.address_of(node)
+        machine = self.locator.metadata.catalogue.machines.get(node, UNLABELLED)
         words = (host, port, machine.labels.get(ZONE, ""))
-        up = resp.integer(self.places.is_up(node))
+        up = resp.integer(self.locator.is_up(node))
         return resp.array([resp.integer(node), *(resp.bulk(word.encode()) for word in words), up])
 
     def _keyspace(self, name: str) -> bytes:
-        shards = self.places.shards(name)
+        shards = self.locator.shards(name)
         first = self.directory.serving(shards.groups[0])
         parts = [self._shard(start, group) for start, group in zip(shards.starts, shards.groups, strict=True)]
         words = (name, first.level, shards.partition)
@@ -58,6 +58,6 @@ class RouteCommands(Commands):
         return resp.array([*(resp.bulk(word.encode()) for word in words), logged, resp.array(parts)])
 
     def _shard(self, start: bytes, group: int) -> bytes:
-        leader = resp.integer(self.places.leader_of(group))
-        holders = resp.array([resp.integer(node) for node in self.places.nodes_of(group)])
-        return resp.array([resp.bulk(start), resp.integer(group), leader, holders])
+        leader = resp.integer(self.locator.leader_of(group))
+        replicas = resp.array([resp.integer(node) for node in self.locator.nodes_of(group)])
+        return resp.array([resp.bulk(start), resp.integer(group), leader, replicas])

@@ -20,9 +20,9 @@ from comity.replica import NEVER
 from comity.store.errors import CommandError
 
 CHANNEL = b"+switch-master"
-LOOK_NS = 50 * MILLISECOND_NS
+POLL_INTERVAL_NS = 50 * MILLISECOND_NS
 """The interval between checks for leader changes, while a client subscribes to them."""
-AT_ONCE = 50
+GROUPS_PER_INTERVAL = 50
 """The interval grows by `POLL_INTERVAL_NS` for each this many groups, to bound the cost of polling."""
 DOWN_AFTER_MS = 1000
 
@@ -31,30 +31,32 @@ DOWN_AFTER_MS = 1000
 class SentinelCommands(Commands):
     """The SENTINEL subcommands, and the publisher of `+switch-master` notifications."""
 
-    places: NodeLocator
+    locator: NodeLocator
     slots: SlotMap
-    publishing: PubSub
-    _looked_ns: int = 0
-    _told: dict[str, HostPort] = field(default_factory=dict)
+    pubsub: PubSub
+    _polled_ns: int = 0
+    _leader_addresses: dict[str, HostPort] = field(default_factory=dict)
     """The address of each keyspace's leader at the last poll."""
 
     def __post_init__(self) -> None:
-        self.context.timers.register_computed(TimerId.SENTINEL, self.wake, self._deadline_ns)
+        self.context.timers.register_computed(TimerId.SENTINEL, self.on_timer, self._deadline_ns)
         self.handlers: dict[str, Handler] = {
             "sentinel|get-master-addr-by-name": self._address,
-            "sentinel|master": lambda connection, args: self._master(self._known(args[2]), connection),
+            "sentinel|master": lambda connection, args: self._master(
+                self._keyspace_name(args[2]), connection
+            ),
             "sentinel|masters": self._masters,
             "sentinel|replicas": self._replicas,
             "sentinel|slaves": self._replicas,
             "sentinel|sentinels": self._sentinels,
-            "sentinel|ckquorum": self._check,
+            "sentinel|ckquorum": self._check_quorum,
             "sentinel|myid": always(lambda: resp.bulk(self.slots.id_of(self.context.node))),
         }
 
-    def _known(self, name: bytes) -> str:
+    def _keyspace_name(self, name: bytes) -> str:
         """Decode a master name and return it. Raises `CommandError` if no keyspace has that name."""
         found = name.decode("utf-8", "replace")
-        if not self.places.has_keyspace(found):
+        if not self.locator.has_keyspace(found):
             raise CommandError(b"ERR No such master with that name")
         return found
 
@@ -62,45 +64,48 @@ class SentinelCommands(Commands):
 
     def _address(self, connection: Connection, args: list[bytes]) -> bytes:
         name = args[2].decode("utf-8", "replace")
-        if not self.places.has_keyspace(name):
+        if not self.locator.has_keyspace(name):
             return resp.null_array(connection.protocol)
         return resp.array(
-            [resp.bulk(part.encode()) for part in self.places.address_of(self.places.replica_nodes(name)[0])]
+            [
+                resp.bulk(part.encode())
+                for part in self.locator.address_of(self.locator.replica_nodes(name)[0])
+            ]
         )
 
     def _masters(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.array([self._master(name, connection) for name in self.places.keyspace_names()])
+        return resp.array([self._master(name, connection) for name in self.locator.keyspace_names()])
 
     def _master(self, name: str, connection: Connection) -> bytes:
-        holders, members = self.places.replica_nodes(name), self.places.voters()
+        replicas, members = self.locator.replica_nodes(name), self.locator.voters()
         more: dict[str, object] = {
             "config-epoch": self.context.version,
-            "num-slaves": len(holders) - 1,
+            "num-slaves": len(replicas) - 1,
             "num-other-sentinels": len(members) - 1,
             "quorum": len(members) // 2 + 1,
             "failover-timeout": DOWN_AFTER_MS,
             "parallel-syncs": 1,
         }
-        return self._described(name, holders[0], "master", connection, more)
+        return self._describe_instance(name, replicas[0], "master", connection, more)
 
     def _replicas(self, connection: Connection, args: list[bytes]) -> bytes:
-        first, *others = self.places.replica_nodes(self._known(args[2]))
-        host, port = self.places.address_of(first)
+        first, *others = self.locator.replica_nodes(self._keyspace_name(args[2]))
+        host, port = self.locator.address_of(first)
         more = {"master-link-status": "ok", "master-host": host, "master-port": port, "slave-priority": 100}
-        rows = [self._described("", node, "slave", connection, more) for node in others]
+        rows = [self._describe_instance("", node, "slave", connection, more) for node in others]
         return resp.array(rows)
 
     def _sentinels(self, connection: Connection, args: list[bytes]) -> bytes:
-        self._known(args[2])
-        others = [node for node in self.places.voters() if node != self.context.node]
-        return resp.array([self._described("", node, "sentinel", connection, {}) for node in others])
+        self._keyspace_name(args[2])
+        others = [node for node in self.locator.voters() if node != self.context.node]
+        return resp.array([self._describe_instance("", node, "sentinel", connection, {}) for node in others])
 
-    def _described(
+    def _describe_instance(
         self, name: str, node: int, flags: str, connection: Connection, more: dict[str, object]
     ) -> bytes:
         """Describe a node in Redis Sentinel's format, with the fields that clients use."""
-        host, port = self.places.address_of(node)
-        up = self.places.is_up(node)
+        host, port = self.locator.address_of(node)
+        up = self.locator.is_up(node)
         fields: dict[str, object] = {
             "name": name or f"{host}:{port}",
             "ip": host,
@@ -118,10 +123,10 @@ class SentinelCommands(Commands):
         pairs = [(resp.bulk(key.encode()), resp.bulk(str(value).encode())) for key, value in fields.items()]
         return resp.mapping(pairs, connection.protocol)
 
-    def _check(self, connection: Connection, args: list[bytes]) -> bytes:
-        self._known(args[2])
-        members = self.places.voters()
-        usable = sum(map(self.places.is_up, members))
+    def _check_quorum(self, connection: Connection, args: list[bytes]) -> bytes:
+        self._keyspace_name(args[2])
+        members = self.locator.voters()
+        usable = sum(map(self.locator.is_up, members))
         if usable <= len(members) // 2:
             return resp.error(f"NOQUORUM {usable} usable nodes of {len(members)}: a majority is required")
         return resp.simple(f"OK {usable} usable Sentinels. Quorum and failover authorization can be reached")
@@ -130,20 +135,20 @@ class SentinelCommands(Commands):
 
     def _deadline_ns(self) -> int:
         """Return when to check for new leaders, or `NEVER` if no client subscribes to such news."""
-        if CHANNEL not in self.publishing.channels and not self.publishing.patterns:
+        if CHANNEL not in self.pubsub.channels and not self.pubsub.patterns:
             return NEVER
         # Neither an unsubscribe nor a change in the number of groups is reported.
         self.context.timers.invalidate(TimerId.SENTINEL)
-        return self._looked_ns + LOOK_NS * (1 + self.places.group_count // AT_ONCE)
+        return self._polled_ns + POLL_INTERVAL_NS * (1 + self.locator.group_count // GROUPS_PER_INTERVAL)
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Publish `+switch-master` for each keyspace whose leader has changed since the last poll."""
-        self._looked_ns = self.context.now_ns
-        before = self._told
-        self._told = {
-            name: self.places.address_of(self.places.replica_nodes(name)[0])
-            for name in self.places.keyspace_names()
+        self._polled_ns = self.context.now_ns
+        before = self._leader_addresses
+        self._leader_addresses = {
+            name: self.locator.address_of(self.locator.replica_nodes(name)[0])
+            for name in self.locator.keyspace_names()
         }
-        for name, place in self._told.items():
-            if (left := before.get(name, place)) != place:
-                self.publishing.deliver(CHANNEL, " ".join((name, *left, *place)).encode())
+        for name, address in self._leader_addresses.items():
+            if (previous := before.get(name, address)) != address:
+                self.pubsub.deliver(CHANNEL, " ".join((name, *previous, *address)).encode())

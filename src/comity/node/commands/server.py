@@ -41,7 +41,7 @@ class ServerCommands(Commands):
                 )
         return resp.array([resp.bulk(b"master"), resp.integer(applied), resp.array(others)])
 
-    def _others(self) -> int:
+    def _acknowledged_replicas(self) -> int:
         """Return how many other nodes are sure to have every acknowledged write: a majority, less one."""
         return len(self.directory.default.core.members.voters) // 2
 
@@ -49,11 +49,11 @@ class ServerCommands(Commands):
         integer(args[1])
         if integer(args[2]) < 0:
             raise CommandError(b"ERR timeout is negative")
-        return resp.integer(self._others())
+        return resp.integer(self._acknowledged_replicas())
 
     def _waitaof(self, connection: Connection, args: list[bytes]) -> bytes:
         if min(integer(word) for word in args[1:]) < 0:
             raise CommandError(b"ERR value is out of range, must be positive")
         if integer(args[1]) > 1:
             raise CommandError(b"ERR value is out of range, value must between 0 and 1")
-        return resp.array([resp.integer(1), resp.integer(self._others())])
+        return resp.array([resp.integer(1), resp.integer(self._acknowledged_replicas())])

@@ -19,8 +19,8 @@ from comity.node.groups.local import LocalReplica
 from comity.replica import KeyedProtocol
 from comity.store.registers import client_data
 
-MOST_REPLICAS = 1000
-TOKEN_BYTES = 64 << 10
+MAX_QUORUM = 1000
+MAX_TOKEN_BYTES = 64 << 10
 TOKEN_INDEX_BYTES = 8
 UNKNOWN_LEVEL = f"ERR unknown consistency level; use one of {', '.join(LEVELS)}"
 
@@ -58,12 +58,12 @@ class SessionCommands(Commands):
             return resp.error(UNKNOWN_LEVEL)
         inner, quorums = args[2:], (connection.read_quorum, connection.write_quorum)
         if len(inner) > 3 and inner[0].upper() == b"QUORUM":
-            found = _quorums(inner[1], inner[2])
+            found = _parse_quorums(inner[1], inner[2])
             if found is None:
-                return resp.error(f"ERR a quorum must be a number of replicas from 0 to {MOST_REPLICAS}")
+                return resp.error(f"ERR a quorum must be a number of replicas from 0 to {MAX_QUORUM}")
             inner, quorums = inner[3:], found
-        route = self.admission.routes.find(inner[0])
-        if route is None or route.kind == HERE:
+        info = self.admission.routes.find(inner[0])
+        if info is None or info.kind == HERE:
             return resp.error("ERR COMITY.AT requires a command that accesses keys")
         before = (connection.level, connection.read_quorum, connection.write_quorum)
         rest, connection.queue = connection.queue, deque([inner])
@@ -89,21 +89,21 @@ class SessionCommands(Commands):
             return resp.array([resp.integer(connection.read_quorum), resp.integer(connection.write_quorum)])
         if len(args) != 3:
             return resp.error("ERR wrong number of arguments for 'comity.quorum' command")
-        found = _quorums(args[1], args[2])
+        found = _parse_quorums(args[1], args[2])
         if found is None:
-            return resp.error(f"ERR a quorum must be a number of replicas from 0 to {MOST_REPLICAS}")
+            return resp.error(f"ERR a quorum must be a number of replicas from 0 to {MAX_QUORUM}")
         connection.read_quorum, connection.write_quorum = found
         return resp.OK
 
     def _siblings(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.SIBLINGS key: return the concurrent values of a key on the local replica."""
-        served = self.directory.route_key(args[1])
-        if served.closed_reason:
-            return resp.error(served.closed_reason)
-        core: object = served.core if isinstance(served, LocalReplica) else None
+        group = self.directory.route_key(args[1])
+        if group.closed_reason:
+            return resp.error(group.closed_reason)
+        core: object = group.core if isinstance(group, LocalReplica) else None
         if not isinstance(core, SiblingCore):
             return resp.error(
-                f"ERR keyspace '{served.keyspace_name}' ({served.protocol.name}) has no siblings on "
+                f"ERR keyspace '{group.keyspace_name}' ({group.protocol.name}) has no siblings on "
                 "this node; use a replica of a quorum keyspace with OPTION conflicts siblings"
             )
         values, _ = core.siblings(args[1])
@@ -123,14 +123,14 @@ class SessionCommands(Commands):
         """Handle COMITY.SESSION [token]: export the connection's session token, or merge another into it."""
         if len(args) == 1:
             connection.arrived()
-            for number, served in self.directory.replicas.items():
+            for number, group in self.directory.replicas.items():
                 if number not in self.directory.remotes:
-                    served.advance_session(connection)
+                    group.advance_session(connection)
             return resp.bulk(base64.urlsafe_b64encode(msgspec.msgpack.encode(connection.tokens)))
         if len(args) != 2:
             return resp.error("ERR wrong number of arguments for 'comity.session' command")
-        if len(args[1]) > TOKEN_BYTES:
-            return resp.error(f"ERR a session token is at most {TOKEN_BYTES} bytes")
+        if len(args[1]) > MAX_TOKEN_BYTES:
+            return resp.error(f"ERR a session token is at most {MAX_TOKEN_BYTES} bytes")
         try:
             data = base64.b64decode(args[1], altchars=b"-_", validate=True)
             tokens = msgspec.msgpack.decode(data, type=dict[int, bytes])
@@ -162,8 +162,8 @@ class SessionCommands(Commands):
         return resp.OK
 
 
-def _quorums(read: bytes, write: bytes) -> tuple[int, int] | None:
+def _parse_quorums(read: bytes, write: bytes) -> tuple[int, int] | None:
     if not (read.isdigit() and write.isdigit() and len(read) < 5 and len(write) < 5):
         return None
     found = int(read), int(write)
-    return found if max(found) <= MOST_REPLICAS else None
+    return found if max(found) <= MAX_QUORUM else None

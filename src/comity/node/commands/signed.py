@@ -34,7 +34,7 @@ class SignedCommands(Commands):
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.signed": self._signed, "comity.charter": self._charter}
 
-    def _log(self, name: bytes) -> ByzantineReplica:
+    def _find_replica(self, name: bytes) -> ByzantineReplica:
         for log in self.logs:
             if log.name.encode() == name:
                 return log
@@ -42,14 +42,14 @@ class SignedCommands(Commands):
 
     def _signed(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle COMITY.SIGNED keyspace request: verify a client's signed request and submit it."""
-        log, request = self._log(args[1]), read(REQUEST, args[2])
+        log, request = self._find_replica(args[1]), read(REQUEST, args[2])
         if request is None or request.kind != ORDER or not is_allowed(log.core.charter, request):
             return FORGED
-        if refusal := self.admission.refusal(log, write=False):
-            return refusal
+        if rejection := self.admission.refusal(log, write=False):
+            return rejection
         connection.begin(LOG, NOBODY)
-        route = self.admission.routes.by_name[COMMAND]
-        log.orders.take(CommandGroup(connection, log, route, LOG, "", [args], self.context.now_ns), request)
+        info = self.admission.routes.by_name[COMMAND]
+        log.orders.take(CommandGroup(connection, log, info, LOG, "", [args], self.context.now_ns), request)
         return None
 
     def _charter(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -58,10 +58,10 @@ class SignedCommands(Commands):
         """
         if len(args) > 3:
             raise arity_error(args[0])
-        log = self._log(args[1])
+        log = self._find_replica(args[1])
         core = log.core
-        asked = any(each.kind == AMENDMENT for each in core.pool.queues.get(core.node, {}).values())
-        if len(args) == 3 and not asked:
+        is_pending = any(each.kind == AMENDMENT for each in core.pool.queues.get(core.node, {}).values())
+        if len(args) == 3 and not is_pending:
             if amended(core.charter, args[2]) is core.charter:
                 return resp.error(
                     f"ERR the amendment must be charter version {core.charter.version + 1}, signed "

@@ -16,7 +16,7 @@ from comity.node.status.trace_collector import TraceCollector
 class TraceCommands(Commands):
     """The commands that pass a trace context to the node and retrieve a trace's spans."""
 
-    together: TraceCollector
+    collector: TraceCollector
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.trace": self._trace, "comity.spans": self._spans}
@@ -42,5 +42,5 @@ class TraceCommands(Commands):
         name = args[1].decode("latin-1")
         if not is_trace(name):
             return resp.error("ERR a trace ID must have 32 hexadecimal digits")
-        self.together.request_spans(name)
-        return resp.bulk(json.dumps(self.together.trace(name)).encode())
+        self.collector.request_spans(name)
+        return resp.bulk(json.dumps(self.collector.trace(name)).encode())

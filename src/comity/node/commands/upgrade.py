@@ -15,7 +15,7 @@ from comity.node.dispatch.local import Commands, Handler
 class UpgradeCommands(Commands):
     """The handler that raises the cluster format version to the newest that this node supports."""
 
-    decisions: CatalogueUpdates
+    updates: CatalogueUpdates
     format: ClusterVersion
 
     def __post_init__(self) -> None:
@@ -23,7 +23,7 @@ class UpgradeCommands(Commands):
 
     def _finalize(self, connection: Connection, args: list[bytes]) -> bytes | None:
         newest = self.format.newest
-        return self.decisions.change(
+        return self.updates.change(
             connection,
             self.format.finalized,
             f"format {newest}",

@@ -25,13 +25,13 @@ from comity.store.categories import CATEGORIES
 from comity.store.commands.arguments import integer, positive
 from comity.store.errors import CommandError
 
-MOST_USERS = 1000
-MOST_BYTES = 1 << 20
+MAX_USERS = 1000
+MAX_TOTAL_RULE_BYTES = 1 << 20
 """The limit on the total size of all ACL rules. They are part of the catalogue, which is written as
 a whole.
 """
-MOST_REVOKED = 10_000
-MOST_BITS = 4096
+MAX_REVOKED_TOKENS = 10_000
+MAX_GENPASS_BITS = 4096
 NO_FILE = (
     b"-ERR This instance is not configured to use an ACL file: ACL SETUSER stores users in the "
     b"cluster, on all nodes\r\n"
@@ -42,7 +42,7 @@ NO_PASSWORD = (
 )
 
 
-NOBODY_LEFT = (
+NO_ADMIN_LEFT = (
     b"-ERR this would leave no user who can run ACL SETUSER: nothing was changed; grant that "
     b"permission to another user first\r\n"
 )
@@ -52,8 +52,8 @@ NOBODY_LEFT = (
 class UserCommands(Commands):
     """The commands that authenticate clients and manage the cluster's users and tokens."""
 
-    decisions: CatalogueUpdates
-    logins: Authenticator
+    updates: CatalogueUpdates
+    authenticator: Authenticator
 
     def __post_init__(self) -> None:
         self.access = self.admission.access
@@ -85,9 +85,9 @@ class UserCommands(Commands):
         known = self.access.users[DEFAULT].user
         if len(args) == 2 and known.nopass and not password.startswith(tokens.PREFIX):
             return NO_PASSWORD
-        return self.logins.attempt(connection, name, password, lambda: resp.OK)
+        return self.authenticator.log_in(connection, name, password, lambda: resp.OK)
 
-    def require(self, connection: Connection, password: bytes) -> bytes | None:
+    def set_default_password(self, connection: Connection, password: bytes) -> bytes | None:
         """Handle CONFIG SET requirepass: set the default user's password, or remove it if `password` is
         empty.
         """
@@ -99,7 +99,7 @@ class UserCommands(Commands):
     def _list(self) -> bytes:
         named = sorted(self.access.users.items())
         return resp.array(
-            [resp.bulk(b"user %b %b" % (name, users.described(held.user))) for name, held in named]
+            [resp.bulk(b"user %b %b" % (name, users.described(stored.user))) for name, stored in named]
         )
 
     def _getuser(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -125,13 +125,13 @@ class UserCommands(Commands):
         found, inner = self.access.users.get(args[2]), args[3:]
         if found is None:
             return resp.error(f"ERR User '{shown(args[2])}' not found")
-        route = self.admission.routes.find(inner[0])
-        if route is None:
+        info = self.admission.routes.find(inner[0])
+        if info is None:
             return resp.error(f"ERR Command '{shown(inner[0])}' not found")
-        if not route.least <= len(inner) <= route.most:
-            return resp.error(f"ERR wrong number of arguments for '{route.name}' command")
-        denied = found.denial(route.command, inner)
-        return resp.OK if denied is None else resp.bulk(_in_full(args[2], denied))
+        if not info.least <= len(inner) <= info.most:
+            return resp.error(f"ERR wrong number of arguments for '{info.name}' command")
+        denied = found.denial(info.command, inner)
+        return resp.OK if denied is None else resp.bulk(_denial_message(args[2], denied))
 
     def _cat(self, connection: Connection, args: list[bytes]) -> bytes:
         if len(args) > 3:
@@ -143,10 +143,10 @@ class UserCommands(Commands):
 
     def _genpass(self, connection: Connection, args: list[bytes]) -> bytes:
         bits = integer(args[2]) if len(args) > 2 else 256
-        if not 0 < bits <= MOST_BITS:
+        if not 0 < bits <= MAX_GENPASS_BITS:
             return resp.error(
                 "ERR ACL GENPASS argument must be the number of bits for the output password, a positive "
-                f"number up to {MOST_BITS}"
+                f"number up to {MAX_GENPASS_BITS}"
             )
         digits = (bits + 3) // 4
         return resp.bulk(self.context.draw((digits + 1) // 2).hex()[:digits].encode())
@@ -158,7 +158,7 @@ class UserCommands(Commands):
             return resp.OK
         count = max(0, integer(args[2])) if len(args) > 2 else 10
         now_ms, protocol = self.context.wall_ms, connection.protocol
-        return resp.array([_logged(entry, now_ms, protocol) for entry in islice(entries, count)])
+        return resp.array([_encode_log_entry(entry, now_ms, protocol) for entry in islice(entries, count)])
 
     # -- changing users
 
@@ -168,38 +168,42 @@ class UserCommands(Commands):
             return resp.error("ERR Usernames can't contain spaces or null characters")
 
         def wanted(catalogue: Catalogue) -> dict[bytes, bytes]:
-            known = self._known(catalogue)
+            known = self._current_users(catalogue)
             user = users.read(known[name]) if name in known else User()
             return {**known, name: users.serialize(users.apply_rules(user, rules))}
 
         try:
-            found = wanted(self.decisions.control.catalogue)
+            found = wanted(self.updates.control.catalogue)
         except RuleError as error:
             return replies.error(f"ERR {error}".encode("utf-8", "replace"))
-        if len(found) > MOST_USERS or sum(map(len, found.values())) > MOST_BYTES:
-            return resp.error(f"ERR the limit is {MOST_USERS} users and {MOST_BYTES} bytes of rules")
-        if not _governed(found):
-            return NOBODY_LEFT
+        if len(found) > MAX_USERS or sum(map(len, found.values())) > MAX_TOTAL_RULE_BYTES:
+            return resp.error(f"ERR the limit is {MAX_USERS} users and {MAX_TOTAL_RULE_BYTES} bytes of rules")
+        if not _has_admin(found):
+            return NO_ADMIN_LEFT
         return self._change(connection, wanted, f"user '{shown(name)}'", resp.OK, {name: found[name]})
 
     def _deluser(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if DEFAULT in args[2:]:
             return resp.error("ERR The 'default' user cannot be removed")
-        gone = {name for name in args[2:] if name in self.access.users}
-        if not gone:
+        deleted = {name for name in args[2:] if name in self.access.users}
+        if not deleted:
             return resp.integer(0)
 
         def wanted(catalogue: Catalogue) -> dict[bytes, bytes]:
-            return {name: rules for name, rules in self._known(catalogue).items() if name not in gone}
+            return {
+                name: rules for name, rules in self._current_users(catalogue).items() if name not in deleted
+            }
 
-        if not _governed(wanted(self.decisions.control.catalogue)):
-            return NOBODY_LEFT
-        return self._change(connection, wanted, "the deletion of users", resp.integer(len(gone)), {}, gone)
+        if not _has_admin(wanted(self.updates.control.catalogue)):
+            return NO_ADMIN_LEFT
+        return self._change(
+            connection, wanted, "the deletion of users", resp.integer(len(deleted)), {}, deleted
+        )
 
-    def _known(self, catalogue: Catalogue) -> dict[bytes, bytes]:
+    def _current_users(self, catalogue: Catalogue) -> dict[bytes, bytes]:
         """Return the users that an edit starts from: the catalogue's, or the initial ones if it has none."""
         first = {DEFAULT: users.described(DEFAULT_USER)}
-        return first | (catalogue.users or self.decisions.control.initial_users)
+        return first | (catalogue.users or self.updates.control.initial_users)
 
     def _change(
         self,
@@ -207,8 +211,8 @@ class UserCommands(Commands):
         wanted: Callable[[Catalogue], dict[bytes, bytes]],
         what: str,
         answer: bytes,
-        there: dict[bytes, bytes],
-        gone: Collection[bytes] = (),
+        present: dict[bytes, bytes],
+        deleted: Collection[bytes] = (),
     ) -> bytes | None:
         """Change the users, and reply once those in `present` have the given rules and `deleted` are gone."""
 
@@ -219,28 +223,30 @@ class UserCommands(Commands):
                 raise KeyspaceError(str(error)) from None
             if found == catalogue.users:
                 return catalogue
-            return with_users(self._without_tokens(catalogue, gone), found)
+            return with_users(self._without_tokens(catalogue, deleted), found)
 
         def holds(catalogue: Catalogue) -> bool:
-            held = catalogue.users
-            so = all(held.get(name) == rules for name, rules in there.items()) and not any(
-                name in held for name in gone
+            stored = catalogue.users
+            applied = all(stored.get(name) == rules for name, rules in present.items()) and not any(
+                name in stored for name in deleted
             )
-            return so and not catalogue.users_changed
+            return applied and not catalogue.users_changed
 
-        return self.decisions.change(connection, edit, what, holds, answer, since=WITH_ELEMENTS)
+        return self.updates.change(connection, edit, what, holds, answer, since=WITH_ELEMENTS)
 
     # -- tokens
 
-    def _without_tokens(self, catalogue: Catalogue, gone: Collection[bytes]) -> Catalogue:
+    def _without_tokens(self, catalogue: Catalogue, deleted: Collection[bytes]) -> Catalogue:
         """Return the catalogue with the deleted users' tokens revoked, even if their names are
         reused later.
         """
-        if not gone or not catalogue.token_key:
+        if not deleted or not catalogue.token_key:
             return catalogue
         until_ms = self.context.wall_ms + tokens.MAX_CLOCK_SKEW_MS + tokens.MAX_LIFETIME_MS
-        revoked = {**catalogue.revoked, **{tokens.deleted_user_key(name): until_ms for name in gone}}
-        if len(revoked) > MOST_REVOKED:  # Too many entries: drop the signing key, which revokes all tokens.
+        revoked = {**catalogue.revoked, **{tokens.deleted_user_key(name): until_ms for name in deleted}}
+        if (
+            len(revoked) > MAX_REVOKED_TOKENS
+        ):  # Too many entries: drop the signing key, which revokes all tokens.
             return with_tokens(catalogue, "", {})
         return with_tokens(catalogue, catalogue.token_key, revoked)
 
@@ -250,10 +256,10 @@ class UserCommands(Commands):
             return resp.error(f"ERR there is no user '{shown(name)}'")
         if not 0 < seconds * 1000 <= tokens.MAX_LIFETIME_MS:
             return resp.error(f"ERR a token's lifetime must be 1 to {tokens.MAX_LIFETIME_MS // 1000} seconds")
-        number, drawn = self.context.draw(8).hex(), self.context.draw(32).hex()
-        key = self.decisions.control.catalogue.token_key or drawn
+        number, new_key = self.context.draw(8).hex(), self.context.draw(32).hex()
+        key = self.updates.control.catalogue.token_key or new_key
         now_ms = self.context.wall_ms
-        made_ms = max(now_ms, tokens.user_deleted_at_ms(self.decisions.control.catalogue.revoked, name))
+        made_ms = max(now_ms, tokens.user_deleted_at_ms(self.updates.control.catalogue.revoked, name))
         token = tokens.Token(name, number, now_ms + seconds * 1000, made_ms)
         answer = resp.array([resp.bulk(tokens.issue(key, token)), resp.bulk(number.encode())])
 
@@ -262,7 +268,7 @@ class UserCommands(Commands):
                 raise KeyspaceError("another node created the token signing key at the same time; try again")
             return with_tokens(catalogue, key, catalogue.revoked)
 
-        return self._decide(connection, edit, lambda catalogue: catalogue.token_key == key, answer)
+        return self._change_tokens(connection, edit, lambda catalogue: catalogue.token_key == key, answer)
 
     def _revoke(self, connection: Connection, args: list[bytes]) -> bytes | None:
         number, now_ms = shown(args[2]), self.context.wall_ms
@@ -270,24 +276,24 @@ class UserCommands(Commands):
             return resp.error("ERR invalid token ID; use the ID that COMITY.TOKEN ISSUE returned")
 
         def edit(catalogue: Catalogue) -> Catalogue:
-            kept = {each: ends_ms for each, ends_ms in catalogue.revoked.items() if ends_ms > now_ms}
-            if len(kept) >= MOST_REVOKED:
+            kept = {each: expires_ms for each, expires_ms in catalogue.revoked.items() if expires_ms > now_ms}
+            if len(kept) >= MAX_REVOKED_TOKENS:
                 raise KeyspaceError(
-                    f"at most {MOST_REVOKED} tokens can be revoked at a time; delete the user instead"
+                    f"at most {MAX_REVOKED_TOKENS} tokens can be revoked at a time; delete the user instead"
                 )
             # The token's expiry is unknown here, so keep the entry for the maximum lifetime.
             return with_tokens(
                 catalogue, catalogue.token_key, {**kept, number: now_ms + tokens.MAX_LIFETIME_MS}
             )
 
-        return self._decide(connection, edit, lambda catalogue: number in catalogue.revoked, resp.OK)
+        return self._change_tokens(connection, edit, lambda catalogue: number in catalogue.revoked, resp.OK)
 
     def _invite(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        node, invitation = (
+        node, join_token = (
             positive(args[2], b"ERR invalid node ID", minimum=1),
             self.context.draw(16).hex(),
         )
-        kept = hash_token(invitation)
+        kept = hash_token(join_token)
 
         def edit(catalogue: Catalogue) -> Catalogue:
             return with_join_tokens(catalogue, {**catalogue.join_tokens, node: kept})
@@ -295,19 +301,19 @@ class UserCommands(Commands):
         def holds(catalogue: Catalogue) -> bool:
             return catalogue.join_tokens.get(node) == kept
 
-        answer = resp.bulk(invitation.encode())
-        return self.decisions.change(connection, edit, "the join token", holds, answer, since=WITH_ELEMENTS)
+        answer = resp.bulk(join_token.encode())
+        return self.updates.change(connection, edit, "the join token", holds, answer, since=WITH_ELEMENTS)
 
-    def _decide(
-        self, connection: Connection, edit: Edit, so: Callable[[Catalogue], bool], answer: bytes
+    def _change_tokens(
+        self, connection: Connection, edit: Edit, applied: Callable[[Catalogue], bool], answer: bytes
     ) -> bytes | None:
         def holds(catalogue: Catalogue) -> bool:
-            return so(catalogue) and not catalogue.users_changed
+            return applied(catalogue) and not catalogue.users_changed
 
-        return self.decisions.change(connection, edit, "the token", holds, answer, since=WITH_ELEMENTS)
+        return self.updates.change(connection, edit, "the token", holds, answer, since=WITH_ELEMENTS)
 
 
-def _governed(found: dict[bytes, bytes]) -> bool:
+def _has_admin(found: dict[bytes, bytes]) -> bool:
     """Return True if at least one enabled user may run ACL SETUSER."""
     return any(
         user.enabled and any("acl|setuser" in each.allowed() for each in (user.root, *user.selectors))
@@ -323,14 +329,14 @@ def _fields(selector: Selector) -> list[tuple[bytes, bytes]]:
     ]
 
 
-def _in_full(name: bytes, denied: Denial) -> bytes:
+def _denial_message(name: bytes, denied: Denial) -> bytes:
     """Return the ACL DRYRUN message for a denial, naming the command, key or channel."""
     if denied.missing == COMMAND:
         return b"User %b has no permissions to run the '%b' command" % (name, denied.name)
     return b"User %b has no permissions to access the '%b' %b" % (name, denied.name, denied.missing.encode())
 
 
-def _logged(entry: Entry, now_ms: int, protocol: int) -> bytes:
+def _encode_log_entry(entry: Entry, now_ms: int, protocol: int) -> bytes:
     age_s = (now_ms - entry.updated_ms) / 1000
     fields: dict[str, bytes] = {
         "count": resp.integer(entry.count),

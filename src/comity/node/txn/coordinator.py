@@ -37,27 +37,27 @@ from comity.store.receipts import digest_of
 from comity.store.scripts.effects import Read
 from comity.store.txn_table import TxnTable
 
-LEFT_MS = 300
+RECOVERY_DELAY_MS = 300
 """How long a prepared transaction may stay undecided before the group's leader starts to recover it."""
-KEPT_MS = 30_000
+OUTCOME_RESEND_MS = 30_000
 """How long a group may store an outcome before its leader resends the outcome to all participants."""
-TELL_NS = MILLISECOND_NS
+OUTCOME_LINGER_NS = MILLISECOND_NS
 """How long an outcome may be delayed so that it can be sent with the next transaction's prepare request."""
-LOOK_NS = 100 * MILLISECOND_NS
+TIMEOUT_CHECK_NS = 100 * MILLISECOND_NS
 """The interval between checks for transactions that have passed the request deadline."""
-AGAIN_NS = MILLISECOND_NS
-MOST_AGAIN_NS = 32 * MILLISECOND_NS
+RETRY_BACKOFF_NS = MILLISECOND_NS
+MAX_RETRY_BACKOFF_NS = 32 * MILLISECOND_NS
 """The upper bound of the randomized backoff before a conflicting transaction is retried."""
 
-CHARTERED = (
+BYZANTINE_UNSUPPORTED = (
     b"-CROSSSLOT keyspace '%b' (%b) does not support transactions with other keyspaces: nothing was "
     b"done; send its commands separately\r\n"
 )
-LOSES = (
+LOSSY_UNSUPPORTED = (
     b"-ERR keyspace '%b' (%b) can lose acknowledged writes, so it can be in no transaction with "
     b"other keyspaces or shards: nothing was done; send its commands separately\r\n"
 )
-NO_LOG = (
+LEADERLESS_UNSUPPORTED = (
     b"-ERR keyspace '%b' (%b) is leaderless, so it can be in no transaction with other keyspaces or "
     b"shards: nothing was done; use a raft, chain or primary-backup keyspace\r\n"
 )
@@ -66,7 +66,7 @@ CONTENDED = (
     b"again later\r\n"
 )
 
-OBJECTIONS = frozenset(
+ABORT_VOTES = frozenset(
     {two_phase.CHANGED, two_phase.LOCKED, migration.MOVED, two_phase.REFUSED, two_phase.FORGOTTEN}
 )
 """The replies with which a participant votes to abort, apart from client errors."""
@@ -76,70 +76,70 @@ OBJECTIONS = frozenset(
 class TxnCoordinator(Commands):
     """A node's two-phase commit coordinator: queues, batches, commits and retries transactions."""
 
-    gone: Callable[[int], bool]
+    was_deleted: Callable[[int], bool]
     """Returns True if the group with this number once existed and has been deleted."""
-    waits: bool = False
+    has_pending_work: bool = False
     """True if `tick` must run in the next event-loop turn."""
     _ready: list[Txn] = field(default_factory=list)
     """Transactions that have left the wait queue and can be prepared."""
-    _works: dict[Name, TxnBatch] = field(default_factory=dict)
-    _telling: dict[Name, TxnBatch] = field(default_factory=dict)
+    _undecided: dict[Name, TxnBatch] = field(default_factory=dict)
+    _holding_locks: dict[Name, TxnBatch] = field(default_factory=dict)
     """The batches that still hold locks in at least one participant."""
     _outcomes: list[Request] = field(default_factory=list)
     """Outcomes that the clients already know, buffered to be sent to the participants."""
-    _held_bytes: int = 0
+    _pending_bytes: int = 0
     """The total size of the commands of all unanswered transactions, for backpressure."""
-    _tell_ns: int = NEVER
-    _look_ns: int = NEVER
+    _send_outcomes_ns: int = NEVER
+    _timeout_check_ns: int = NEVER
 
     def __post_init__(self) -> None:
         self.core = CommitProtocol(self.context.node, self.context.incarnation)
-        self._turns = TxnWaitQueue(self._ledgers)
-        self.context.timers.register_computed(TimerId.TRANSACTIONS, self.wake, self._deadline_ns)
+        self._wait_queue = TxnWaitQueue(self._lock_tables)
+        self.context.timers.register_computed(TimerId.TRANSACTIONS, self.on_timer, self._deadline_ns)
 
-    def _ledgers(self) -> list[TxnTable]:
+    def _lock_tables(self) -> list[TxnTable]:
         """Return the lock tables of the local replicas that currently have locked keys."""
         replicas = self.directory.replicas.values()
-        return [served.machine.context.txns for served in replicas if served.has_log and served.has_locks]
+        return [group.machine.context.txns for group in replicas if group.has_log and group.has_locks]
 
     # -- client requests
 
-    def refusal(
-        self, served: Iterable[GroupHandle], growing: Iterable[GroupHandle] = (), removes: bool = False
+    def rejection(
+        self, groups: Iterable[GroupHandle], growing: Iterable[GroupHandle] = (), removes: bool = False
     ) -> bytes | None:
         """Return the error if these groups cannot join one transaction now, or None if they can.
 
         The groups in `growing` would gain data, so their memory limits apply. `removes` means that the
         transaction only removes data.
         """
-        for each in growing:
-            if (overfull := each.oom_rejection()) is not None:
-                return overfull
-        for each in served:
-            if (refusal := self.admission.refusal(each, write=True, removes=removes)) is not None:
-                return refusal
-            name = each.keyspace_name.encode(), each.protocol.name.encode()
-            if not each.has_log:
-                return NO_LOG % name
-            if each in self.directory.chartered.values():
-                return CHARTERED % name
-            if each.guarantees.may_lose_writes:
-                return LOSES % name
+        for group in growing:
+            if (oom_error := group.oom_rejection()) is not None:
+                return oom_error
+        for group in groups:
+            if (rejection := self.admission.refusal(group, write=True, removes=removes)) is not None:
+                return rejection
+            name = group.keyspace_name.encode(), group.protocol.name.encode()
+            if not group.has_log:
+                return LEADERLESS_UNSUPPORTED % name
+            if group in self.directory.chartered.values():
+                return BYZANTINE_UNSUPPORTED % name
+            if group.guarantees.may_lose_writes:
+                return LOSSY_UNSUPPORTED % name
         return None
 
     @property
-    def possible(self) -> bool:
+    def is_enabled(self) -> bool:
         """Whether the cluster format version supports cross-shard transactions."""
         return self.context.format >= WITH_TRANSACTIONS
 
     def execute(
         self,
         connection: Connection,
-        route: CommandInfo,
+        info: CommandInfo,
         commands: Sequence[tuple[GroupHandle, list[bytes]] | bytes],
         watches: Sequence[tuple[GroupHandle, Read]],
         join: Callable[[list[bytes]], bytes],
-        back: Callable[[], None],
+        requeue: Callable[[], None],
         adds: bool,
         begin: Callable[[Txn], None] | None = None,
         once: bytes = b"",
@@ -154,47 +154,57 @@ class TxnCoordinator(Commands):
         parts: dict[int, TxnParticipant] = {}
         replies: list[bytes] = []
         size = 0
-        for place, each in enumerate(commands):
+        for position, each in enumerate(commands):
             if isinstance(each, bytes):
                 replies.append(each)
                 continue
             replies.append(b"")
-            served, args = each
-            number = served.number
+            group, args = each
+            number = group.number
             if number not in groups:
-                groups[number], parts[number] = served, TxnParticipant()
+                groups[number], parts[number] = group, TxnParticipant()
             part = parts[number]
             part.commands.append(args)
-            part.places.append(place)
+            part.reply_positions.append(position)
             size += sum(map(len, args))
-        for served, watch in watches:
-            groups[served.number] = served
-            parts.setdefault(served.number, TxnParticipant()).watches.append(watch)
+        for group, watch in watches:
+            groups[group.number] = group
+            parts.setdefault(group.number, TxnParticipant()).watches.append(watch)
         removes = bool(self.admission.disk.troubles) and all(
             only_remove(part.commands) for part in parts.values()
         )
-        refusal = self.refusal(groups.values(), groups.values() if adds else (), removes)
-        if refusal is not None:
-            if refusal is not HELD:
-                return refusal
+        rejection = self.rejection(groups.values(), groups.values() if adds else (), removes)
+        if rejection is not None:
+            if rejection is not HELD:
+                return rejection
             connection.outstanding += 1
-            back()
+            requeue()
             return None
-        if self._held_bytes + size > self.context.bounds.waiting_bytes:
+        if self._pending_bytes + size > self.context.bounds.waiting_bytes:
             return OVERLOADED
         if once:
-            self._name_parts(parts.values(), commands, once)
-        run = CommandGroup(connection, NO_EXECUTOR, route, LOG, LINEARIZABLE, [], self.context.now_ns, size)
-        run.finish = partial(self._finished, run)
-        self._held_bytes += size
+            self._add_request_id(parts.values(), commands, once)
+        request = CommandGroup(
+            connection, NO_EXECUTOR, info, LOG, LINEARIZABLE, [], self.context.now_ns, size
+        )
+        request.finish = partial(self._on_finished, request)
+        self._pending_bytes += size
         connection.begin(LOG, NOBODY)
-        alone = bool(once or watches)
+        unbatched = bool(once or watches)
         (begin or self.begin)(
-            Txn(run, dict(sorted(parts.items())), replies, join, back, self.context.version, alone=alone)
+            Txn(
+                request,
+                dict(sorted(parts.items())),
+                replies,
+                join,
+                requeue,
+                self.context.version,
+                unbatched=unbatched,
+            )
         )
         return None
 
-    def _name_parts(
+    def _add_request_id(
         self,
         parts: Iterable[TxnParticipant],
         commands: Sequence[tuple[GroupHandle, list[bytes]] | bytes],
@@ -207,131 +217,133 @@ class TxnCoordinator(Commands):
         ]
         digest = digest_of(logged) if self.context.format >= WITH_ENTRY_FORMATS else None
         for part in parts:
-            identity = [] if digest is None else [encode_part(digest, part.places)]
+            identity = [] if digest is None else [encode_part(digest, part.reply_positions)]
             part.commands.insert(0, [two_phase.ONCE, once, *identity])
 
-    def _finished(self, run: CommandGroup, replies: list[bytes]) -> list[bytes]:
+    def _on_finished(self, request: CommandGroup, replies: list[bytes]) -> list[bytes]:
         """Release the bytes charged for a transaction that has been answered or requeued."""
-        self._held_bytes -= run.size
+        self._pending_bytes -= request.size
         return replies
 
-    def begin(self, work: Txn, not_before_ns: int = 0, *, again: bool = False) -> None:
+    def begin(self, txn: Txn, not_before_ns: int = 0, *, again: bool = False) -> None:
         """Queue a transaction to be prepared once its keys are free. `again` marks a retry after a
         conflict.
         """
-        for part in work.parts.values():
+        for part in txn.parts.values():
             part.answered = False  # What an attempt before was answered does not count for this one.
-        keys = [key for part in work.parts.values() for key in part.look()]
-        if work.turn:
-            self._turns.exchange(work.turn, keys)
-            self._ready.append(work)
+        keys = [key for part in txn.parts.values() for key in part.compute_locks()]
+        if txn.reserved_keys:
+            self._wait_queue.replace_reservation(txn.reserved_keys, keys)
+            self._ready.append(txn)
         else:
-            see_again = again and work.again is not None
-            begin = partial(self._see_again, work, keys) if see_again else partial(self._ready.append, work)
-            refuse = partial(self.clients.deliver, [work.run], [CONTENDED])
-            turn = QueuedTxn(keys, work.run.arrived_ns, begin, refuse, not_before_ns, work.company())
-            self._turns.wait(turn)
-        self._stir()
+            reexecute = again and txn.reexecute is not None
+            begin = partial(self._reexecute, txn, keys) if reexecute else partial(self._ready.append, txn)
+            on_timeout = partial(self.clients.deliver, [txn.request], [CONTENDED])
+            queued = QueuedTxn(
+                keys, txn.request.arrived_ns, begin, on_timeout, not_before_ns, txn.batch_key()
+            )
+            self._wait_queue.add(queued)
+        self._schedule()
 
-    def _stir(self) -> None:
-        self.waits = True
+    def _schedule(self) -> None:
+        self.has_pending_work = True
         self.context.timers.invalidate(TimerId.TRANSACTIONS)
-        if self._look_ns == NEVER:
-            self._look_ns = self.context.now_ns + LOOK_NS
+        if self._timeout_check_ns == NEVER:
+            self._timeout_check_ns = self.context.now_ns + TIMEOUT_CHECK_NS
 
     @staticmethod
-    def _see_again(work: Txn, keys: Collection[bytes]) -> None:
+    def _reexecute(txn: Txn, keys: Collection[bytes]) -> None:
         """Re-execute a speculative transaction, because the keys that it read may have changed."""
-        assert work.again is not None
-        work.again(keys)
+        assert txn.reexecute is not None
+        txn.reexecute(keys)
 
-    def end_turn(self, keys: Collection[bytes]) -> None:
+    def release_keys(self, keys: Collection[bytes]) -> None:
         """Release the reservation of keys whose transaction will not be prepared after all."""
-        self._turns.end(keys)
-        self._stir()
+        self._wait_queue.release(keys)
+        self._schedule()
 
-    def _vote(self) -> None:
+    def _prepare_ready(self) -> None:
         """Start the prepare phase for all ready transactions.
 
         Transactions with the same batch key are combined, and the participants see them as one transaction.
         """
-        together: dict[Hashable, list[Txn]] = {}
-        for work in self._ready:
-            together.setdefault(work.company() or id(work), []).append(work)
+        by_batch_key: dict[Hashable, list[Txn]] = {}
+        for txn in self._ready:
+            by_batch_key.setdefault(txn.batch_key() or id(txn), []).append(txn)
         self._ready.clear()
-        for works in together.values():
-            parts = works[0].parts
-            keys = {number: [key for work in works for key in work.parts[number].locks] for number in parts}
+        for txns in by_batch_key.values():
+            parts = txns[0].parts
+            keys = {number: [key for txn in txns for key in txn.parts[number].locks] for number in parts}
             # A retry prepares its groups one by one in a global order, so that two retries cannot abort each
             # other.
-            name = self.core.begin(list(parts), in_turn=works[0].tries > 0)
-            joint = self._works[name] = self._telling[name] = TxnBatch(works, keys)
-            traces = [trace for work in works if (trace := work.run.trace) is not None]
+            name = self.core.begin(list(parts), in_turn=txns[0].tries > 0)
+            batch = self._undecided[name] = self._holding_locks[name] = TxnBatch(txns, keys)
+            traces = [trace for txn in txns if (trace := txn.request.trace) is not None]
             if traces:
-                marks = [trace.mark for trace in traces]
-                self.context.spans.note("lock wait", marks[0], works[0].run.arrived_ns)
-                joint.trace = self.context.spans.join("transaction", marks, groups=len(parts))
+                parents = [trace.mark for trace in traces]
+                self.context.spans.note("lock wait", parents[0], txns[0].request.arrived_ns)
+                batch.trace = self.context.spans.join("transaction", parents, groups=len(parts))
 
     # -- two-phase commit
 
-    def consider(self) -> None:
+    def tick(self) -> None:
         """Start ready transactions, answer decided ones, and send the protocol's requests in batches."""
-        core, turns = self.core, self._turns
+        core, wait_queue = self.core, self._wait_queue
         self.context.timers.invalidate(TimerId.TRANSACTIONS)
-        while self.waits:
-            self.waits = self.context.unlocked = False
-            for turn in turns.next(self.context.now_ns):
-                turn.begin()
+        while self.has_pending_work:
+            self.has_pending_work = self.context.unlocked = False
+            for queued in wait_queue.pop_ready(self.context.now_ns):
+                queued.begin()
             if self._ready:
-                self._vote()
+                self._prepare_ready()
             decided, core.decided = core.decided, []
             for each in decided:
-                self._decided(each)
+                self._on_decided(each)
             requests, core.requests = core.requests, []
-            if not turns.waiting:
+            if not wait_queue.waiting:
                 # No transaction waits for these keys, so the outcomes can be sent with the next prepare
                 # request.
                 self._outcomes += [request for request in requests if request.step is Step.DECIDE]
                 requests = [request for request in requests if request.step is not Step.DECIDE]
-            if turns.waiting or any(request.step is Step.PREPARE for request in requests):
-                requests = self._take_outcomes() + requests
+            if wait_queue.waiting or any(request.step is Step.PREPARE for request in requests):
+                requests = self._drain_outcomes() + requests
             elif self._outcomes:
-                self._tell_ns = min(self._tell_ns, self.context.now_ns + TELL_NS)
+                self._send_outcomes_ns = min(self._send_outcomes_ns, self.context.now_ns + OUTCOME_LINGER_NS)
             if requests:
                 self._send(requests)
 
-    def _take_outcomes(self) -> list[Request]:
+    def _drain_outcomes(self) -> list[Request]:
         outcomes, self._outcomes = self._outcomes, []
-        self._tell_ns = NEVER
+        self._send_outcomes_ns = NEVER
         return outcomes
 
     def _send(self, requests: Sequence[Request]) -> None:
         """Send protocol requests, in as few batches per participant as the size limits allow."""
-        asked: dict[tuple[int, int], list[Request]] = {}
+        by_participant: dict[tuple[int, int], list[Request]] = {}
         for request in requests:
-            joint = self._telling.get(request.name)
-            protocol = 2 if joint is None else joint.works[0].run.connection.protocol
-            asked.setdefault((request.participant, protocol), []).append(request)
-        for (participant, protocol), some in asked.items():
-            served = self.directory.serving(participant)
-            if served is self.directory.unknown and self.gone(participant):
-                self._let_be(some)
+            batch = self._holding_locks.get(request.name)
+            protocol = 2 if batch is None else batch.txns[0].request.connection.protocol
+            by_participant.setdefault((request.participant, protocol), []).append(request)
+        for (participant, protocol), requests_for_group in by_participant.items():
+            group = self.directory.serving(participant)
+            if group is self.directory.unknown and self.was_deleted(participant):
+                self._answer_for_deleted_group(requests_for_group)
                 continue
             part: deque[Request] = deque()
             commands: list[list[bytes]] = []
-            room = self.context.bounds.frame_bytes
-            for request in some:
-                command = self._command(request)
+            bytes_left = self.context.bounds.frame_bytes
+            for request in requests_for_group:
+                command = self._encode_request(request)
                 size = sum(map(len, command))
-                if commands and (size > room or len(commands) == MAX_BATCH_COMMANDS):
-                    self._ask(served, protocol, part, commands)
-                    part, commands, room = deque(), [], self.context.bounds.frame_bytes
+                if commands and (size > bytes_left or len(commands) == MAX_BATCH_COMMANDS):
+                    self._submit(group, protocol, part, commands)
+                    part, commands, bytes_left = deque(), [], self.context.bounds.frame_bytes
                 part.append(request)
                 commands.append(command)
-                room -= size
-            self._ask(served, protocol, part, commands)
+                bytes_left -= size
+            self._submit(group, protocol, part, commands)
 
-    def _let_be(self, requests: Sequence[Request]) -> None:
+    def _answer_for_deleted_group(self, requests: Sequence[Request]) -> None:
         """Answer requests on behalf of a deleted group: vote no, and acknowledge outcomes.
 
         A group is deleted only when none of its votes can still be needed, so it has not prepared any
@@ -342,198 +354,208 @@ class TxnCoordinator(Commands):
                 self.core.on_vote(name, participant, yes=False)
             else:
                 self.core.on_ack(self.context.now_ns, name, participant, step)
-                self._told(name, participant)
-        self._stir()
+                self._on_unlocked(name, participant)
+        self._schedule()
 
-    def _command(self, request: Request) -> list[bytes]:
+    def _encode_request(self, request: Request) -> list[bytes]:
         name, step = request.name, request.step
         if step is Step.FORGET:
             return two_phase.encode_forget(name, exactly=name in self.core.transactions)
         participants = self.core.transactions[name].participants if name in self.core.transactions else ()
         if step is Step.DECIDE:
             return two_phase.encode_decide(name, participants, request.committed, request.floor)
-        joint = self._works.get(name)
-        if step is Step.ASK or joint is None:
+        batch = self._undecided.get(name)
+        if step is Step.ASK or batch is None:
             return two_phase.encode_ask(name, participants)
-        watches, commands = joint.asked_of(request.participant)
-        return two_phase.encode_prepare(name, participants, joint.works[0].version, watches, commands)
+        watches, commands = batch.prepare_payload(request.participant)
+        return two_phase.encode_prepare(name, participants, batch.txns[0].version, watches, commands)
 
-    def _ask(
-        self, served: GroupHandle, protocol: int, asked: deque[Request], commands: list[list[bytes]]
+    def _submit(
+        self, group: GroupHandle, protocol: int, pending: deque[Request], commands: list[list[bytes]]
     ) -> None:
-        trace = self._trace(asked, served)
+        trace = self._begin_span(pending, group)
         connection = new_session(self.context, protocol, trace)
-        if served is self.directory.unknown or submit(
-            served, commands, partial(self._answered, asked, served, connection), connection
+        if group is self.directory.unknown or submit(
+            group, commands, partial(self._on_replies, pending, group, connection), connection
         ):
-            for request in asked:
+            for request in pending:
                 self.core.on_failure(self.context.now_ns, request.name, request.participant)
             if trace is not None:
                 self.context.spans.end(trace, "unavailable")
 
-    def _trace(self, requests: Iterable[Request], served: GroupHandle) -> ActiveSpan | None:
+    def _begin_span(self, requests: Iterable[Request], group: GroupHandle) -> ActiveSpan | None:
         """Start a span for a batch of requests to one group, if any of their transactions is traced."""
         for request in requests:
-            joint = self._telling.get(request.name)
-            if joint is not None and joint.trace is not None:
+            batch = self._holding_locks.get(request.name)
+            if batch is not None and batch.trace is not None:
                 return self.context.spans.begin(
-                    request.step.name.lower(), joint.trace.mark, keyspace=served.name
+                    request.step.name.lower(), batch.trace.mark, keyspace=group.name
                 )
         return None
 
-    def _answered(
-        self, asked: deque[Request], served: GroupHandle, connection: Connection, replies: list[bytes]
+    def _on_replies(
+        self, pending: deque[Request], group: GroupHandle, connection: Connection, replies: list[bytes]
     ) -> None:
         """Handle a participant's replies to the oldest requests in `pending`."""
-        served.advance_session(connection)
+        group.advance_session(connection)
         for reply in replies:
-            self._hear(asked.popleft(), reply, connection.tokens)
-        if connection.trace is not None and not asked:
+            self._on_reply(pending.popleft(), reply, connection.tokens)
+        if connection.trace is not None and not pending:
             self.context.spans.end(connection.trace)
-        self._stir()
+        self._schedule()
 
-    def _hear(self, request: Request, reply: bytes, tokens: dict[int, bytes]) -> None:
+    def _on_reply(self, request: Request, reply: bytes, tokens: dict[int, bytes]) -> None:
         now_ns, core = self.context.now_ns, self.core
         name, step, participant = request.name, request.step, request.participant
         if step in (Step.DECIDE, Step.FORGET):
             if reply == resp.OK:
                 core.on_ack(now_ns, name, participant, step)
-                self._told(name, participant)
+                self._on_unlocked(name, participant)
             else:
                 core.on_failure(now_ns, name, participant)
         elif reply == two_phase.COMMITTED:
             core.on_outcome(name, committed=True)
         elif reply == resp.OK or reply[:1] == b"$":
-            joint = self._works.get(name)
-            if joint is not None and reply != resp.OK:
-                joint.hear(participant, reply, tokens)
+            batch = self._undecided.get(name)
+            if batch is not None and reply != resp.OK:
+                batch.record_replies(participant, reply, tokens)
             core.on_vote(name, participant, yes=True)
-        elif reply in OBJECTIONS:
-            joint = self._works.get(name)
-            if joint is not None:
-                joint.objection = reply if reply == two_phase.FORGOTTEN else joint.objection or reply
+        elif reply in ABORT_VOTES:
+            batch = self._undecided.get(name)
+            if batch is not None:
+                batch.abort_reason = reply if reply == two_phase.FORGOTTEN else batch.abort_reason or reply
             core.on_vote(name, participant, yes=False)
         elif reply.startswith(two_phase.CLIENT_ERROR):
-            joint = self._works.get(name)
-            if joint is not None:
-                joint.objection = b"-" + reply[len(two_phase.CLIENT_ERROR) :]
+            batch = self._undecided.get(name)
+            if batch is not None:
+                batch.abort_reason = b"-" + reply[len(two_phase.CLIENT_ERROR) :]
             core.on_vote(name, participant, yes=False)
         else:
             core.on_failure(now_ns, name, participant)
 
-    def _told(self, name: Name, participant: int) -> None:
+    def _on_unlocked(self, name: Name, participant: int) -> None:
         """Release a batch's keys in a participant that has acknowledged the outcome and unlocked them."""
-        joint = self._telling.get(name)
-        if joint is not None and participant in joint.keys:
-            keys = joint.keys.pop(participant)
-            self._turns.end(keys)
-            served = self.directory.replicas.get(participant)
+        batch = self._holding_locks.get(name)
+        if batch is not None and participant in batch.keys:
+            keys = batch.keys.pop(participant)
+            self._wait_queue.release(keys)
+            group = self.directory.replicas.get(participant)
             if (
-                served is not None
-                and served.has_log
-                and (hindered := served.machine.context.txns.blocked_coordinators)
+                group is not None
+                and group.has_log
+                and (blocked := group.machine.context.txns.blocked_coordinators)
             ):
-                if hindered != {self.context.node}:
-                    self._turns.leave(keys, self.context.now_ns)
-                hindered.clear()
-            if not joint.keys:
-                del self._telling[name]
+                if blocked != {self.context.node}:
+                    self._wait_queue.yield_keys(keys, self.context.now_ns)
+                blocked.clear()
+            if not batch.keys:
+                del self._holding_locks[name]
 
-    def _decided(self, decided: Decided) -> None:
+    def _on_decided(self, decided: Decided) -> None:
         """Reply to the clients of a committed batch, or retry or fail the transactions of an aborted one."""
-        joint = self._works.pop(decided.name, None)
-        if joint is None:
+        batch = self._undecided.pop(decided.name, None)
+        if batch is None:
             return
-        if joint.trace is not None:
-            self.context.spans.end(joint.trace, "" if decided.committed else "aborted")
-        works = [work for work in joint.works if not work.run.done]
+        if batch.trace is not None:
+            self.context.spans.end(batch.trace, "" if decided.committed else "aborted")
+        txns = [txn for txn in batch.txns if not txn.request.done]
         if decided.committed:
-            self.clients.deliver([work.run for work in works], [work.answer() for work in works])
+            self.clients.deliver([txn.request for txn in txns], [txn.final_reply() for txn in txns])
             return
-        for work in works:
-            if len(joint.works) > 1 and joint.objection not in OBJECTIONS:
-                work.alone = True  # The error may belong to another transaction of the batch.
-                self._objected(work, two_phase.REFUSED)
+        for txn in txns:
+            if len(batch.txns) > 1 and batch.abort_reason not in ABORT_VOTES:
+                txn.unbatched = True  # The error may belong to another transaction of the batch.
+                self._on_aborted(txn, two_phase.REFUSED)
             else:
-                self._objected(work, joint.objection)
+                self._on_aborted(txn, batch.abort_reason)
 
-    def _objected(self, work: Txn, objection: bytes) -> None:
+    def _on_aborted(self, txn: Txn, abort_reason: bytes) -> None:
         """Retry, requeue or fail an aborted transaction, depending on the participant's `abort_reason`."""
-        connection, now_ns = work.run.connection, self.context.now_ns
-        if objection == two_phase.FORGOTTEN:
-            self.clients.deliver([work.run], [INDETERMINATE])
-        elif objection == two_phase.CHANGED and work.again is None:
-            self.clients.deliver([work.run], [resp.null_array(connection.protocol)])
-        elif objection == migration.MOVED:
-            work.run.done = True
-            if work.run.finish is not None:
-                work.run.finish([])
-            work.back()
-        elif objection and objection not in OBJECTIONS:
-            self.clients.deliver([work.run], [objection])
-        elif now_ns - work.run.arrived_ns > self.context.bounds.request_deadline_ns or connection.closed:
-            self.clients.deliver([work.run], [CONTENDED])
+        connection, now_ns = txn.request.connection, self.context.now_ns
+        if abort_reason == two_phase.FORGOTTEN:
+            self.clients.deliver([txn.request], [INDETERMINATE])
+        elif abort_reason == two_phase.CHANGED and txn.reexecute is None:
+            self.clients.deliver([txn.request], [resp.null_array(connection.protocol)])
+        elif abort_reason == migration.MOVED:
+            txn.request.done = True
+            if txn.request.finish is not None:
+                txn.request.finish([])
+            txn.requeue()
+        elif abort_reason and abort_reason not in ABORT_VOTES:
+            self.clients.deliver([txn.request], [abort_reason])
+        elif now_ns - txn.request.arrived_ns > self.context.bounds.request_deadline_ns or connection.closed:
+            self.clients.deliver([txn.request], [CONTENDED])
         else:
-            work.tries += 1
+            txn.tries += 1
             # With local replicas of all groups, the wait queue sees the locks, so a short backoff is enough.
-            blind = any(number not in self.directory.replicas for number in work.parts)
-            most_ns = min(AGAIN_NS << min(work.tries, 8), MOST_AGAIN_NS) if blind else AGAIN_NS
-            drawn = int.from_bytes(self.context.draw(2), "big")
-            after_ns = now_ns + (most_ns * drawn >> 16)
-            self.begin(msgspec.structs.replace(work, turn=()), after_ns, again=True)
+            has_remote_group = any(number not in self.directory.replicas for number in txn.parts)
+            max_backoff_ns = (
+                min(RETRY_BACKOFF_NS << min(txn.tries, 8), MAX_RETRY_BACKOFF_NS)
+                if has_remote_group
+                else RETRY_BACKOFF_NS
+            )
+            jitter = int.from_bytes(self.context.draw(2), "big")
+            after_ns = now_ns + (max_backoff_ns * jitter >> 16)
+            self.begin(msgspec.structs.replace(txn, reserved_keys=()), after_ns, again=True)
 
     # -- recovery of abandoned transactions
 
-    def settle(self, number: int) -> None:
+    def recover(self, number: int) -> None:
         """Resolve the overdue prepared transactions and stored outcomes of a group that this node leads."""
-        served = self.directory.replicas.get(number)
-        if served is None or not served.has_log:
+        group = self.directory.replicas.get(number)
+        if group is None or not group.has_log:
             return
-        ledger, now_ms = served.machine.context.txns, self.context.wall_ms
-        for name, vote in list(ledger.votes.items()):
-            if now_ms - vote.tried_ms >= LEFT_MS and name not in self.core.transactions:
-                self.context.note("transaction left undecided", transaction=list(name), group=served.name)
+        lock_table, now_ms = group.machine.context.txns, self.context.wall_ms
+        for name, vote in list(lock_table.votes.items()):
+            if now_ms - vote.tried_ms >= RECOVERY_DELAY_MS and name not in self.core.transactions:
+                self.context.note("transaction left undecided", transaction=list(name), group=group.name)
                 self.core.resolve(name, vote.participants)
-        for name, outcome in list(ledger.outcomes.items()):
-            if now_ms - outcome.at_ms >= KEPT_MS:
+        for name, outcome in list(lock_table.outcomes.items()):
+            if now_ms - outcome.at_ms >= OUTCOME_RESEND_MS:
                 self.core.resolve(name, outcome.participants, outcome.committed)
 
     # -- timers
 
     def _deadline_ns(self) -> int:
         """Return when the next request must be resent, or a transaction retried or timed out."""
-        context, turns = self.context, self._turns
-        if context.undecided or (context.hindered and self._outcomes) or (context.unlocked and turns.waiting):
+        context, wait_queue = self.context, self._wait_queue
+        if (
+            context.undecided
+            or (context.hindered and self._outcomes)
+            or (context.unlocked and wait_queue.waiting)
+        ):
             self.context.timers.invalidate(TimerId.TRANSACTIONS)  # The result changes with the time.
             return context.now_ns
-        return min(turns.due_ns, self._tell_ns, self._look_ns, self.core.deadline_ns)
+        return min(
+            wait_queue.deadline_ns, self._send_outcomes_ns, self._timeout_check_ns, self.core.deadline_ns
+        )
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Start recoveries, time out transactions, send buffered outcomes and resend requests, as due."""
         now_ns = self.context.now_ns
         undecided, self.context.undecided = self.context.undecided, {}
         for number in undecided:
-            self.settle(number)
-        if now_ns >= self._look_ns:
-            self._look_ns = NEVER
-            self._refuse_late(now_ns - self.context.bounds.request_deadline_ns)
-        if (now_ns >= self._tell_ns or self.context.hindered) and self._outcomes:
-            self._send(self._take_outcomes())
+            self.recover(number)
+        if now_ns >= self._timeout_check_ns:
+            self._timeout_check_ns = NEVER
+            self._time_out(now_ns - self.context.bounds.request_deadline_ns)
+        if (now_ns >= self._send_outcomes_ns or self.context.hindered) and self._outcomes:
+            self._send(self._drain_outcomes())
         self.context.hindered = False
         self.core.on_timer(now_ns)
-        if self._works or self._turns.waiting or self.core.requests:
-            self._stir()
+        if self._undecided or self._wait_queue.waiting or self.core.requests:
+            self._schedule()
 
-    def _refuse_late(self, late_ns: int) -> None:
+    def _time_out(self, late_ns: int) -> None:
         """Fail the transactions that arrived at or before `late_ns`."""
-        for turn in self._turns.late(late_ns):
-            turn.give_up()
-        for name, joint in list(self._works.items()):
-            late = [work.run for work in joint.works if work.run.arrived_ns <= late_ns]
+        for queued in self._wait_queue.pop_expired(late_ns):
+            queued.on_timeout()
+        for name, batch in list(self._undecided.items()):
+            late = [txn.request for txn in batch.txns if txn.request.arrived_ns <= late_ns]
             if late:
                 self.clients.deliver_error(late, INDETERMINATE)
                 self.core.time_out(name)
-            if len(late) == len(joint.works):
-                self._works.pop(name, None)
-                if joint.trace is not None:
-                    self.context.spans.end(joint.trace, "timed out")
+            if len(late) == len(batch.txns):
+                self._undecided.pop(name, None)
+                if batch.trace is not None:
+                    self.context.spans.end(batch.trace, "timed out")

@@ -34,8 +34,8 @@ from comity.store.scripts.effects import Read
 from comity.store.scripts.fetched_keys import FetchedKeys, run_on
 from comity.store.scripts.overlay import Overlay
 
-PUBLISHING = names_with("publishes")
-MOST_ROUNDS = 100
+PUBLISH_COMMANDS = names_with("publishes")
+MAX_FETCH_ROUNDS = 100
 """The maximum number of rounds in which one request may fetch undeclared keys."""
 TOO_MANY_ROUNDS = (
     b"-ERR the command accesses too many undeclared keys in other keyspaces or shards: nothing was "
@@ -43,35 +43,35 @@ TOO_MANY_ROUNDS = (
 )
 
 
-ELSEWHERE = frozenset({HELD, MOVED, migration.MOVED})
+MIGRATION_ERRORS = frozenset({HELD, MOVED, migration.MOVED})
 """The errors with which a group reports that its keys have migrated or are migrating."""
 
 
 class CrossShardRequest(msgspec.Struct, eq=False):
     """The state of one client request that accesses keys of several groups."""
 
-    run: CommandGroup
+    request: CommandGroup
     keys: list[bytes]
-    do: Callable[[Overlay], bytes]
+    execute: Callable[[Overlay], bytes]
     """Executes the request on an overlay and returns the reply."""
-    back: Callable[[], None]
+    requeue: Callable[[], None]
     watches: tuple[Read, ...] = ()
-    found: FetchedKeys | None = None
-    awaited: int = 0
+    fetched: FetchedKeys | None = None
+    pending_fetches: int = 0
     rounds: int = 0
     tries: int = 0
     """The number of earlier attempts that were aborted by a conflict."""
-    turn: Collection[bytes] = ()
+    reserved_keys: Collection[bytes] = ()
     """The keys reserved for this request in the wait queue; other transactions of this node wait for them."""
     size: int = 0
     """The size in bytes of the fetched data."""
-    reply: bytes = b""
+    error: bytes = b""
     """The error that a fetch ended with, or empty."""
     version: int = 0
     """The catalogue version with which the keys were routed to groups."""
 
 
-def _done(_: list[bytes]) -> bytes:
+def _reply_ok(_: list[bytes]) -> bytes:
     return resp.OK
 
 
@@ -79,85 +79,87 @@ def _done(_: list[bytes]) -> bytes:
 class CrossShardExecutor(Commands):
     """The executor that fetches keys from several groups, runs a request on them, and commits its writes."""
 
-    across: TxnCoordinator
-    collects: ReadOnlyTxns
+    coordinator: TxnCoordinator
+    read_only: ReadOnlyTxns
     publish: Callable[[list[bytes]], None]
     """Sends a message that a script has published."""
-    _drawn: int = 0
-    _held_bytes: int = 0
+    _attempts: int = 0
+    _fetched_bytes: int = 0
     """The total size of the fetched data that requests still hold, for backpressure."""
 
     @property
-    def possible(self) -> bool:
+    def is_enabled(self) -> bool:
         """Whether the cluster format version supports cross-shard transactions."""
-        return self.across.possible
+        return self.coordinator.is_enabled
 
-    def take(self, run: CommandGroup) -> None:
+    def take(self, request: CommandGroup) -> None:
         """Execute a single command whose keys are in several groups."""
-        connection, route, args = run.connection, run.route, run.commands[0]
-        back = partial(self.clients.return_to, connection, [args], hold=True)
-        if route.name != "mset" or len(args) % 2 == 0:
+        connection, info, args = request.connection, request.route, request.commands[0]
+        requeue = partial(self.clients.return_to, connection, [args], hold=True)
+        if info.name != "mset" or len(args) % 2 == 0:
             if connection.tracking is not None:
                 connection.tracking.reading.update(keys_read(args))
-            self.begin(connection, route, keys_of(route.command, args), lambda trial: trial.do(args), back)
+            self.begin(
+                connection, info, keys_of(info.command, args), lambda overlay: overlay.do(args), requeue
+            )
             return
         sets = [
             (self.directory.route_key(args[at]), [b"SET", args[at], args[at + 1]])
             for at in range(1, len(args), 2)
         ]
-        refusal = self.across.execute(connection, route, sets, (), _done, back, adds=True)
-        if refusal is not None:
-            self.clients.answer(connection, refusal)
+        rejection = self.coordinator.execute(connection, info, sets, (), _reply_ok, requeue, adds=True)
+        if rejection is not None:
+            self.clients.answer(connection, rejection)
 
-    def watch(self, connection: Connection, keys: list[bytes], back: Callable[[], None]) -> bytes | None:
+    def watch(self, connection: Connection, keys: list[bytes], requeue: Callable[[], None]) -> bytes | None:
         """Start a WATCH of keys in several groups. Return an error, or None if the reply comes later."""
         parts: dict[int, tuple[GroupHandle, list[bytes]]] = {}
         for key in dict.fromkeys(keys):
-            served = self.directory.route_key(key)
-            parts.setdefault(served.number, (served, []))[1].append(key)
-        refusal = self.across.refusal([served for served, _ in parts.values()])
-        if refusal is HELD:
+            group = self.directory.route_key(key)
+            parts.setdefault(group.number, (group, []))[1].append(key)
+        rejection = self.coordinator.rejection([group for group, _ in parts.values()])
+        if rejection is HELD:
             connection.outstanding += 1
-            back()
+            requeue()
             return None
-        if refusal is not None:
-            return refusal
+        if rejection is not None:
+            return rejection
         connection.begin(LOG, NOBODY)
-        route = self.admission.routes.by_name[b"WATCH"]
-        run = CommandGroup(connection, self, route, LOG, LINEARIZABLE, [], self.context.now_ns)
-        awaited = set(parts)
+        info = self.admission.routes.by_name[b"WATCH"]
+        request = CommandGroup(connection, self, info, LOG, LINEARIZABLE, [], self.context.now_ns)
+        pending = set(parts)
 
-        def seen(number: int, some: list[bytes], replies: list[bytes]) -> None:
-            awaited.discard(number)
-            if run.done:
+        def on_versions(number: int, group_keys: list[bytes], replies: list[bytes]) -> None:
+            pending.discard(number)
+            if request.done:
                 return
             if replies[0][:1] != b"$":
-                if replies[0] in ELSEWHERE:
-                    run.done = True
-                    back()
+                if replies[0] in MIGRATION_ERRORS:
+                    request.done = True
+                    requeue()
                 else:
-                    self.clients.deliver([run], [replies[0]])
+                    self.clients.deliver([request], [replies[0]])
                 return
-            found = two_phase.decode_versions_reply(replies[0])
-            for key, version in zip(some, found, strict=True):
+            versions = two_phase.decode_versions_reply(replies[0])
+            for key, version in zip(group_keys, versions, strict=True):
                 if (number, key) not in connection.watches:
                     connection.watches[number, key] = version
                     connection.queued_bytes += len(key)
-            if not awaited:
-                self.clients.deliver([run], [resp.OK])
+            if not pending:
+                self.clients.deliver([request], [resp.OK])
 
-        for served, some in parts.values():
-            asked = two_phase.encode_versions(self.context.version, some)
-            submit_or_fail(served, [asked], partial(seen, served.number, some))
+        for group, group_keys in parts.values():
+            command = two_phase.encode_versions(self.context.version, group_keys)
+            submit_or_fail(group, [command], partial(on_versions, group.number, group_keys))
         return None
 
     def begin(
         self,
         connection: Connection,
-        route: CommandInfo,
+        info: CommandInfo,
         keys: Iterable[bytes],
-        do: Callable[[Overlay], bytes],
-        back: Callable[[], None],
+        execute: Callable[[Overlay], bytes],
+        requeue: Callable[[], None],
         watches: Iterable[Read] = (),
     ) -> None:
         """Fetch `keys`, run `execute` on them, and commit the result.
@@ -165,153 +167,155 @@ class CrossShardExecutor(Commands):
         `requeue` puts the command back in the client's queue if a key is migrating.
         """
         connection.begin(LOG, NOBODY)
-        run = CommandGroup(connection, self, route, LOG, LINEARIZABLE, [], self.context.now_ns)
-        self._start(CrossShardRequest(run, list(dict.fromkeys(keys)), do, back, tuple(watches)))
+        request = CommandGroup(connection, self, info, LOG, LINEARIZABLE, [], self.context.now_ns)
+        self._start(CrossShardRequest(request, list(dict.fromkeys(keys)), execute, requeue, tuple(watches)))
 
-    def _start_again(self, wanted: CrossShardRequest, turn: Collection[bytes]) -> None:
+    def _restart(self, state: CrossShardRequest, reserved_keys: Collection[bytes]) -> None:
         """Restart a request after a conflict, now that the wait queue has reserved its keys."""
-        wanted.turn = turn
-        self._start(wanted)
+        state.reserved_keys = reserved_keys
+        self._start(state)
 
-    def _start(self, wanted: CrossShardRequest) -> None:
-        self._drawn += 1
-        draw = self.context.incarnation << 40 | self.context.node << 32 | self._drawn
-        wanted.found, wanted.reply = FetchedKeys(self.context.wall_ms, draw), b""
-        wanted.version = self.context.version
-        self._bring(wanted, wanted.keys)
+    def _start(self, state: CrossShardRequest) -> None:
+        self._attempts += 1
+        seed = self.context.incarnation << 40 | self.context.node << 32 | self._attempts
+        state.fetched, state.error = FetchedKeys(self.context.wall_ms, seed), b""
+        state.version = self.context.version
+        self._fetch(state, state.keys)
 
-    def _bring(self, wanted: CrossShardRequest, keys: Iterable[bytes]) -> None:
+    def _fetch(self, state: CrossShardRequest, keys: Iterable[bytes]) -> None:
         parts: dict[int, tuple[GroupHandle, list[bytes]]] = {}
         for key in keys:
-            served = self.directory.route_key(key)
-            parts.setdefault(served.number, (served, []))[1].append(key)
-        if self._refused(wanted, [served for served, _ in parts.values()]):
-            self._let_go(wanted)
+            group = self.directory.route_key(key)
+            parts.setdefault(group.number, (group, []))[1].append(key)
+        if self._reject_if_unavailable(state, [group for group, _ in parts.values()]):
+            self._release(state)
             return
-        wanted.awaited = len(parts)
-        for served, some in parts.values():
-            submit_or_fail(served, [self._request(wanted, some)], partial(self._brought, wanted, some))
+        state.pending_fetches = len(parts)
+        for group, group_keys in parts.values():
+            submit_or_fail(
+                group, [self._fetch_command(state, group_keys)], partial(self._on_fetched, state, group_keys)
+            )
         if not parts:
-            self._try(wanted)
+            self._speculate(state)
 
-    def _request(self, wanted: CrossShardRequest, keys: list[bytes]) -> list[bytes]:
+    def _fetch_command(self, state: CrossShardRequest, keys: list[bytes]) -> list[bytes]:
         """Return the command that fetches keys of one group. Before format 8 it fetches whole values."""
-        most, found = self.context.bounds.transaction_bytes, wanted.found
+        limit, fetched = self.context.bounds.transaction_bytes, state.fetched
         if self.context.format < WITH_ENTRY_FORMATS:
-            return [migration.SEE, b"%d" % most, b"%d" % wanted.version, *keys]
-        assert found is not None
+            return [migration.SEE, b"%d" % limit, b"%d" % state.version, *keys]
+        assert fetched is not None
         return excerpts.encode_fetch(
-            most, wanted.version, {key: found.wanted_rows(key, most) for key in keys}
+            limit, state.version, {key: fetched.wanted_rows(key, limit) for key in keys}
         )
 
-    def _refused(
-        self, wanted: CrossShardRequest, groups: list[GroupHandle], growing: Sequence[GroupHandle] = ()
+    def _reject_if_unavailable(
+        self, state: CrossShardRequest, groups: list[GroupHandle], growing: Sequence[GroupHandle] = ()
     ) -> bool:
         """Return True if these groups reject the transaction now, after failing or requeueing the request."""
-        refusal = self.across.refusal(groups, growing)
-        if refusal is HELD:
-            wanted.run.done = True
-            wanted.back()
-        elif refusal is not None:
-            self.clients.deliver([wanted.run], [refusal])
-        return refusal is not None
+        rejection = self.coordinator.rejection(groups, growing)
+        if rejection is HELD:
+            state.request.done = True
+            state.requeue()
+        elif rejection is not None:
+            self.clients.deliver([state.request], [rejection])
+        return rejection is not None
 
-    def _brought(self, wanted: CrossShardRequest, keys: list[bytes], replies: list[bytes]) -> None:
+    def _on_fetched(self, state: CrossShardRequest, keys: list[bytes], replies: list[bytes]) -> None:
         """Store the keys fetched from one group, and execute the request once all groups have replied."""
-        wanted.awaited -= 1
-        assert wanted.found is not None
+        state.pending_fetches -= 1
+        assert state.fetched is not None
         if replies[0][:1] == b"$":
-            wanted.size += len(replies[0])
-            self._held_bytes += len(replies[0])
-            wanted.found.add(keys, replies[0].partition(b"\r\n")[2][:-2])
-            if self._held_bytes > self.context.bounds.waiting_bytes:
-                wanted.reply = OVERLOADED
+            state.size += len(replies[0])
+            self._fetched_bytes += len(replies[0])
+            state.fetched.add(keys, replies[0].partition(b"\r\n")[2][:-2])
+            if self._fetched_bytes > self.context.bounds.waiting_bytes:
+                state.error = OVERLOADED
         else:
-            wanted.reply = wanted.reply or replies[0]
-        if wanted.awaited:
+            state.error = state.error or replies[0]
+        if state.pending_fetches:
             return
-        if wanted.reply in ELSEWHERE:
-            wanted.run.done = True
-            wanted.back()
-        elif wanted.reply:
-            self.clients.deliver([wanted.run], [wanted.reply])
-        elif self._needs_more(wanted):
+        if state.error in MIGRATION_ERRORS:
+            state.request.done = True
+            state.requeue()
+        elif state.error:
+            self.clients.deliver([state.request], [state.error])
+        elif self._execute_or_fetch_more(state):
             return
-        self._let_go(wanted)
+        self._release(state)
 
-    def _let_go(self, wanted: CrossShardRequest) -> None:
-        self._held_bytes -= wanted.size
-        wanted.found, wanted.size = None, 0
-        turn, wanted.turn = wanted.turn, ()
-        if turn:
-            self.across.end_turn(turn)
+    def _release(self, state: CrossShardRequest) -> None:
+        self._fetched_bytes -= state.size
+        state.fetched, state.size = None, 0
+        reserved_keys, state.reserved_keys = state.reserved_keys, ()
+        if reserved_keys:
+            self.coordinator.release_keys(reserved_keys)
 
-    def _needs_more(self, wanted: CrossShardRequest) -> bool:
+    def _execute_or_fetch_more(self, state: CrossShardRequest) -> bool:
         """Execute the request on the keys fetched so far. Return True if it started to fetch more."""
-        self._try(wanted)
-        return wanted.awaited > 0
+        self._speculate(state)
+        return state.pending_fetches > 0
 
-    def _try(self, wanted: CrossShardRequest) -> None:
-        found, run = wanted.found, wanted.run
-        assert found is not None
+    def _speculate(self, state: CrossShardRequest) -> None:
+        fetched, request = state.fetched, state.request
+        assert fetched is not None
         late_ns = self.context.now_ns - self.context.bounds.request_deadline_ns
-        if run.connection.closed or run.arrived_ns < late_ns:
-            self.clients.deliver([run], [CONTENDED])
+        if request.connection.closed or request.arrived_ns < late_ns:
+            self.clients.deliver([request], [CONTENDED])
             return
         # A key may have migrated to a group with its own version numbers.
-        if self.context.version != wanted.version:
-            self._held_bytes -= wanted.size
-            wanted.size = wanted.rounds = 0
-            self._start(wanted)
+        if self.context.version != state.version:
+            self._fetched_bytes -= state.size
+            state.size = state.rounds = 0
+            self._start(state)
             return
-        if any(found.version(key) != tuple(version) for key, *version in wanted.watches):
-            self.clients.deliver([run], [resp.null_array(run.connection.protocol)])
+        if any(fetched.version(key) != tuple(version) for key, *version in state.watches):
+            self.clients.deliver([request], [resp.null_array(request.connection.protocol)])
             return
-        trial, reply, outcome = run_on(found, wanted.do, run.connection.protocol)
-        if lacking := found.keys_to_fetch():
-            wanted.rounds += bool(found.missing)  # `FetchedKeys` bounds the rounds that fetch rows.
-            if wanted.rounds > MOST_ROUNDS:
-                self.clients.deliver([run], [TOO_MANY_ROUNDS])
+        overlay, reply, outcome = run_on(fetched, state.execute, request.connection.protocol)
+        if missing := fetched.keys_to_fetch():
+            state.rounds += bool(fetched.missing)  # `FetchedKeys` bounds the rounds that fetch rows.
+            if state.rounds > MAX_FETCH_ROUNDS:
+                self.clients.deliver([request], [TOO_MANY_ROUNDS])
             else:
-                self._bring(wanted, lacking)
+                self._fetch(state, missing)
             return
-        if trial.abort_reason:
-            self.clients.deliver([run], [trial.abort_reason])
+        if overlay.abort_reason:
+            self.clients.deliver([request], [overlay.abort_reason])
             return
         parts: dict[int, TxnParticipant] = {}
         groups: dict[int, GroupHandle] = {}
         growing: list[GroupHandle] = []
         for key, read, commands in outcome:
-            served = self.directory.route_key(key)
-            groups[served.number] = served
-            part = parts.setdefault(served.number, TxnParticipant())
+            group = self.directory.route_key(key)
+            groups[group.number] = group
+            part = parts.setdefault(group.number, TxnParticipant())
             part.watches.append(read)
             part.commands += commands
             if commands and commands[0][0] != b"DEL":
-                growing.append(served)
-        published = [words for words in trial.effects if words[0].upper() in PUBLISHING]
+                growing.append(group)
+        published = [args for args in overlay.effects if args[0].upper() in PUBLISH_COMMANDS]
 
         def join(_: list[bytes]) -> bytes:
-            for words in published:
-                self.publish(words)
+            for args in published:
+                self.publish(args)
             return reply
 
         if not parts:
-            self.clients.deliver([run], [join([])])
+            self.clients.deliver([request], [join([])])
             return
         # A migration may have started since the fetch.
-        if self._refused(wanted, list(groups.values()), growing):
+        if self._reject_if_unavailable(state, list(groups.values()), growing):
             return
-        anew = msgspec.structs.replace(wanted, tries=wanted.tries + 1, found=None, size=0, turn=())
-        work = Txn(run, dict(sorted(parts.items())), [], join, wanted.back, self.context.version)
-        work.again, work.tries = partial(self._start_again, anew), wanted.tries
+        retry = msgspec.structs.replace(state, tries=state.tries + 1, fetched=None, size=0, reserved_keys=())
+        txn = Txn(request, dict(sorted(parts.items())), [], join, state.requeue, self.context.version)
+        txn.reexecute, txn.tries = partial(self._restart, retry), state.tries
         if any(part.commands for part in parts.values()):
-            work.turn, wanted.turn = wanted.turn, ()
-            self.across.begin(work)
+            txn.reserved_keys, state.reserved_keys = state.reserved_keys, ()
+            self.coordinator.begin(txn)
             return
-        seen = {
-            number: (keys, two_phase.encode_versions_reply([found.version(key) for key in keys]))
+        versions = {
+            number: (keys, two_phase.encode_versions_reply([fetched.version(key) for key in keys]))
             for number, part in parts.items()
             for keys in [[watch[0] for watch in part.watches]]
         }
-        self.collects.confirm(work, seen, partial(self.across.begin, work))
+        self.read_only.validate(txn, versions, partial(self.coordinator.begin, txn))

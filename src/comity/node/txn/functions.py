@@ -30,8 +30,10 @@ class FunctionLibraries:
                 self.lua.retain(codes.values())
                 known, self._libraries = self._libraries, {}
                 for name, code in codes.items():
-                    held = known.get(name)
-                    self._libraries[name] = held if held and held.code == code else self._load(name, code)
+                    loaded = known.get(name)
+                    self._libraries[name] = (
+                        loaded if loaded and loaded.code == code else self._load(name, code)
+                    )
             self._codes = codes
         return self._libraries
 

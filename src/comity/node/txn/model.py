@@ -13,7 +13,7 @@ from comity.store.batches import PLAIN_SET
 from comity.store.lock_checks import key_accesses
 from comity.store.scripts.effects import Read
 
-SMALL_BYTES = 4096
+MAX_BATCHED_TXN_BYTES = 4096
 """Transactions larger than this are never batched with others."""
 
 _decode_replies = msgspec.msgpack.Decoder(list[bytes]).decode
@@ -23,14 +23,14 @@ class TxnParticipant(msgspec.Struct, eq=False):
     """One group's part of a transaction."""
 
     commands: list[list[bytes]] = []
-    places: list[int] = []
+    reply_positions: list[int] = []
     """The position of each command's reply in `Txn.replies`."""
     watches: list[Read] = []
     answered: bool = False
     locks: Collection[bytes] = ()
     """The keys that the group will lock, as far as the commands' arguments show."""
 
-    def look(self) -> Collection[bytes]:
+    def compute_locks(self) -> Collection[bytes]:
         """Set `locks` to the watched keys and the keys that the commands name, and return it."""
         named = {watch[0] for watch in self.watches}
         for args in self.commands:
@@ -45,64 +45,64 @@ class TxnParticipant(msgspec.Struct, eq=False):
 class Txn(msgspec.Struct, eq=False):
     """One client's cross-shard transaction."""
 
-    run: CommandGroup
+    request: CommandGroup
     parts: dict[int, TxnParticipant]
     """The participants' parts, by group number."""
     replies: list[bytes]
-    join: Callable[[list[bytes]], bytes]
+    combine_replies: Callable[[list[bytes]], bytes]
     """Combines the replies of the commands into the reply to the client."""
-    back: Callable[[], None]
+    requeue: Callable[[], None]
     """Puts the command back in the client's queue, to be routed again after its keys have migrated."""
     version: int
     """The catalogue version with which the keys were routed to groups."""
-    again: Callable[[Collection[bytes]], None] | None = None
+    reexecute: Callable[[Collection[bytes]], None] | None = None
     """Re-executes a transaction whose writes depend on the values that it read. The argument is the keys that
     the wait queue has reserved for the transaction.
     """
-    turn: Collection[bytes] = ()
+    reserved_keys: Collection[bytes] = ()
     """The keys that the wait queue has already reserved for this transaction."""
     tries: int = 0
-    alone: bool = False
+    unbatched: bool = False
     """True if the transaction must not be batched, because its failure would abort the whole batch."""
 
-    def answer(self) -> bytes:
+    def final_reply(self) -> bytes:
         """Return the reply to the client of a committed transaction."""
-        known = all(part.answered or not part.places for part in self.parts.values())
-        return self.join(self.replies) if known else NOT_KEPT
+        known = all(part.answered or not part.reply_positions for part in self.parts.values())
+        return self.combine_replies(self.replies) if known else NOT_KEPT
 
-    def company(self) -> Hashable:
+    def batch_key(self) -> Hashable:
         """Return a key that is equal for transactions that may share a batch, or None to run unbatched."""
-        if self.alone or self.again is not None or self.run.size > SMALL_BYTES:
+        if self.unbatched or self.reexecute is not None or self.request.size > MAX_BATCHED_TXN_BYTES:
             return None
         # A single conflicting key aborts a whole batch, so retries are batched only if their keys in the
         # first group are the same.
         first = tuple(sorted(next(iter(self.parts.values())).locks)) if self.tries else None
-        return (*self.parts, self.run.connection.protocol, self.version, first)
+        return (*self.parts, self.request.connection.protocol, self.version, first)
 
 
 class TxnBatch(msgspec.Struct, eq=False):
     """Transactions that commit as one, in list order: each group votes once on the whole batch."""
 
-    works: list[Txn]
+    txns: list[Txn]
     keys: dict[int, list[bytes]]
     """The keys that stay locked until a group learns the outcome, by group number."""
-    objection: bytes = b""
+    abort_reason: bytes = b""
     trace: ActiveSpan | None = None
 
-    def asked_of(self, number: int) -> tuple[list[Read], Sequence[Sequence[bytes]]]:
+    def prepare_payload(self, number: int) -> tuple[list[Read], Sequence[Sequence[bytes]]]:
         """Return the watched key versions and the commands for a group's prepare request."""
-        if len(self.works) == 1:
-            part = self.works[0].parts[number]
+        if len(self.txns) == 1:
+            part = self.txns[0].parts[number]
             return part.watches, part.commands
-        return [], [args for work in self.works for args in work.parts[number].commands]
+        return [], [args for txn in self.txns for args in txn.parts[number].commands]
 
-    def hear(self, number: int, reply: bytes, tokens: dict[int, bytes]) -> None:
+    def record_replies(self, number: int, reply: bytes, tokens: dict[int, bytes]) -> None:
         """Store the command replies and session tokens that came with a group's vote to commit."""
-        given = iter(_decode_replies(reply.partition(b"\r\n")[2][:-2]))
-        for work in self.works:
-            part = work.parts[number]
-            for place in part.places:
-                work.replies[place] = next(given)
+        replies = iter(_decode_replies(reply.partition(b"\r\n")[2][:-2]))
+        for txn in self.txns:
+            part = txn.parts[number]
+            for position in part.reply_positions:
+                txn.replies[position] = next(replies)
             part.answered = True
             if tokens:
-                work.run.connection.tokens |= tokens
+                txn.request.connection.tokens |= tokens

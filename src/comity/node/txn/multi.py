@@ -32,16 +32,16 @@ from comity.store.commands.two_phase import decode_versions_reply
 from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import Overlay
 
-ARGUMENT_BYTES = 50
+ARGUMENT_OVERHEAD_BYTES = 50
 """The memory overhead of a queued argument, in addition to its length."""
 
 QUEUED = b"+QUEUED\r\n"
 ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
-NO_LOG = (
+LEADERLESS_UNSUPPORTED = (
     b"-ERR keyspace '%b' is leaderless and does not support transactions: nothing was done; use a "
     b"raft, chain or primary-backup keyspace\r\n"
 )
-SCRIPTS_ELSEWHERE = (
+SCRIPTS_NEED_REPLICA = (
     b"-ERR a transaction that contains scripts must run on a replica of the keyspace: nothing was "
     b"done; KEYSPACE INFO lists the replicas\r\n"
 )
@@ -49,8 +49,8 @@ ALL_KEYS = (
     b"-CROSSSLOT a command on all keys can be in no transaction that spans keyspaces or shards: "
     b"nothing was done; send it separately\r\n"
 )
-UNANSWERED = b"-ERR '%b' is not supported in a transaction\r\n"
-NOT_ONCE = (
+UNSUPPORTED_IN_MULTI = b"-ERR '%b' is not supported in a transaction\r\n"
+ONCE_UNSUPPORTED = (
     b"-ERR '%b' cannot be in a transaction with CLIENT ONCE, because it is a script or accesses "
     b"several keyspaces or shards: nothing was done\r\n"
 )
@@ -63,60 +63,60 @@ Queued = list[tuple[CommandInfo, list[bytes]]]
 class MultiExec(Commands):
     """The executor of MULTI/EXEC transactions for all clients of one node."""
 
-    own: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
+    run_local: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
     """Runs a command that the node answers itself, such as PING."""
     scripts: ScriptExecutor
     """Runs transactions that contain scripts."""
-    across: TxnCoordinator
+    coordinator: TxnCoordinator
     """Commits transactions whose keys are in several groups."""
-    collects: ReadOnlyTxns
+    read_only: ReadOnlyTxns
     """Runs read-only transactions whose keys are in several groups."""
-    gathering: CrossShardExecutor
+    cross_shard: CrossShardExecutor
     """Runs cross-shard transactions that contain a script, or a single command that spans groups."""
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
             "multi": _multi,
-            "exec": _outside,
-            "discard": _outside,
+            "exec": _without_multi,
+            "discard": _without_multi,
             "watch": self._watch,
             "unwatch": _unwatch,
         }
 
-    def take(self, run: CommandGroup) -> None:
+    def take(self, request: CommandGroup) -> None:
         """Handle a command that arrives after MULTI: queue it, reject it, or end the transaction."""
-        connection, route, args = run.connection, run.route, run.commands[0]
-        if route.name == "exec":
-            reply = self._execute(connection, route)
-        elif is_once(args) and len(args) == 5 and args[4].upper() == b"EXEC" and route.name == "client":
+        connection, info, args = request.connection, request.route, request.commands[0]
+        if info.name == "exec":
+            reply = self._execute(connection, info)
+        elif is_once(args) and len(args) == 5 and args[4].upper() == b"EXEC" and info.name == "client":
             reply = check_once(self.admission.routes, [*args[:4], b"GET", b"key"])
             reply = reply or self._execute(connection, self.admission.routes.by_name[b"EXEC"], once=args[2:4])
-        elif route.name == "discard":
+        elif info.name == "discard":
             connection.forget_transaction()
             reply = resp.OK
-        elif route.name == "multi":
+        elif info.name == "multi":
             reply = resp.error("ERR MULTI calls can not be nested")
-        elif route.name == "watch":
+        elif info.name == "watch":
             reply = resp.error("ERR WATCH inside MULTI is not allowed")
-        elif "skips_multi" in route.command.flags:
-            reply = self.own(connection, route, args)
-        elif route.kind == HERE and "in_multi" not in route.command.flags:
+        elif "skips_multi" in info.command.flags:
+            reply = self.run_local(connection, info, args)
+        elif info.kind == HERE and "in_multi" not in info.command.flags:
             connection.queued_error = True
             reply = resp.error("ERR Command not allowed inside a transaction")
         else:
-            reply = self._queue(connection, route, args)
+            reply = self._queue(connection, info, args)
         if reply is not None:
             self.clients.answer(connection, reply)
 
-    def _queue(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> bytes:
+    def _queue(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
         queued, bounds = connection.queued, self.context.bounds
         assert queued is not None
-        if route.does == ADDS and (
-            refusal := self.directory.route_in_transaction(route, args).oom_rejection()
+        if info.does == ADDS and (
+            rejection := self.directory.route_in_transaction(info, args).oom_rejection()
         ):
             connection.queued_error = True
-            return refusal
-        size = sum(map(len, args)) + ARGUMENT_BYTES * len(args)
+            return rejection
+        size = sum(map(len, args)) + ARGUMENT_OVERHEAD_BYTES * len(args)
         before = connection.queued_bytes
         connection.queued_bytes += size
         connection.queue_bytes = max(0, connection.queue_bytes - size)
@@ -125,7 +125,7 @@ class MultiExec(Commands):
         elif before >> 16 != connection.queued_bytes >> 16 and self.clients.holds_too_much(connection):
             error = OVERLOADED
         else:
-            queued.append((route, args))
+            queued.append((info, args))
             return QUEUED
         connection.queued_error = True
         queued.clear()
@@ -135,9 +135,7 @@ class MultiExec(Commands):
     def _too_large(self) -> bytes:
         return TOO_LARGE % (self.context.bounds.transaction_commands, self.context.bounds.transaction_bytes)
 
-    def _execute(
-        self, connection: Connection, route: CommandInfo, once: Sequence[bytes] = ()
-    ) -> bytes | None:
+    def _execute(self, connection: Connection, info: CommandInfo, once: Sequence[bytes] = ()) -> bytes | None:
         """Handle EXEC by submitting the queued commands as one replicated command.
 
         `once` holds the client ID and sequence number of CLIENT ONCE. Such a transaction always uses
@@ -150,90 +148,97 @@ class MultiExec(Commands):
             return ABORTED
         if not commands and not watches:
             return resp.array([])
-        served = self._keyspace(commands, watches)
-        back = partial(self._return, connection, commands, watches, once)
-        if (once or served is self.directory.several) and self.across.possible:
-            return self._across(connection, route, commands, watches, back, b"\0".join(once))
+        group = self._owning_group(commands, watches)
+        requeue = partial(self._requeue_exec, connection, commands, watches, once)
+        if (once or group is self.directory.several) and self.coordinator.is_enabled:
+            return self._execute_cross_shard(connection, info, commands, watches, requeue, b"\0".join(once))
         if once:
             return TOO_OLD
         removes = bool(self.admission.disk.troubles) and only_remove(args for _, args in commands)
-        if (refusal := self._refusal(served, write=True, removes=removes)) is HELD:
+        if (rejection := self._rejection(group, write=True, removes=removes)) is HELD:
             connection.outstanding += 1
-            back()
+            requeue()
             return None
-        if refusal is not None:
-            return refusal
+        if rejection is not None:
+            return rejection
         if any(number != self.directory.route_key(key).number for number, key in watches):
             # A watched key has migrated, so its versions are not comparable.
             return resp.null_array(connection.protocol)
         if (
-            any(route.does == ADDS for route, _ in commands)
-            and (refusal := served.oom_rejection()) is not None
+            any(info.does == ADDS for info, _ in commands)
+            and (rejection := group.oom_rejection()) is not None
         ):
-            return b"-EXECABORT Transaction discarded because of: " + refusal[1:]
-        known = self._known(connection, commands)
-        if known is None:
+            return b"-EXECABORT Transaction discarded because of: " + rejection[1:]
+        resolved = self._resolve_local_commands(connection, commands)
+        if resolved is None:
             return self._too_large()
         versions = [(key, version, bucket) for (_, key), (version, bucket) in watches.items()]
-        if any(route.scripted for route, _ in commands):
-            if not isinstance(served, LocalReplica):
-                return SCRIPTS_ELSEWHERE
-            self.scripts.transaction(connection, served, route, known, versions, back)
+        if any(info.scripted for info, _ in commands):
+            if not isinstance(group, LocalReplica):
+                return SCRIPTS_NEED_REPLICA
+            self.scripts.submit_transaction(connection, group, info, resolved, versions, requeue)
             return None
-        done = partial(self._executed, connection, commands, back)
-        self._submit(connection, served, route, LOG, encode_exec(versions, known), done)
+        done = partial(self._on_exec_reply, connection, commands, requeue)
+        self._submit(connection, group, info, LOG, encode_exec(versions, resolved), done)
         return None
 
-    def _across(
+    def _execute_cross_shard(
         self,
         connection: Connection,
-        route: CommandInfo,
+        info: CommandInfo,
         commands: Queued,
         watches: dict[tuple[int, bytes], tuple[int, int]],
-        back: Callable[[], None],
+        requeue: Callable[[], None],
         once: bytes,
     ) -> bytes | None:
         """Handle an EXEC that spans groups, sending each command to the group that owns its keys."""
-        directory = self.directory
-        if any(number != directory.route_key(key).number for number, key in watches):
+        router = self.directory
+        if any(number != router.route_key(key).number for number, key in watches):
             return resp.null_array(connection.protocol)
-        known = self._known(connection, commands)
-        if known is None:
+        resolved = self._resolve_local_commands(connection, commands)
+        if resolved is None:
             return self._too_large()
         if any(queued.everywhere for queued, _ in commands):
             return ALL_KEYS
         if connection.tracking is not None:
             connection.tracking.reading.update(key for _, args in commands for key in keys_read(args))
-        seen: list[Read] = [(key, *version) for (_, key), version in watches.items()]
+        watched: list[Read] = [(key, *version) for (_, key), version in watches.items()]
         parts: list[tuple[GroupHandle, list[bytes]] | bytes] = []
-        for (queued, _), given in zip(commands, known, strict=True):
-            served = (
-                directory.default_owner
-                if isinstance(given, bytes)
-                else directory.route_in_transaction(queued, given)
+        for (queued, _), command in zip(commands, resolved, strict=True):
+            group = (
+                router.default_owner
+                if isinstance(command, bytes)
+                else router.route_in_transaction(queued, command)
             )
-            if served is directory.several or queued.scripted:
+            if group is router.several or queued.scripted:
                 if once:
-                    return NOT_ONCE % queued.name.encode()
+                    return ONCE_UNSUPPORTED % queued.name.encode()
                 keys = [key for queued, args in commands for key in keys_of(queued.command, args)]
 
-                def do(trial: Overlay) -> bytes:
+                def execute(overlay: Overlay) -> bytes:
                     return resp.array(
-                        [self.scripts.within(directory.several, connection, trial, given) for given in known]
+                        [
+                            self.scripts.run_queued_command(router.several, connection, overlay, command)
+                            for command in resolved
+                        ]
                     )
 
-                self.gathering.begin(connection, route, (*keys, *(key for key, *_ in seen)), do, back, seen)
+                self.cross_shard.begin(
+                    connection, info, (*keys, *(key for key, *_ in watched)), execute, requeue, watched
+                )
                 return None
-            parts.append(given if isinstance(given, bytes) else (served, given))
-        placed = [(directory.route_key(watch[0]), watch) for watch in seen]
-        if not placed and all(isinstance(part, bytes) for part in parts):
+            parts.append(command if isinstance(command, bytes) else (group, command))
+        routed_watches = [(router.route_key(watch[0]), watch) for watch in watched]
+        if not routed_watches and all(isinstance(part, bytes) for part in parts):
             return resp.array([part for part in parts if isinstance(part, bytes)])
         reads = not once and all(queued.kind in (READ, HERE) for queued, _ in commands)
-        begin = self.collects.begin if reads else self.across.begin
+        begin = self.read_only.begin if reads else self.coordinator.begin
         adds = any(queued.does == ADDS for queued, _ in commands)
-        return self.across.execute(connection, route, parts, placed, resp.array, back, adds, begin, once)
+        return self.coordinator.execute(
+            connection, info, parts, routed_watches, resp.array, requeue, adds, begin, once
+        )
 
-    def _return(
+    def _requeue_exec(
         self,
         connection: Connection,
         commands: Queued,
@@ -244,15 +249,15 @@ class MultiExec(Commands):
         have moved.
         """
         connection.queued, connection.watches = commands, watches
-        words = [b"CLIENT", b"ONCE", *once, b"EXEC"] if once else [b"EXEC"]
-        self.clients.return_to(connection, [words], hold=True)
+        args = [b"CLIENT", b"ONCE", *once, b"EXEC"] if once else [b"EXEC"]
+        self.clients.return_to(connection, [args], hold=True)
 
-    def _executed(
-        self, connection: Connection, commands: Queued, back: Callable[[], None], replies: list[bytes]
+    def _on_exec_reply(
+        self, connection: Connection, commands: Queued, requeue: Callable[[], None], replies: list[bytes]
     ) -> list[bytes] | None:
         """Pass on the reply to EXEC, or requeue the transaction and return None if its keys have moved."""
         if replies[0] in (HELD, MOVED):
-            back()
+            requeue()
             return None
         if connection.tracking is not None:
             connection.tracking.reading.update(key for _, args in commands for key in keys_read(args))
@@ -261,71 +266,79 @@ class MultiExec(Commands):
     def _watch(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle WATCH: record the keys' versions with a linearizable read."""
         keys, bounds = args[1:], self.context.bounds
-        served = self.directory.common_group([self.directory.route_key(key) for key in keys])
-        several = served is self.directory.several and self.across.possible
-        refusal = None if several else self._refusal(served, write=False)
-        if refusal is HELD:
+        group = self.directory.common_group([self.directory.route_key(key) for key in keys])
+        several = group is self.directory.several and self.coordinator.is_enabled
+        rejection = None if several else self._rejection(group, write=False)
+        if rejection is HELD:
             self.clients.held.put_back(connection, args)
             return None
-        if refusal is not None:
-            return refusal
+        if rejection is not None:
+            return rejection
         if len(connection.watches) + len(keys) > bounds.watched_keys:
             return resp.error(f"ERR too many watched keys: at most {bounds.watched_keys}")
         if sum(map(len, keys)) + connection.queued_bytes > bounds.transaction_bytes:
             return resp.error(f"ERR watched keys are too large: at most {bounds.transaction_bytes} bytes")
         if several:
-            back = partial(self.clients.return_to, connection, [args], hold=True)
-            return self.gathering.watch(connection, keys, back)
-        finish = partial(self._watched, connection, served.number, keys)
+            requeue = partial(self.clients.return_to, connection, [args], hold=True)
+            return self.cross_shard.watch(connection, keys, requeue)
+        finish = partial(self._on_watch_reply, connection, group.number, keys)
         self._submit(
-            connection, served, self.admission.routes.by_name[b"WATCH"], READ, [b"WATCH", *keys], finish
+            connection, group, self.admission.routes.by_name[b"WATCH"], READ, [b"WATCH", *keys], finish
         )
         return None
 
     def _submit(
         self,
         connection: Connection,
-        served: GroupHandle,
-        route: CommandInfo,
+        group: GroupHandle,
+        info: CommandInfo,
         mode: int,
         command: list[bytes],
         finish: Callable[[list[bytes]], list[bytes] | None] | None = None,
     ) -> None:
         size = sum(map(len, command))
-        run = CommandGroup(
-            connection, served, route, mode, LINEARIZABLE, [command], self.context.now_ns, size
+        request = CommandGroup(
+            connection, group, info, mode, LINEARIZABLE, [command], self.context.now_ns, size
         )
-        run.finish = finish
-        served.take(run)
+        request.finish = finish
+        group.take(request)
 
-    def _refusal(self, served: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
-        refusal = self.admission.refusal(served, write, removes)
-        return refusal if refusal is not None or served.has_log else NO_LOG % served.keyspace_name.encode()
+    def _rejection(self, group: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
+        rejection = self.admission.refusal(group, write, removes)
+        return (
+            rejection
+            if rejection is not None or group.has_log
+            else LEADERLESS_UNSUPPORTED % group.keyspace_name.encode()
+        )
 
-    def _known(self, connection: Connection, commands: Queued) -> list[list[bytes] | bytes] | None:
+    def _resolve_local_commands(
+        self, connection: Connection, commands: Queued
+    ) -> list[list[bytes] | bytes] | None:
         """Return the queued commands, with node-local and denied commands replaced by their replies.
 
         Return None if those replies exceed the transaction size limit.
         """
-        known: list[list[bytes] | bytes] = []
-        room = self.context.bounds.transaction_bytes
+        resolved: list[list[bytes] | bytes] = []
+        bytes_left = self.context.bounds.transaction_bytes
         access = self.admission.access
-        for route, args in commands:
-            if connection.restricted and (denied := access.denial(connection, route, args)) is not None:
+        for info, args in commands:
+            if connection.restricted and (denied := access.denial(connection, info, args)) is not None:
                 # The ACL changed since queueing.
-                known.append(access.refuse(connection, route, args, denied, "multi"))
+                resolved.append(access.refuse(connection, info, args, denied, "multi"))
                 continue
-            if route.kind != HERE or self.admission.is_once(route, args):
-                known.append(args)
+            if info.kind != HERE or self.admission.is_once(info, args):
+                resolved.append(args)
                 continue
-            reply = self.own(connection, route, args) or UNANSWERED % args[0]
-            room -= len(reply)
-            if room < 0:
+            reply = self.run_local(connection, info, args) or UNSUPPORTED_IN_MULTI % args[0]
+            bytes_left -= len(reply)
+            if bytes_left < 0:
                 return None
-            known.append(reply)
-        return known
+            resolved.append(reply)
+        return resolved
 
-    def _keyspace(self, commands: Queued, watches: dict[tuple[int, bytes], tuple[int, int]]) -> GroupHandle:
+    def _owning_group(
+        self, commands: Queued, watches: dict[tuple[int, bytes], tuple[int, int]]
+    ) -> GroupHandle:
         """Return the group that owns all keys of the transaction, or the router's marker for
         several groups.
         """
@@ -333,14 +346,14 @@ class MultiExec(Commands):
             [
                 *(self.directory.route_key(key) for _, key in watches),
                 *(
-                    self.directory.route_in_transaction(route, args)
-                    for route, args in commands
-                    if route.kind != HERE
+                    self.directory.route_in_transaction(info, args)
+                    for info, args in commands
+                    if info.kind != HERE
                 ),
             ]
         )
 
-    def _watched(
+    def _on_watch_reply(
         self, connection: Connection, number: int, keys: list[bytes], replies: list[bytes]
     ) -> list[bytes] | None:
         """Record the versions that WATCH read and reply OK, or pass on the error, or requeue the WATCH."""
@@ -362,7 +375,7 @@ def _multi(connection: Connection, args: list[bytes]) -> bytes:
     return resp.OK
 
 
-def _outside(connection: Connection, args: list[bytes]) -> bytes:
+def _without_multi(connection: Connection, args: list[bytes]) -> bytes:
     return resp.error(f"ERR {args[0].decode().upper()} without MULTI")
 
 

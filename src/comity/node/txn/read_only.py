@@ -22,10 +22,10 @@ from comity.node.txn.model import Txn
 from comity.store.commands import migration, two_phase
 from comity.store.lock_checks import key_accesses
 
-TRIES = 3
+LOCK_FREE_ATTEMPTS = 3
 """The number of lock-free attempts before a transaction falls back to two-phase commit."""
 
-PASSING = frozenset({HELD, MOVED, OVERLOADED, migration.MOVED})
+TRANSIENT_ERRORS = frozenset({HELD, MOVED, OVERLOADED, migration.MOVED})
 """The errors that mean a group is temporarily unavailable or overloaded, or that its keys have moved."""
 
 Versions = Mapping[int, tuple[Sequence[bytes], bytes]]
@@ -36,94 +36,98 @@ Versions = Mapping[int, tuple[Sequence[bytes], bytes]]
 class ReadOnlyTxns(Commands):
     """The executor of lock-free, read-only cross-shard transactions for this node's clients."""
 
-    across: TxnCoordinator
+    coordinator: TxnCoordinator
 
-    def begin(self, work: Txn, tries: int = TRIES) -> None:
+    def begin(self, txn: Txn, tries: int = LOCK_FREE_ATTEMPTS) -> None:
         """Read from all groups, then validate that the results form a consistent snapshot."""
-        keys = _keys(work)
+        keys = _keys_by_group(txn)
         if keys is None or not tries:
-            self.across.begin(work)
+            self.coordinator.begin(txn)
             return
         found: dict[int, tuple[Sequence[bytes], bytes]] = {}
-        refusals: list[bytes] = []
-        awaited = set(keys)
+        rejections: list[bytes] = []
+        pending = set(keys)
 
-        def read(number: int, replies: list[bytes]) -> None:
-            awaited.discard(number)
-            part = work.parts[number]
-            if replies[0][:1] == b"$" and len(replies) == 1 + len(part.places):
+        def on_read(number: int, replies: list[bytes]) -> None:
+            pending.discard(number)
+            part = txn.parts[number]
+            if replies[0][:1] == b"$" and len(replies) == 1 + len(part.reply_positions):
                 found[number] = keys[number], replies[0]
-                for place, reply in zip(part.places, replies[1:], strict=True):
-                    work.replies[place] = reply
-            elif replies[0] not in PASSING:
-                refusals.append(replies[0])
-            if awaited or work.run.done:
+                for position, reply in zip(part.reply_positions, replies[1:], strict=True):
+                    txn.replies[position] = reply
+            elif replies[0] not in TRANSIENT_ERRORS:
+                rejections.append(replies[0])
+            if pending or txn.request.done:
                 return
-            if refusals:
-                self.clients.deliver([work.run], refusals[:1])
+            if rejections:
+                self.clients.deliver([txn.request], rejections[:1])
             elif len(found) < len(keys):
-                self.across.begin(work)  # Some keys are locked or have moved; the coordinator handles both.
-            elif self._have_changed(work, found):
-                self.clients.deliver([work.run], [resp.null_array(work.run.connection.protocol)])
+                self.coordinator.begin(
+                    txn
+                )  # Some keys are locked or have moved; the coordinator handles both.
+            elif self._watched_key_changed(txn, found):
+                self.clients.deliver([txn.request], [resp.null_array(txn.request.connection.protocol)])
             else:
-                self.confirm(work, found, partial(self.begin, work, tries - 1))
+                self.validate(txn, found, partial(self.begin, txn, tries - 1))
 
-        for number, some in keys.items():
-            commands = [two_phase.encode_versions(work.version, some), *work.parts[number].commands]
-            self._ask(work, number, commands, partial(read, number))
+        for number, group_keys in keys.items():
+            commands = [two_phase.encode_versions(txn.version, group_keys), *txn.parts[number].commands]
+            self._submit(txn, number, commands, partial(on_read, number))
 
-    def confirm(self, work: Txn, found: Versions, otherwise: Callable[[], None]) -> None:
+    def validate(self, txn: Txn, found: Versions, otherwise: Callable[[], None]) -> None:
         """Read the versions again. Reply to the client if none has changed, and otherwise call
         `otherwise`.
         """
-        awaited, agreed = set(found), [True]
-        refusals: list[bytes] = []
+        pending, agreed = set(found), [True]
+        rejections: list[bytes] = []
 
-        def look(number: int, replies: list[bytes]) -> None:
-            awaited.discard(number)
+        def on_versions(number: int, replies: list[bytes]) -> None:
+            pending.discard(number)
             if replies[0] != found[number][1]:
                 agreed[0] = False
-                if replies[0][:1] != b"$" and replies[0] not in PASSING:
-                    refusals.append(replies[0])
-            if awaited or work.run.done:
+                if replies[0][:1] != b"$" and replies[0] not in TRANSIENT_ERRORS:
+                    rejections.append(replies[0])
+            if pending or txn.request.done:
                 return
-            if refusals:
-                self.clients.deliver([work.run], refusals[:1])
+            if rejections:
+                self.clients.deliver([txn.request], rejections[:1])
             elif agreed[0]:
-                self.clients.deliver([work.run], [work.join(work.replies)])
+                self.clients.deliver([txn.request], [txn.combine_replies(txn.replies)])
             else:
                 otherwise()
 
         for number, (keys, _) in found.items():
-            self._ask(work, number, [two_phase.encode_versions(work.version, keys)], partial(look, number))
+            self._submit(
+                txn, number, [two_phase.encode_versions(txn.version, keys)], partial(on_versions, number)
+            )
 
-    def _ask(
-        self, work: Txn, number: int, commands: list[list[bytes]], then: Callable[[list[bytes]], None]
+    def _submit(
+        self, txn: Txn, number: int, commands: list[list[bytes]], then: Callable[[list[bytes]], None]
     ) -> None:
-        served = self.directory.serving(number)
-        if served is self.directory.unknown:
+        group = self.directory.serving(number)
+        if group is self.directory.unknown:
             then([HELD])
         else:
-            submit_or_fail(served, commands, then, work.run.connection.protocol)
+            submit_or_fail(group, commands, then, txn.request.connection.protocol)
 
-    def _have_changed(self, work: Txn, found: Versions) -> bool:
+    def _watched_key_changed(self, txn: Txn, found: Versions) -> bool:
         """Return True if a watched key has changed since WATCH."""
-        for number, part in work.parts.items():
+        for number, part in txn.parts.items():
             if part.watches:
-                keys, told = found[number]
-                versions = dict(zip(keys, two_phase.decode_versions_reply(told), strict=True))
+                keys, encoded = found[number]
+                versions = dict(zip(keys, two_phase.decode_versions_reply(encoded), strict=True))
                 if any(versions[key] != (version, deleted) for key, version, deleted in part.watches):
                     return True
         return False
 
 
-def _keys(work: Txn) -> dict[int, list[bytes]] | None:
+def _keys_by_group(txn: Txn) -> dict[int, list[bytes]] | None:
     """Return the keys that the transaction reads, by group, or None if its arguments do not name them all."""
     found = {}
-    for number, part in work.parts.items():
+    for number, part in txn.parts.items():
         named = [keys for args in part.commands for keys, _ in key_accesses(args)]
         if None in named:
             return None
-        keys = {key: None for some in named for key in some or ()}
+        keys = {key: None for group_keys in named for key in group_keys or ()}
         found[number] = list(keys | dict.fromkeys(watch[0] for watch in part.watches))
     return found if all(found.values()) else None

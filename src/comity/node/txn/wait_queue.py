@@ -13,12 +13,12 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
 from comity.store.txn_table import TxnTable
 
-LOOK_NS = 10 * MILLISECOND_NS
-LOOKED_AT = 1000
+POLL_INTERVAL_NS = 10 * MILLISECOND_NS
+MAX_SCANNED_TXNS = 1000
 """The maximum number of waiting transactions that one call of `pop_ready` examines."""
-REST_NS = 4 * MILLISECOND_NS
+YIELD_NS = 4 * MILLISECOND_NS
 """How long this node leaves contended keys alone, so that other coordinators can lock them."""
-TOGETHER = 256
+MAX_BATCH_TXNS = 256
 """The maximum number of transactions with the same batch key that are released together."""
 
 
@@ -32,9 +32,9 @@ class QueuedTxn(msgspec.Struct, eq=False):
     keys: Collection[bytes]
     since_ns: int
     begin: Callable[[], None]
-    give_up: Callable[[], None]
+    on_timeout: Callable[[], None]
     not_before_ns: int = 0
-    company: Hashable = None
+    batch_key: Hashable = None
 
 
 class TxnWaitQueue:
@@ -43,79 +43,82 @@ class TxnWaitQueue:
     `lock_tables` returns the lock tables of the local replicas; locks in other groups are not visible here.
     """
 
-    def __init__(self, ledgers: Callable[[], Sequence[TxnTable]]) -> None:
+    def __init__(self, lock_tables: Callable[[], Sequence[TxnTable]]) -> None:
         self.waiting: list[QueuedTxn] = []
-        self.due_ns = NEVER
+        self.deadline_ns = NEVER
         """When to call `pop_ready` again, even if no key is released before then."""
-        self._busy: Counter[bytes] = Counter()
-        self._left: dict[bytes, int] = {}
+        self._reserved: Counter[bytes] = Counter()
+        self._yielded: dict[bytes, int] = {}
         """The keys that are yielded to other coordinators, each with the time when that ends."""
-        self._ledgers = ledgers
+        self._lock_tables = lock_tables
 
-    def wait(self, turn: QueuedTxn) -> None:
+    def add(self, txn: QueuedTxn) -> None:
         """Add a transaction, keeping the queue sorted by arrival time."""
-        self.waiting.append(turn)
-        if len(self.waiting) > 1 and self.waiting[-2].since_ns > turn.since_ns:
+        self.waiting.append(txn)
+        if len(self.waiting) > 1 and self.waiting[-2].since_ns > txn.since_ns:
             self.waiting.sort(key=lambda each: each.since_ns)
 
-    def end(self, keys: Collection[bytes]) -> None:
+    def release(self, keys: Collection[bytes]) -> None:
         """Release keys that were reserved for a transaction."""
-        busy = self._busy
+        reserved = self._reserved
         for key in keys:
-            busy[key] -= 1
-            if busy[key] <= 0:
-                del busy[key]
+            reserved[key] -= 1
+            if reserved[key] <= 0:
+                del reserved[key]
 
-    def leave(self, keys: Collection[bytes], now_ns: int) -> None:
+    def yield_keys(self, keys: Collection[bytes], now_ns: int) -> None:
         """Leave keys alone for a moment, because other coordinators have been blocked on them."""
-        self._left.update(dict.fromkeys(keys, now_ns + REST_NS))
+        self._yielded.update(dict.fromkeys(keys, now_ns + YIELD_NS))
 
-    def exchange(self, before: Collection[bytes], keys: Collection[bytes]) -> None:
+    def replace_reservation(self, before: Collection[bytes], keys: Collection[bytes]) -> None:
         """Replace a transaction's reservation of the keys `before` with a reservation of `keys`."""
-        self._busy.update(keys)
-        self.end(before)
+        self._reserved.update(keys)
+        self.release(before)
 
-    def late(self, limit_ns: int) -> list[QueuedTxn]:
+    def pop_expired(self, limit_ns: int) -> list[QueuedTxn]:
         """Remove and return the transactions that arrived at or before `limit_ns`."""
-        late = [turn for turn in self.waiting if turn.since_ns <= limit_ns]
-        self.waiting = [turn for turn in self.waiting if turn.since_ns > limit_ns]
+        late = [txn for txn in self.waiting if txn.since_ns <= limit_ns]
+        self.waiting = [txn for txn in self.waiting if txn.since_ns > limit_ns]
         if not self.waiting:
-            self.due_ns = NEVER
+            self.deadline_ns = NEVER
         return late
 
-    def next(self, now_ns: int) -> list[QueuedTxn]:
+    def pop_ready(self, now_ns: int) -> list[QueuedTxn]:
         """Remove and return the transactions that can start now, and reserve their keys."""
         if not self.waiting:
-            self.due_ns = NEVER
+            self.deadline_ns = NEVER
             return []
-        found: list[QueuedTxn] = []
-        left: list[QueuedTxn] = []
+        ready: list[QueuedTxn] = []
+        still_waiting: list[QueuedTxn] = []
         before: set[bytes] = set()
-        whose: dict[bytes, Hashable] = {}
+        batch_key_of: dict[bytes, Hashable] = {}
         counts: Counter[Hashable] = Counter()
-        busy, ledgers = self._busy, self._ledgers()
-        if self._left:
-            self._left = {key: until_ns for key, until_ns in self._left.items() if until_ns > now_ns}
-        for turn in self.waiting[:LOOKED_AT]:
-            company = turn.company
+        reserved, lock_tables = self._reserved, self._lock_tables()
+        if self._yielded:
+            self._yielded = {key: until_ns for key, until_ns in self._yielded.items() if until_ns > now_ns}
+        for txn in self.waiting[:MAX_SCANNED_TXNS]:
+            batch_key = txn.batch_key
             if (
-                turn.not_before_ns > now_ns
-                or counts[company] == TOGETHER
-                or not before.isdisjoint(turn.keys)
-                or any(key in self._left for key in turn.keys)
-                or any(key in busy and (company is None or whose.get(key) != company) for key in turn.keys)
-                or any(ledger.blocks(turn.keys, writes=True) for ledger in ledgers)
+                txn.not_before_ns > now_ns
+                or counts[batch_key] == MAX_BATCH_TXNS
+                or not before.isdisjoint(txn.keys)
+                or any(key in self._yielded for key in txn.keys)
+                or any(
+                    key in reserved and (batch_key is None or batch_key_of.get(key) != batch_key)
+                    for key in txn.keys
+                )
+                or any(lock_table.blocks(txn.keys, writes=True) for lock_table in lock_tables)
             ):
-                left.append(turn)
-                before.update(turn.keys)
+                still_waiting.append(txn)
+                before.update(txn.keys)
                 continue
-            found.append(turn)
-            busy.update(turn.keys)
-            if company is not None:
-                counts[company] += 1
-                whose.update(dict.fromkeys(turn.keys, company))
-        self.waiting = left + self.waiting[LOOKED_AT:]
-        later = [turn.not_before_ns for turn in left if turn.not_before_ns > now_ns]
-        later += self._left.values()
-        self.due_ns = min([*later, now_ns + LOOK_NS]) if left else NEVER
-        return found
+            ready.append(txn)
+            reserved.update(txn.keys)
+            if batch_key is not None:
+                counts[batch_key] += 1
+                batch_key_of.update(dict.fromkeys(txn.keys, batch_key))
+        self.waiting = still_waiting + self.waiting[MAX_SCANNED_TXNS:]
+        later = [txn.not_before_ns for txn in still_waiting if txn.not_before_ns > now_ns]
+        later += self._yielded.values()
+        self.deadline_ns = min([*later, now_ns + POLL_INTERVAL_NS]) if still_waiting else NEVER
+        return ready

@@ -144,7 +144,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="script-over-changed-reads",
         wrong="a script's writes are applied although the keys it read have changed",
         rule="scripts run atomically",
-        replacements=((ScriptExecutor, "_reads", no_reads),),
+        replacements=((ScriptExecutor, "_read_set", no_reads),),
         nodes=3,
         per_second=200,
     ),

@@ -11,7 +11,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import FIRST
-from comity.node.txn.wait_queue import REST_NS, QueuedTxn, TxnWaitQueue
+from comity.node.txn.wait_queue import YIELD_NS, QueuedTxn, TxnWaitQueue
 from comity.protocols.two_phase import Request, Step
 from comity.store.commands import two_phase
 from comity.store.commands.migration import MOVED, SEE
@@ -477,12 +477,12 @@ def test_vote_query_for_a_forgotten_outcome_does_not_report_an_abort() -> None:
 def test_backoff_of_a_key_is_not_extended_by_other_keys() -> None:
     queue, begun = TxnWaitQueue(list), list[bytes]()
     for key in (b"x", b"y"):
-        queue.wait(QueuedTxn([key], 0, partial(begun.append, key), lambda: None))
-    queue.leave([b"x"], 0)
-    queue.leave([b"y"], REST_NS - 1)
-    assert not queue.next(REST_NS - 1)
-    assert queue.due_ns == REST_NS
-    for turn in queue.next(REST_NS):
+        queue.add(QueuedTxn([key], 0, partial(begun.append, key), lambda: None))
+    queue.yield_keys([b"x"], 0)
+    queue.yield_keys([b"y"], YIELD_NS - 1)
+    assert not queue.pop_ready(YIELD_NS - 1)
+    assert queue.deadline_ns == YIELD_NS
+    for turn in queue.pop_ready(YIELD_NS):
         turn.begin()
     assert begun == [b"x"]
 
