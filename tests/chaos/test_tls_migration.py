@@ -84,7 +84,7 @@ class Clients:
     def wait_for_progress(self) -> None:
         """Wait until the clients have completed 500 more operations."""
         wanted = self.done + 500
-        wait_until(lambda: self.done >= wanted, 60, "clients to go on")
+        wait_until(lambda: self.done >= wanted, 60, "clients to make progress")
 
     def _work(self, number: int) -> None:
         client: Any = None

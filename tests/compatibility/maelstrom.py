@@ -24,7 +24,7 @@ from comity.workbench import Settings, Unusable, run
 
 EDITS = {
     "wrong echo": (r'req.body\["echo"\]', '"something else"'),
-    "tells nobody": (r"in neighbors:", "in []:"),
+    "no forwarding": (r"in neighbors:", "in []:"),
     "no retries": (r"retryRPC\((.*)\);", r"rpc(\1).catch(() => {});"),
     "no replication": (r"peer !== node.nodeId\(\)", "false"),
     "one counter": (r"0 < delta", "true"),
@@ -57,7 +57,7 @@ CASES = [
     Case("python/echo.py", "echo", "02", {}, "wrong echo", "wrong-echo"),
     Case("js/echo.js", "echo", "02"),
     Case("js/echo_minimal.js", "echo", "02"),
-    Case("python/broadcast.py", "broadcast", "03/01", {}, "tells nobody", "lost"),
+    Case("python/broadcast.py", "broadcast", "03/01", {}, "no forwarding", "lost"),
     Case("python/broadcast.py", "broadcast", "03/02", CUT),
     Case("js/gossip.js", "broadcast", "03/02", {"nodes": 5, "latency_ms": 100}, "no retries"),
     Case("js/gossip.js", "broadcast", "03/02", CUT, "no retries", "lost"),

@@ -21,10 +21,10 @@ pytestmark = pytest.mark.slow
 
 COMITY = (sys.executable, "-m", "comity")
 POISON = """
-from comity.keyspaces import definition
+from comity.keyspaces import catalogue
 
-honest = definition.encode
-definition.encode = lambda catalogue: b"rubbish" if catalogue.settings else honest(catalogue)
+honest = catalogue.encode
+catalogue.encode = lambda value: b"rubbish" if value.settings else honest(value)
 """
 """Code that makes a node write an undecodable catalogue when a setting is changed."""
 
