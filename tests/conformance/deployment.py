@@ -46,7 +46,7 @@ class GrowingCluster(Cluster):
     def _administer(self, operation):
         outcomes = []
         leader = next(host for host in self.hosts.values() if host.default.is_leader)
-        leader.at(self.now_ns, self.wall_ms)
+        leader.set_time(self.now_ns, self.wall_ms)
         leader.administer("default", operation, outcomes.append)
         self.turn(leader.config.node)
         self.run(200)
@@ -159,7 +159,7 @@ class Deployment:
         """Whether any replica still stores a key whose value contains the marker, expired or not."""
         key, marker = f"{NAME}:{key}".encode(), marker.encode()
         for host in self.cluster.hosts.values():
-            group = host.directory.route_key(key)
+            group = host.router.route_key(key)
             if not isinstance(group, LocalReplica):
                 continue
             if group.has_log and any(place.endswith(key) for place, _ in group.machine.context.walk(0)):

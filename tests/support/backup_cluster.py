@@ -17,7 +17,7 @@ from comity.backup.format import WHOLE, Pack, Packer, PackName
 from comity.backup.image import Image
 from comity.backup.replay import replay
 from comity.node import Host
-from comity.node.runtime.backup_messages import RUN, Progress, Request, encode
+from comity.node.runtime.backup_messages import SESSION_ID_SETTING, Progress, Request, encode
 from comity.replica import NEVER
 from comity.store.engines.memory import MemoryEngine
 
@@ -75,7 +75,7 @@ class BackupHarness:
         self.shelf = MemoryTarget()
         self.archive = Archive(self.shelf, key)
         self.archive.claim("cluster")
-        self.do("CONFIG", "SET", RUN, "run")
+        self.do("CONFIG", "SET", SESSION_ID_SETTING, "run")
         cluster.run(100)
         self.taker = BackupCapture(self, list(map(str, cluster.hosts)), Packer("run", self._write), Progress)
 

@@ -89,7 +89,7 @@ class Cluster:
 
         host = Host(self.configured(config), journal, self.engines[node], load(), 7, note, self.limits)
         self.hosts[node] = host
-        host.at(self.now_ns, self.wall_ms)
+        host.set_time(self.now_ns, self.wall_ms)
         host.start()
         for peer in self.hosts:
             if peer != node:
@@ -124,31 +124,31 @@ class Cluster:
             host = self.hosts.get(at)
             if host is None:
                 continue
-            host.at(self.now_ns, self.wall_ms)
+            host.set_time(self.now_ns, self.wall_ms)
             turn = host.turn()
             host.check()
             self.turned(at, turn)
             for connection, data in turn.replies:
                 key = (at, connection)
                 self.replies[key] = self.replies.get(key, b"") + data
-            if turn.journal is not None:
-                write = turn.journal
+            if turn.wal_write is not None:
+                write = turn.wal_write
                 if at in self.disk_full:
-                    host.journal_failed(write.sequence, "No space left on device")
+                    host.on_wal_failed(write.sequence, "No space left on device")
                 else:
                     segments = self.segments[at]
                     segments[write.segment] = segments.get(write.segment, b"") + write.data
                     for name in write.removes:
                         del segments[name]
-                    host.journal_written(write.sequence)
+                    host.on_wal_written(write.sequence)
                     pending.append(at)
             if turn.cluster_key:
                 self.cluster_keys[at] = turn.cluster_key
-            for number, work in turn.work:
+            for number, work in turn.tasks:
                 work()
-                host.worked(number)
+                host.on_task_done(number)
                 pending.append(at)
-            for errand in turn.errands:
+            for errand in turn.engine_calls:
                 self.errand(at, errand)
                 pending.append(at)
             for job in turn.jobs:
@@ -156,7 +156,7 @@ class Cluster:
                 pending.append(at)
             for peer, envelopes in turn.frames:
                 if peer in self.hosts and (at, peer) not in self.cut:
-                    self.hosts[peer].at(self.now_ns, self.wall_ms)
+                    self.hosts[peer].set_time(self.now_ns, self.wall_ms)
                     self.hosts[peer].peer_input.frame(at, envelopes)
                     pending.append(peer)
 
@@ -174,7 +174,7 @@ class Cluster:
             job.run()
         except EngineError as raised:
             error = str(raised)
-        host.job_done(job.number, error)
+        host.on_job_done(job.number, error)
 
     def run(self, milliseconds: int) -> None:
         """Advance virtual time, firing the timers that become due."""
@@ -184,8 +184,8 @@ class Cluster:
             for node in sorted(self.hosts):
                 host = self.hosts[node]
                 if host.deadline_ns <= self.now_ns:
-                    host.at(self.now_ns, self.wall_ms)
-                    host.wake()
+                    host.set_time(self.now_ns, self.wall_ms)
+                    host.on_timer()
                     self.turn(node)
 
     def elect(self) -> int:
@@ -195,7 +195,7 @@ class Cluster:
             hosts = self.hosts.values()
             for host in hosts:
                 if host.health()[0] and all(
-                    g.uses_views or g.core.leader in self.hosts for g in host.directory.replicas.values()
+                    g.uses_views or g.core.leader in self.hosts for g in host.router.replicas.values()
                 ):
                     leader = host.default.core.leader
                     if all(other.default.core.leader == leader for other in hosts):
@@ -205,15 +205,15 @@ class Cluster:
     def connect(self, node: int, clustered: bool = False) -> int:
         """Open a client connection and return its ID. With `clustered`, connect to the cluster port."""
         self.connections += 1
-        self.hosts[node].at(self.now_ns, self.wall_ms)
-        self.hosts[node].client_input.connected(self.connections, "test", clustered=clustered)
+        self.hosts[node].set_time(self.now_ns, self.wall_ms)
+        self.hosts[node].client_input.on_connect(self.connections, "test", clustered=clustered)
         return self.connections
 
     def send(self, node: int, connection: int, *commands: tuple[bytes | str | int, ...]) -> None:
         """Send commands as one pipeline."""
         data = b"".join(encode(command) for command in commands)
-        self.hosts[node].at(self.now_ns, self.wall_ms)
-        self.hosts[node].client_input.data(connection, data)
+        self.hosts[node].set_time(self.now_ns, self.wall_ms)
+        self.hosts[node].client_input.on_data(connection, data)
         self.turn(node)
 
     def received(self, node: int, connection: int) -> bytes:

@@ -63,7 +63,7 @@ def page() -> str:
         "[Monitoring](../operating/monitoring.md#alerts).",
     ]
     for rule in RULES:
-        delay = f"Fires after {rule.patience_s} s." if rule.patience_s else "Fires immediately."
+        delay = f"Fires after {rule.pending_s} s." if rule.pending_s else "Fires immediately."
         lines += [f"## {rule.name}", f"{rule.summary} {delay}", rule.remedy]
     lines += [
         f"## {NO_LEADER_ALERT}",
@@ -102,7 +102,7 @@ def prometheus() -> str:
         lines += [
             f"      - alert: Comity{name}",
             f"        expr: {json.dumps(rule.expression)}",
-            f"        for: {rule.patience_s}s",
+            f"        for: {rule.pending_s}s",
             "        annotations:",
             f"          summary: {json.dumps(words)}",
         ]

@@ -25,7 +25,7 @@ from comity.keyspaces.catalogue import Catalogue, DesiredState, with_decision, w
 from comity.keyspaces.options import is_lattice
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
-from comity.node.runtime.backup_messages import OF, RUN
+from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, SESSION_ID_SETTING
 from comity.protocols import load
 from comity.replica import LINEARIZABLE, View
 from comity.security.chain import Line
@@ -84,7 +84,11 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
         keyspaces=groups,
         cluster_key=secrets.token_hex(32),
         format=SUPPORTED.newest,
-        settings={name: value for name, value in old.settings.items() if name not in (OF, RUN)},
+        settings={
+            name: value
+            for name, value in old.settings.items()
+            if name not in (CLUSTER_ID_SETTING, SESSION_ID_SETTING)
+        },
         libraries=old.libraries,
         users=old.users,
         acl_enforced=bool(old.users),
@@ -129,7 +133,7 @@ async def _bootstrap(
         counts, total = dict.fromkeys(image.shard_maps, 0), sum(map(image.count, image.shard_maps))
         for name in image.shard_maps:
             for keys, commands in _batches(image, name):
-                await _load_batch(shell, shell.host.directory.route_key(commands[0][1]), commands)
+                await _load_batch(shell, shell.host.router.route_key(commands[0][1]), commands)
                 counts[name] += keys
                 advance(sum(counts.values()), total)
         await node.stop()

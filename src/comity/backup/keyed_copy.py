@@ -12,7 +12,7 @@ from itertools import islice
 
 from comity.backup.format import Base, KeyedValues, Packer
 from comity.backup.node_client import Nodes, same_request
-from comity.node.runtime.backup_messages import MOST_KEYS, Changed, Group, Read, ScanKeys, Values, Walked
+from comity.node.runtime.backup_messages import MAX_KEYS, Changed, Group, KeyPage, Read, ScanKeys, Values
 from comity.replica import LINEARIZABLE
 
 MAX_PENDING_KEYS = 1_000_000
@@ -111,7 +111,7 @@ class RegisterCopy:
             recent.popleft()
 
     def _read(self) -> int:
-        request = Read(self.number, list(islice(self._pending_keys, MOST_KEYS)))
+        request = Read(self.number, list(islice(self._pending_keys, MAX_KEYS)))
         values: Values = self.nodes.request({self._reader: request}, Values).get(self._reader, {})
         if not values:
             others = [at for at in self._replicas if at < self._reader]
@@ -138,7 +138,9 @@ class RegisterCopy:
             return self._read()
         assert self.snapshot is not None
         request = ScanKeys(self.number, self.snapshot.position or bytes(8))
-        told: list[Walked] = list(self.nodes.request(same_request(self._replicas, request), Walked).values())
+        told: list[KeyPage] = list(
+            self.nodes.request(same_request(self._replicas, request), KeyPage).values()
+        )
         if len(told) < self._needed:
             self._replicas = []
             return 0

@@ -45,12 +45,12 @@ def open_offline(settings: ServerConfig) -> Iterator[Host]:
     node = Node(settings, lambda *_, **__: None)
     try:
         host = node.open_offline(DriverHooks(on_replica_created=_apply_all))
-        host.at(0, time.time_ns() // 1_000_000)
+        host.set_time(0, time.time_ns() // 1_000_000)
         _apply_all(host.default)
-        for served in host.directory.replicas.values():
+        for served in host.router.replicas.values():
             _apply_all(served)
         host.start()
-        if reason := next(iter(host.directory.unsupported.values()), ""):
+        if reason := next(iter(host.router.unsupported.values()), ""):
             raise BackupError(f"{reason.partition(':')[0]}: pass its source with --protocol")
         yield host
     finally:
@@ -83,7 +83,7 @@ def most_recent_host(hosts: Sequence[Host]) -> Host:
 def has_uncatalogued_groups(host: Host) -> bool:
     """Return True if the WAL has groups that are defined only by `--keyspaces` or by charters."""
     catalogued = range(FIRST_GROUP_ID, FIRST_GROUP_ID + host.control.catalogue.numbers)
-    return any(number not in catalogued for number in host.journal.unclaimed())
+    return any(number not in catalogued for number in host.wal.unclaimed())
 
 
 def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[SalvagedGroup]]:
@@ -98,7 +98,7 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
         [0, *(each for shards in image.shard_maps.values() for each in shards.groups)]
     ):
         group = image.groups[number]
-        replicas = [host.directory.replicas[number] for host in hosts if number in host.directory.replicas]
+        replicas = [host.router.replicas[number] for host in hosts if number in host.router.replicas]
         if group.holders:
             replicas = [served for served in replicas if served.context.node in group.nodes]
         index = stamp_ms = 0

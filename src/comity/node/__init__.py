@@ -22,7 +22,7 @@ A component receives its collaborators as constructor arguments, and never the h
 from comity.node.assemble import DriverHooks
 from comity.node.host import Host
 from comity.node.runtime.config import ConfigError, HostConfig, KeyspaceConfig, NodeLimits
-from comity.node.runtime.turn import Envelope, Job, JournalWrite, Turn
+from comity.node.runtime.turn import Envelope, Job, Turn, WalWrite
 from comity.node.storage.wal import WriteAheadLog
 
 __all__ = [
@@ -32,9 +32,9 @@ __all__ = [
     "Host",
     "HostConfig",
     "Job",
-    "JournalWrite",
     "KeyspaceConfig",
     "NodeLimits",
     "Turn",
+    "WalWrite",
     "WriteAheadLog",
 ]

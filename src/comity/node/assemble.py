@@ -108,7 +108,7 @@ class Components:
         self,
         context: NodeContext,
         config: HostConfig,
-        journal: WriteAheadLog,
+        wal: WriteAheadLog,
         engine: Engine,
         protocols: Mapping[str, AnyProtocol],
         seed: int,
@@ -117,7 +117,7 @@ class Components:
     ) -> None:
         self.context = context
         self.config = config
-        self.journal = journal
+        self.wal = wal
         self.protocols = protocols
         upcalls = _Upcalls(self)
         self._build_storage_and_peers(engine, upcalls)
@@ -131,68 +131,66 @@ class Components:
     @property
     def _common(self) -> tuple[NodeContext, ClientManager, KeyRouter, Admission]:
         """The first constructor arguments of every executor and command handler."""
-        return self.context, self.clients, self.directory, self.admission
+        return self.context, self.clients, self.router, self.admission
 
     def _build_storage_and_peers(self, engine: Engine, upcalls: _Upcalls) -> None:
         context, config = self.context, self.config
         metadata = next(keyspace for keyspace in config.keyspaces if keyspace.name == DEFAULT)
-        self.directory = directory = KeyRouter(context, self.protocols[metadata.replication])
-        self.scheduler = GroupScheduler(context, directory)
-        self.disk = DiskHealth(context, self.journal, directory.hand_over)
-        self.jobs = StorageJobs(
-            context, self.disk, self.journal, engine, directory.replicas, upcalls.on_flush_begin
-        )
+        self.router = router = KeyRouter(context, self.protocols[metadata.replication])
+        self.scheduler = GroupScheduler(context, router)
+        self.disk = DiskHealth(context, self.wal, router.hand_over)
+        self.jobs = StorageJobs(context, self.disk, self.wal, engine, router.replicas, upcalls.on_flush_begin)
         self.reclaimer = Reclaimer(self.jobs)
-        self.control = MetadataGroup(context, directory, config.users, upcalls.refresh_catalogue)
+        self.control = MetadataGroup(context, router, config.users, upcalls.refresh_catalogue)
         join_tokens = JoinTokens(self.control)
         self.peers = Peers(
-            context, config, directory, self.jobs, self.scheduler, join_tokens.rejection_reason, upcalls
+            context, config, router, self.jobs, self.scheduler, join_tokens.rejection_reason, upcalls
         )
         self.clock = ClusterClock(context, self.peers)
         self.slots = SlotMap(context, config, self.control, self.peers)
 
     def _build_clients(self, upcalls: _Upcalls) -> None:
-        context, config, directory = self.context, self.config, self.directory
-        routes = CommandIndex()
+        context, config, router = self.context, self.config, self.router
+        command_index = CommandIndex()
         self.audit = AuditTrail(context, config.audit, lambda: sorted(self.peers.up))
         self.clients = clients = ClientManager(
-            context, self.audit, routes, directory.key_size, upcalls.on_tracked_reply
+            context, self.audit, command_index, router.key_size, upcalls.on_tracked_reply
         )
-        self.farewell = ClientDrain(context, clients)
-        denials = AclLog(context, upcalls.describe_client)
-        self.access = AccessControl(context, clients, directory, config.users, self.slots.denial, denials)
-        self.admission = Admission(context, clients, self.disk, self.access, routes)
+        self.drain = ClientDrain(context, clients)
+        acl_log = AclLog(context, upcalls.describe_client)
+        self.access = AccessControl(context, clients, router, config.users, self.slots.denial, acl_log)
+        self.admission = Admission(context, clients, self.disk, self.access, command_index)
 
     def _build_groups(self, engine: Engine, limits: StoreLimits, seed: int, hooks: DriverHooks) -> None:
         """Create the replicas that the configuration names. The reconciler creates all others."""
         config = self.config
-        self.holdings = ReplicaFactory(
+        self.factory = ReplicaFactory(
             self.context,
             config,
             self.protocols,
-            self.directory,
+            self.router,
             self.clients,
             self.peers,
             self.jobs,
-            self.journal,
+            self.wal,
             engine,
             msgspec.structs.replace(limits, turn_bytes=2 * config.bounds.register_bytes),
             seed,
             hooks.on_replica_created,
         )
-        logs = [self.holdings.create_static(keyspace) for keyspace in config.keyspaces]
+        logs = [self.factory.create_static(keyspace) for keyspace in config.keyspaces]
         self.default = next(log for log in logs if not log.number)
-        self.chartered = [self.holdings.create_chartered(charter) for charter in config.charters]
+        self.chartered = [self.factory.create_chartered(charter) for charter in config.charters]
 
     def _build_executors(self, upcalls: _Upcalls) -> None:
         common, control = self._common, self.control
         self.scatter_gather = ScatterGather(*common, upcalls.dispatch)
-        self.waiting = BlockedClients(*common)
-        self.caches = TrackingTable(self.context, self.clients, self.directory)
-        self.across = TxnCoordinator(*common, control.was_dropped)
-        read_only = ReadOnlyTxns(*common, self.across)
-        publisher = ScriptPublisher(self.admission.routes, upcalls.local_reply)
-        self.cross_shard = CrossShardExecutor(*common, self.across, read_only, publisher.publish)
+        self.blocked = BlockedClients(*common)
+        self.tracking = TrackingTable(self.context, self.clients, self.router)
+        self.coordinator = TxnCoordinator(*common, control.was_dropped)
+        read_only = ReadOnlyTxns(*common, self.coordinator)
+        publisher = ScriptPublisher(self.admission.command_index, upcalls.local_reply)
+        self.cross_shard = CrossShardExecutor(*common, self.coordinator, read_only, publisher.publish)
         self.scripts = ScriptExecutor(
             *common,
             self.peers,
@@ -202,7 +200,7 @@ class Components:
             lambda: control.catalogue.libraries,
         )
         self.multi = MultiExec(
-            *common, upcalls.local_reply, self.scripts, self.across, read_only, self.cross_shard
+            *common, upcalls.local_reply, self.scripts, self.coordinator, read_only, self.cross_shard
         )
         self.pubsub = PubSub(*common, self.peers, upcalls.run_local)
 
@@ -213,7 +211,7 @@ class Components:
             config,
             self.protocols,
             control,
-            self.holdings,
+            self.factory,
             peers,
             self.disk,
             self.access,
@@ -225,8 +223,8 @@ class Components:
         local = LocalStatus(
             context,
             config,
-            self.journal,
-            self.directory,
+            self.wal,
+            self.router,
             self.clients,
             peers,
             self.disk,
@@ -236,10 +234,10 @@ class Components:
         )
         self.health, self.status = local.health, local.status
         self.backup = BackupCommands(*self._common, control, self.jobs, peers)
-        self.sights = ClusterStatus(
+        self.cluster_status = ClusterStatus(
             context,
             config.version,
-            self.directory,
+            self.router,
             self.clients,
             peers,
             control,
@@ -247,26 +245,26 @@ class Components:
             hooks.resources,
             self.backup.progress,
         )
-        self.together = TraceCollector(context, peers.up)
-        self.alarm = AlertManager(context, control, self.sights, hooks.send_alert)
+        self.trace_collector = TraceCollector(context, peers.up)
+        self.alerts = AlertManager(context, control, self.cluster_status, hooks.send_alert)
 
     def _build_commands(self, upcalls: _Upcalls) -> None:
         """Build the table of the commands that the node answers itself."""
         common, config, control, peers = self._common, self.config, self.control, self.peers
-        locator = NodeLocator(self.context, self.directory, peers, control)
+        locator = NodeLocator(self.context, self.router, peers, control)
         updates = CatalogueUpdates(*common, control)
         self.sentinel = SentinelCommands(*common, locator, self.slots, self.pubsub)
-        self.logins = Authenticator(self.context, self.clients, self.admission, self.access, control)
-        self.client_commands = ClientCommands(*common, self.waiting)
-        users = UserCommands(*common, updates, self.logins)
+        self.authenticator = Authenticator(self.context, self.clients, self.admission, self.access, control)
+        self.client_commands = ClientCommands(*common, self.blocked)
+        users = UserCommands(*common, updates, self.authenticator)
         handlers: dict[str, Handler] = {}
         for commands in (
             self.backup,
             self.multi,
-            ConnectionCommands(*common, config.version, self.logins),
+            ConnectionCommands(*common, config.version, self.authenticator),
             users,
             self.client_commands,
-            CachingCommands(*common, self.caches),
+            CachingCommands(*common, self.tracking),
             DiagnosticCommands(*common),
             ConfigCommands(*common, updates, users.set_default_password),
             UpgradeCommands(*common, updates, self.keyspaces.cluster_version),
@@ -283,14 +281,14 @@ class Components:
                 config,
                 peers,
                 self.disk,
-                self.waiting,
-                self.caches,
+                self.blocked,
+                self.tracking,
                 self.pubsub,
                 self.scripts,
                 self.health,
             ),
-            NodeCommands(*common, self.status, self.sights),
-            TraceCommands(*common, self.together),
+            NodeCommands(*common, self.status, self.cluster_status),
+            TraceCommands(*common, self.trace_collector),
             ServerCommands(*common, peers),
             ClusterCommands(*common, self.slots),
             self.sentinel,
@@ -307,17 +305,15 @@ class Components:
             multi=self.multi,
             subscribed=self.pubsub,
             scripts=self.scripts,
-            blocking=self.waiting,
+            blocking=self.blocked,
             cross_shard=self.cross_shard,
-            can_commit_across_shards=lambda: self.across.is_enabled,
+            can_commit_across_shards=lambda: self.coordinator.is_enabled,
             scatter_gather=self.scatter_gather,
         )
-        dispatcher = Dispatcher(self.admission, self.directory, executors)
+        dispatcher = Dispatcher(self.admission, self.router, executors)
         self.client_input = ClientInput(self.context, self.clients, self.access, dispatcher)
         proxy_server = ProxyServer(*self._common, self.client_input.dispatch)
-        self.peer_input = PeerInput(
-            self.context, self.directory, self.peers, self._peer_handlers(proxy_server)
-        )
+        self.peer_input = PeerInput(self.context, self.router, self.peers, self._peer_handlers(proxy_server))
 
     def _peer_handlers(self, proxy_server: ProxyServer) -> dict[int, PeerHandler]:
         """Return the type and the handler of each kind of message that is addressed to the node.
@@ -327,23 +323,25 @@ class Components:
         keyspaces, clock = self.keyspaces, self.clock
         return {
             messages.KIND_ALIVE: ignore,
-            messages.KIND_STRANGER: decoding(messages.NotAMember, self.peers.on_not_a_member),
+            messages.KIND_NOT_A_MEMBER: decoding(messages.NotAMember, self.peers.on_not_a_member),
             messages.KIND_RELAY: decoding(messages.Relay, proxy_server.on_relay),
             messages.KIND_REPORT: decoding(messages.NodeReport, keyspaces.controller.on_report),
-            messages.KIND_LEAVING_ASKED: decoding(
+            messages.KIND_DIRTY_KEYS_REQUEST: decoding(
                 messages.DirtyKeysRequest, keyspaces.dirty_key_feeds.on_request
             ),
-            messages.KIND_LEAVING_TOLD: decoding(
+            messages.KIND_DIRTY_KEYS_RESPONSE: decoding(
                 messages.DirtyKeysResponse, keyspaces.migration_workers.on_dirty_keys
             ),
             messages.KIND_SCRIPT: decoding(messages.Script, self.scripts.on_script),
             messages.KIND_PUBLICATION: decoding(messages.Publication, self.pubsub.on_publication),
             messages.KIND_AUDIT: decoding(messages.AuditHead, self.audit.on_head),
             messages.KIND_TIME: decoding(messages.EventTime, self.context.events.on_time),
-            messages.KIND_LOOK: decoding(messages.StatusRequest, self.sights.on_status_request),
-            messages.KIND_SIGHT: decoding(messages.NodeStatus, self.sights.on_status),
-            messages.KIND_SPANS_ASKED: decoding(messages.SpansRequest, self.together.on_request),
-            messages.KIND_SPANS_TOLD: decoding(messages.SpansResponse, self.together.on_response),
+            messages.KIND_STATUS_REQUEST: decoding(
+                messages.StatusRequest, self.cluster_status.on_status_request
+            ),
+            messages.KIND_STATUS: decoding(messages.NodeStatus, self.cluster_status.on_status),
+            messages.KIND_SPANS_REQUEST: decoding(messages.SpansRequest, self.trace_collector.on_request),
+            messages.KIND_SPANS_RESPONSE: decoding(messages.SpansResponse, self.trace_collector.on_response),
             messages.KIND_SYSTEM_CLOCK_REQUEST: decoding(messages.SystemClockRequest, clock.on_request),
             messages.KIND_SYSTEM_CLOCK_REPLY: decoding(messages.SystemClockReply, clock.on_reply),
         }
@@ -378,7 +376,7 @@ class _Upcalls:
         self._node.keyspaces.identities.update_pending()
 
     def on_tracked_reply(self, connection: Connection, commands: list[list[bytes]], writes: int) -> None:
-        self._node.caches.answered(connection, commands, writes)
+        self._node.tracking.on_reply(connection, commands, writes)
 
     def describe_client(self, connection: Connection) -> str:
         return self._node.client_commands.describe(connection)
@@ -388,8 +386,8 @@ class _Upcalls:
     def dispatch(self, connection: Connection) -> None:
         self._node.client_input.dispatch(connection)
 
-    def run_local(self, run: CommandGroup) -> None:
-        self._node.local_commands.take(run)
+    def run_local(self, request: CommandGroup) -> None:
+        self._node.local_commands.submit(request)
 
-    def local_reply(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> bytes | None:
-        return self._node.local_commands.reply(connection, route, args)
+    def local_reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+        return self._node.local_commands.reply(connection, info, args)

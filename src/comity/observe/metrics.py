@@ -69,7 +69,7 @@ class _Collector:
         yield latency
         yield from self._by_keyspace()
         calls = CounterMetricFamily("comity_commands", "Commands received.", labels=["command"])
-        for route in self.host.admission.routes.by_name.values():
+        for route in self.host.admission.command_index.by_name.values():
             if route.calls:
                 calls.add_metric([route.name], route.calls)
         yield calls
@@ -87,7 +87,7 @@ class _Collector:
             (
                 "spans_dropped",
                 "Trace spans dropped before they reached a collector.",
-                self.host.context.spans.dropped,
+                self.host.context.tracer.dropped,
             ),
             (
                 "peer_links_refused",
@@ -111,7 +111,7 @@ class _Collector:
             labels=["keyspace"],
         )
         for number, histogram in metrics.groups.items():
-            if served := self.host.directory.handles_of(number):
+            if served := self.host.router.handles_of(number):
                 buckets, total = _buckets(histogram)
                 by_keyspace.add_metric([served[0].name], buckets, total)
                 failures.add_metric([served[0].name], histogram.failed)
@@ -128,14 +128,12 @@ class _Collector:
             sum_value=total,
         )
         yield CounterMetricFamily(
-            "comity_journal_frames", "Frames written to the WAL.", value=host.journal.frames_written
+            "comity_journal_frames", "Frames written to the WAL.", value=host.wal.frames_written
         )
         yield CounterMetricFamily(
-            "comity_journal_bytes", "Bytes written to the WAL.", value=host.journal.bytes_written
+            "comity_journal_bytes", "Bytes written to the WAL.", value=host.wal.bytes_written
         )
-        yield GaugeMetricFamily(
-            "comity_journal_segments", "WAL segments on disk.", value=host.journal.segments
-        )
+        yield GaugeMetricFamily("comity_journal_segments", "WAL segments on disk.", value=host.wal.segments)
 
     def _groups(self) -> Iterable[Metric]:
         names = {
@@ -184,7 +182,7 @@ class _Collector:
         yield statistics
 
     def _by_name(self) -> Iterable[tuple[str, Any]]:
-        return [(group.name, group) for group in self.host.directory.replicas.values()]
+        return [(group.name, group) for group in self.host.router.replicas.values()]
 
     def _process(self) -> Iterable[Metric]:
         host = self.host
@@ -200,7 +198,7 @@ class _Collector:
         yield GaugeMetricFamily(
             "comity_ready", "1 if this node can serve every keyspace.", value=float(host.health()[0])
         )
-        resources = host.sights.resources()
+        resources = host.cluster_status.resources()
         yield GaugeMetricFamily("comity_disk_bytes", "Size of the data disk.", value=resources.disk_bytes)
         yield GaugeMetricFamily(
             "comity_disk_free_bytes", "Free space on the data disk.", value=resources.disk_free_bytes
@@ -226,7 +224,7 @@ class _Collector:
             "0 if the consistency probe detected a violation in the last hour, otherwise 1.",
             labels=["keyspace"],
         )
-        for name, verdict in host.sights.verdicts.items():
+        for name, verdict in host.cluster_status.verdicts.items():
             holds.add_metric([name], float(verdict.holds))
         yield holds
         backup = host.backup.progress()
@@ -243,12 +241,12 @@ class _Collector:
         yield GaugeMetricFamily(
             "comity_ineffective_settings",
             "Settings that have no effect in the replication mode of a keyspace, counted per keyspace.",
-            value=sum(map(len, host.sights.ineffective_settings().values())),
+            value=sum(map(len, host.cluster_status.ineffective_settings().values())),
         )
         yield GaugeMetricFamily(
             "comity_hottest_key_share",
             "Fraction of this node's commands that access its hottest key; 0 if no key is hot.",
-            value=max((key.share for key in host.clients.traced.keys.told()), default=0.0),
+            value=max((key.share for key in host.clients.sampler.keys.report()), default=0.0),
         )
         yield CounterMetricFamily(
             "comity_processor_lacked_seconds",

@@ -19,7 +19,7 @@ import msgspec
 
 from comity.node.auth.acl import DEFAULT
 from comity.node.clients.audit import ADMINISTRATION, DENIED, LOGIN
-from comity.node.runtime.spans import is_trace
+from comity.node.runtime.spans import is_trace_id
 from comity.observe.metrics import render
 from comity.replica import (
     AddMember,
@@ -112,14 +112,14 @@ class AdminPort:
         rights, audit = await self._authenticate(request), self.driver.host.clients.audit
         address = f"{request.remote}:admin"
         if rights is None:
-            self.driver.enter(lambda: audit.note(LOGIN, b"", address, request.path, allowed=False))
+            self.driver.enter(lambda: audit.record(LOGIN, b"", address, request.path, allowed=False))
             return error_response(401, "Authentication required (Basic or Bearer).")
         route = self.routes.get(request.path) or (PAGE if request.path in pages() else None)
         command, *arguments = route.required_command if route is not None else (b"PING",)
         entry = find(command)
         assert entry is not None
         if rights.denial(entry, [command, *arguments]) is not None:
-            self.driver.enter(lambda: audit.note(DENIED, rights.name, address, request.path, allowed=False))
+            self.driver.enter(lambda: audit.record(DENIED, rights.name, address, request.path, allowed=False))
             return error_response(
                 403, f"permission denied: this request requires {b' '.join((command, *arguments)).decode()}"
             )
@@ -134,7 +134,7 @@ class AdminPort:
         if route.methods == WRITE_METHODS:
             body = request.body[:MAX_AUDITED_BODY_BYTES].decode("utf-8", "backslashreplace")
             words = f"{request.path[1:]} {body}"
-            self.driver.enter(lambda: audit.note(ADMINISTRATION, rights.name, address, words))
+            self.driver.enter(lambda: audit.record(ADMINISTRATION, rights.name, address, words))
         return await route.handler(request, rights)
 
     async def _authenticate(self, request: Request) -> Rights | None:
@@ -150,7 +150,7 @@ class AdminPort:
                 name, _, password = base64.b64decode(password, validate=True).partition(b":")
             except binascii.Error:
                 return None
-        found = self.driver.enter(host.logins.check_credentials, request.remote, name, password)
+        found = self.driver.enter(host.authenticator.check_credentials, request.remote, name, password)
         if found is None or found.rejection:
             return None
         rights = found.rights
@@ -163,12 +163,14 @@ class AdminPort:
             self._checking.add(checked)
             checked.add_done_callback(self._checking.discard)
             rights = (
-                host.logins.permissions_if_unchanged(name, found.argon2_hashes) if await checked else None
+                host.authenticator.permissions_if_unchanged(name, found.argon2_hashes)
+                if await checked
+                else None
             )
             if rights is not None:
-                self.driver.enter(host.logins.cache_verified, name, found.argon2_hashes, password)
+                self.driver.enter(host.authenticator.cache_verified, name, found.argon2_hashes, password)
         self.driver.enter(
-            lambda: host.logins.record_attempt(request.remote, name, matched=rights is not None)
+            lambda: host.authenticator.record_attempt(request.remote, name, matched=rights is not None)
         )
         return rights
 
@@ -198,7 +200,7 @@ class AdminPort:
 
         The key `user` is set only for a user who logged in, and only then does the page offer changes.
         """
-        since, sights = request.query.removeprefix("since="), self.driver.host.sights
+        since, sights = request.query.removeprefix("since="), self.driver.host.cluster_status
         self.driver.deliver(sights.poll_peers)
         # Called outside `enter`, so that an error here fails only this request and not the node.
         status = sights.to_json(int(since) if since.isdecimal() and len(since) < MAX_DIGITS else 0)
@@ -209,9 +211,9 @@ class AdminPort:
     async def trace(self, request: Request, rights: Rights) -> Response:
         """Respond with the spans of the trace `?id=`, collected from all nodes."""
         name = request.query.removeprefix("id=")
-        if not is_trace(name):
+        if not is_trace_id(name):
             return error_response(400, "?id= must be a trace ID of 32 hexadecimal digits")
-        together = self.driver.host.together
+        together = self.driver.host.trace_collector
         self.driver.deliver(together.request_spans, name)
         return json_response(together.trace(name))
 
@@ -280,7 +282,7 @@ class AdminPort:
 
     async def _administer(self, group: str, operation: Operation) -> Outcome:
         host = self.driver.host
-        if group.encode() not in host.directory.by_name:
+        if group.encode() not in host.router.by_name:
             raise ValueError(f"unknown keyspace {group!r}")
         future: asyncio.Future[Outcome] = self.driver.loop.create_future()
 

@@ -19,7 +19,7 @@ def hold_until_members_are_known(host: Host) -> asyncio.Task[None] | None:
     """Make a node that has recorded no member yet answer `LOADING`, and return the task that ends this."""
     config = host.peers.config
     members = {member.node for member in config.members}
-    if config.joining or not config.directory or host.journal.directories or len(members) < 2:
+    if config.joining or not config.directory or host.wal.directories or len(members) < 2:
         return None
     host.begin_bootstrap()
     return asyncio.get_running_loop().create_task(_release(host, members))

@@ -52,7 +52,7 @@ class Client(asyncio.Protocol):
         before a turn.
         """
         driver = self.port.driver
-        if driver.deliver(driver.host.client_input.data, self.number, data) and self.transport is not None:
+        if driver.deliver(driver.host.client_input.on_data, self.number, data) and self.transport is not None:
             self.transport.pause_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -106,7 +106,7 @@ class Loopback:
             self._held.append(data)
             return
         driver = self.port.driver
-        if driver.deliver(driver.host.client_input.data, self.number, data):
+        if driver.deliver(driver.host.client_input.on_data, self.number, data):
             self.pause_reading()
 
     def pause_reading(self) -> None:
@@ -190,7 +190,7 @@ class ClientPort:
         number = self._next
         self._next += 1
         client = self.clients[number] = Loopback(self, number, receive)
-        self.driver.deliver(self.driver.host.client_input.connected, number, "", user)
+        self.driver.deliver(self.driver.host.client_input.on_connect, number, "", user)
         return client
 
     def on_connect(self, client: Client) -> None:
@@ -205,14 +205,14 @@ class ClientPort:
         name = f"{address[0]}:{address[1]}" if address else ""
         user = self.tls.user(client.transport) if self.tls is not None else b""
         self.driver.deliver(
-            self.driver.host.client_input.connected, client.number, name, user, client.clustered
+            self.driver.host.client_input.on_connect, client.number, name, user, client.clustered
         )
 
     def on_disconnect(self, client: Client | Loopback) -> None:
         """Unregister a closed client."""
         self.slow_readers.pop(client.number, None)
         if self.clients.pop(client.number, None) is not None:
-            self.driver.enter(self.driver.host.client_input.disconnected, client.number)
+            self.driver.enter(self.driver.host.client_input.on_disconnect, client.number)
 
     # -- replies
 
@@ -237,12 +237,12 @@ class ClientPort:
             self._check_timer = self.driver.loop.call_later(CHECK_INTERVAL_S, self._on_check_timer)
         assert client.transport is not None
         client.transport.pause_reading()
-        self.driver.deliver(self.driver.host.client_input.writable, client.number, False)
+        self.driver.deliver(self.driver.host.client_input.on_writable, client.number, False)
 
     def on_buffer_drained(self, client: Client) -> None:
         """Lift the backpressure on a client whose write buffer has drained."""
         self.slow_readers.pop(client.number, None)
-        self.driver.deliver(self.driver.host.client_input.writable, client.number, True)
+        self.driver.deliver(self.driver.host.client_input.on_writable, client.number, True)
 
     def _on_check_timer(self) -> None:
         self._check_timer = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from comity.node import Host, Job, JournalWrite, Turn
+from comity.node import Host, Job, Turn, WalWrite
 from comity.server.audit import AuditLog
 from comity.server.clients import ClientPort
 from comity.server.cluster_key import ClusterKeyFile
@@ -86,9 +86,9 @@ class AsyncioDriver(HostLoop):
             clients.close(number)
         for job in turn.jobs:
             self._run(job)
-        for number, work in turn.work:
+        for number, work in turn.tasks:
             self._checks.submit(work, partial(self._on_work_done, number))
-        for call in turn.errands:
+        for call in turn.engine_calls:
             self._engine_calls.submit(call)
         if turn.audit and self._audit is not None:
             audit, lines = self._audit, turn.audit
@@ -105,18 +105,18 @@ class AsyncioDriver(HostLoop):
             self.fail(host.fatal)
         elif host.stopped:
             self.ended.set()
-        if turn.journal is not None and self.fatal is None:
+        if turn.wal_write is not None and self.fatal is None:
             if turn.frames or turn.replies:
                 # Socket writes are flushed when this callback ends, so do not block on the disk before that.
-                self.loop.call_soon(self._append, turn.journal)
+                self.loop.call_soon(self._append, turn.wal_write)
             else:
-                self._append(turn.journal)
+                self._append(turn.wal_write)
         if self.fatal is None and not host.stopped:
             self.set_timer(host.deadline_ns)
 
     # -- disk
 
-    def _append(self, write: JournalWrite) -> None:
+    def _append(self, write: WalWrite) -> None:
         """Append to the WAL, inline if the disk is fast and no segment is created, and otherwise on
         a thread.
         """
@@ -135,7 +135,7 @@ class AsyncioDriver(HostLoop):
             return
         self._journal.submit(lambda: self.files.append(write), lambda error: self._on_appended(write, error))
 
-    def _on_appended(self, write: JournalWrite, error: BaseException | None) -> None:
+    def _on_appended(self, write: WalWrite, error: BaseException | None) -> None:
         if self.fatal is not None:
             return
         if error is None:
@@ -160,7 +160,7 @@ class AsyncioDriver(HostLoop):
             elif self.fatal is None:
                 self.set_timer(self.host.deadline_ns)
         elif isinstance(error, DiskFullError):
-            self.deliver(self.host.journal_failed, write.sequence, str(error))
+            self.deliver(self.host.on_wal_failed, write.sequence, str(error))
             self.loop.call_later(RETRY_FULL_DISK_S, self._append, write)
         elif isinstance(error, DiskFailedError):
             self.fail(str(error))
@@ -168,8 +168,8 @@ class AsyncioDriver(HostLoop):
             self.fail(f"the write-ahead log failed: {error!r}", error)
 
     def _written(self, sequence: int) -> bool:
-        self.host.journal_written(sequence)
-        return self.host.wants_turn()
+        self.host.on_wal_written(sequence)
+        return self.host.has_work()
 
     def _on_removed(self, error: BaseException | None) -> None:
         if error is not None:
@@ -181,7 +181,7 @@ class AsyncioDriver(HostLoop):
 
     def _on_low_space(self, reason: str) -> None:
         """Make the host reject new data until the ballast file and the headroom are restored."""
-        self.deliver(self.host.disk.ran_low, reason)
+        self.deliver(self.host.disk.on_space_low, reason)
         if not self._low_on_space:
             self._low_on_space = True
             self.loop.call_later(RETRY_FULL_DISK_S, self._refill_ballast)
@@ -198,20 +198,20 @@ class AsyncioDriver(HostLoop):
         if reason:
             self._on_low_space(reason)
         elif was_low:
-            self.deliver(self.host.disk_has_room)
+            self.deliver(self.host.on_disk_space_restored)
 
     def _on_audit_written(self, audit: AuditLog, count: int, error: BaseException | None) -> None:
-        self.deliver(self.host.audit.written, count, audit.head, "" if error is None else str(error))
+        self.deliver(self.host.audit.on_written, count, audit.head, "" if error is None else str(error))
 
     def _on_work_done(self, number: int, error: BaseException | None) -> None:
-        self.deliver(self.host.worked, number)
+        self.deliver(self.host.on_task_done, number)
 
     def _run(self, job: Job) -> None:
         self._engine.submit(job.run, lambda error: self._on_job_done(job, error))
 
     def _on_job_done(self, job: Job, error: BaseException | None) -> None:
         self.deliver(
-            self.host.job_done, job.number, None if error is None else f"{type(error).__name__}: {error}"
+            self.host.on_job_done, job.number, None if error is None else f"{type(error).__name__}: {error}"
         )
         if self.host.jobs.disk_full and self.files.release_ballast(
             ENGINE_WRITE_BYTES, "the storage engine is out of disk space"

@@ -47,7 +47,7 @@ class HostLoop(ABC):
         """Update the host's clock and call `handler`. Return its result, or None if the node has failed."""
         if self.fatal is not None:
             return None
-        self.host.at(elapsed_ns(), time.time_ns() // 1_000_000)
+        self.host.set_time(elapsed_ns(), time.time_ns() // 1_000_000)
         try:
             return handler(*args)
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
@@ -61,7 +61,7 @@ class HostLoop(ABC):
     def _deliver_and_schedule(self, handler: Callable[[*Args], Result], args: tuple[*Args]) -> Result:
         answer = handler(*args)
         if not self._turn_scheduled:
-            if self.host.wants_turn():
+            if self.host.has_work():
                 self._turn_scheduled = True
                 self.loop.call_soon(self.flush)
             else:
@@ -77,7 +77,7 @@ class HostLoop(ABC):
         host = self.host
         if host.deadline_ns <= host.context.now_ns:
             # Under continuous writes, each completion postpones `_immediate`, so timers must also fire here.
-            host.wake()
+            host.on_timer()
         # This runs inside `enter`: a half-executed turn would leave the node waiting for a write forever.
         self.execute_turn(host.turn())
 
@@ -110,7 +110,7 @@ class HostLoop(ABC):
         self._wake()
 
     def _wake(self) -> None:
-        if self.enter(self.host.wake):
+        if self.enter(self.host.on_timer):
             self.flush()
         elif self.fatal is None:
             self.set_timer(self.host.deadline_ns)

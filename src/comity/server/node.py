@@ -130,7 +130,7 @@ class Node:
             headroom = Headroom(path, lambda: tables.headroom_bytes() + host.jobs.pending_bytes)
         addresses = {each.node: each.peer for each in settings.membership() if each.peer}
         driver = self.driver = AsyncioDriver(
-            host, files, host.context.note, settings.peer, secret, self._tls, audit, headroom, addresses
+            host, files, host.context.log_event, settings.peer, secret, self._tls, audit, headroom, addresses
         )
         if listen:
             self._notifier = AlertNotifier(config.cluster, driver)

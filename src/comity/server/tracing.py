@@ -12,7 +12,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from comity.node.runtime.messages import Span
-from comity.node.runtime.spans import read_mark
+from comity.node.runtime.spans import parse_traceparent
 from comity.server.host_loop import HostLoop
 from comity.server.http_client import post_json
 from comity.server.threads import Worker
@@ -50,25 +50,25 @@ class Exporter:
 
     def _configure(self) -> None:
         self._address = self.driver.host.context.settings.text("comity-traces-to").rstrip("/")
-        self.driver.host.context.spans.export(wanted=bool(self._address))
+        self.driver.host.context.tracer.export(wanted=bool(self._address))
 
     def _send(self) -> None:
         if self.driver.ended.is_set():
             return
         self.driver.loop.call_later(EXPORT_INTERVAL_S, self._send)
-        spans = self.driver.host.context.spans.take()
+        spans = self.driver.host.context.tracer.drain()
         if not spans:
             return
         if self._worker is None:
             self._worker = Worker(self.driver.loop, "comity-traces")
         if self._worker.waiting:
-            self.driver.host.context.spans.dropped += len(spans)  # The collector cannot keep up.
+            self.driver.host.context.tracer.dropped += len(spans)  # The collector cannot keep up.
             return
         address, node = self._address, str(self.driver.host.context.node)
 
         def sent(error: BaseException | None) -> None:
             if error is not None:
-                self.driver.host.context.spans.dropped += len(spans)
+                self.driver.host.context.tracer.dropped += len(spans)
                 if not self._failing:
                     host = urlsplit(address).hostname
                     self.driver.note("traces failed to be sent", to=host, error=f"{error}")
@@ -96,7 +96,7 @@ def encode(spans: Sequence[Span], cluster: str, node: str) -> bytes:
 
 
 def _span(span: Span) -> dict[str, Any]:
-    marks = [found[0] for link in span.links if (found := read_mark(link)) is not None]
+    marks = [found[0] for link in span.links if (found := parse_traceparent(link)) is not None]
     fields = {NAMES.get(name, f"comity.{name}"): value for name, value in span.fields.items()}
     if "client" in span.fields:
         fields |= {"db.system.name": "comity", "db.operation.name": span.name}

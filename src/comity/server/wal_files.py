@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Sequence
 
-from comity.node.runtime.turn import JournalWrite
+from comity.node.runtime.turn import WalWrite
 from comity.server.ballast import BallastFile
 
 _DISK_FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -71,7 +71,7 @@ class WalFiles:
         self.sync_ns = 0
         """The duration of the last `append`, including its fdatasync."""
 
-    def append(self, write: JournalWrite) -> None:
+    def append(self, write: WalWrite) -> None:
         """Append `write.data` to its segment and make it durable.
 
         Raises `DiskFullError` after rolling the segment back, or `DiskFailedError`.
@@ -106,7 +106,7 @@ class WalFiles:
         self.sync_ns = time.perf_counter_ns() - began_ns
 
     def _on_write_error(
-        self, write: JournalWrite, action: str, error: OSError, recoverable: frozenset[int]
+        self, write: WalWrite, action: str, error: OSError, recoverable: frozenset[int]
     ) -> None:
         """Roll back a failed write, and repeat it if the disk was full and ballast could be released."""
         text = self._describe(action, write.segment, error)
@@ -257,7 +257,7 @@ class NoFiles:
     def extend(self) -> None:
         """Do nothing."""
 
-    def append(self, write: JournalWrite) -> None:
+    def append(self, write: WalWrite) -> None:
         """Discard the write."""
 
     def remove(self, segments: Sequence[str]) -> None:

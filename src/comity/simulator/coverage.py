@@ -85,7 +85,7 @@ class Coverage:
         statuses = {
             node: status_of(group.core)
             for node, process in processes.items()
-            if process.host and (group := process.host.directory.replicas.get(number))
+            if process.host and (group := process.host.router.replicas.get(number))
         }
         names = [
             name for name in COMPARED if all(isinstance(each.get(name), int) for each in statuses.values())

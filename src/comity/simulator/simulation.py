@@ -91,7 +91,7 @@ def _created(cluster: Cluster) -> bool:
     for process in cluster.processes.values():
         if process.host is None or not process.host.control.catalogue.has(NAME):
             return False
-        group = process.host.directory.owners.get(NAME.encode())
+        group = process.host.router.owners.get(NAME.encode())
         if group is None or group.closed_reason:
             return False
     return True
@@ -237,7 +237,7 @@ class Simulation:
         if leader is None or leader.host is None:
             return "there is no leader"
         for process in live:
-            for served in process.host.directory.replicas.values() if process.host is not None else ():
+            for served in process.host.router.replicas.values() if process.host is not None else ():
                 if served.has_log and served.machine.context.txns.votes:
                     return f"node {process.number} has undecided transactions in {served.name}"
         reason = self._format_blocker(live) or self._leaderless_blocker(live)
@@ -246,7 +246,7 @@ class Simulation:
         catalogue = leader.host.control.catalogue
         if (catalogue.migrations or catalogue.desired) and not self._blocked_by_lost_replica(catalogue):
             return f"migrations have not finished: {catalogue.migrations} {catalogue.desired}"
-        for name, leading in leader.host.directory.replicas.items():
+        for name, leading in leader.host.router.replicas.items():
             if leading.keyed:
                 continue
             if leading.uses_views:
@@ -257,13 +257,10 @@ class Simulation:
             # A node that was removed while down may not know it, so use the leader's membership.
             everyone = leading.core.members.everyone()
             hosts = [each.host for each in live if each.number in everyone and each.host is not None]
-            if any(name not in host.directory.replicas for host in hosts):
+            if any(name not in host.router.replicas for host in hosts):
                 return f"not all members of group {name} have started their replica"
             members = {
-                host.context.node: log
-                for host in hosts
-                for log in host.directory.logs()
-                if log.number == name
+                host.context.node: log for host in hosts for log in host.router.logs() if log.number == name
             }
             applied = {group.machine.applied for group in members.values()}
             if len(applied) != 1:
@@ -314,14 +311,14 @@ class Simulation:
         if found.view.outgoing:
             return f"the keyspace is still migrating from nodes {found.view.outgoing} to {found.view.nodes}"
         for process in live:
-            held = process.host.directory.replicas.get(found.number) if process.host is not None else None
+            held = process.host.router.replicas.get(found.number) if process.host is not None else None
             if held is not None and held.keyed and held.core.status().get("hints"):
                 return f"node {process.number} still has undelivered hints"
         if not self.cluster.trial.converges or found.replication != self.cluster.trial.replication:
             return None
         # Former replicas keep their old data, so compare only the current ones.
         groups = [
-            process.host.directory.replicas.get(found.number)
+            process.host.router.replicas.get(found.number)
             for process in live
             if process.host is not None and process.number in found.nodes
         ]
@@ -370,7 +367,7 @@ class Simulation:
         leader = self.cluster.leader()
         if leader is not None and leader.host is not None and self.cluster.trial.log:
             hosts = [self.cluster.processes[node].host for node in self.cluster.honest]
-            self.cluster.elements.check_queues([host.directory for host in hosts if host is not None])
+            self.cluster.elements.check_queues([host.router for host in hosts if host is not None])
         for key in counters:
             certain, unknown = self.cluster.totals[key]
             number = reader.numbers.get(key, certain)

@@ -78,7 +78,7 @@ def test_backup_falls_back_to_a_snapshot_when_the_log_buffer_overflows() -> None
     backup.moment()
     for number in range(30):
         backup.do("SET", number, b"x" * 500)
-    assert all(tail.size <= 4000 for tail in backup.cluster.hosts[1].context.tails.of.values())
+    assert all(tail.size <= 4000 for tail in backup.cluster.hosts[1].context.backup_buffer.tails.values())
     assert len(image_contents(backup.image(backup.moment()))) == 30
 
 
@@ -200,9 +200,7 @@ class BusyCluster(Cluster):
     def begin(self) -> None:
         """Start the clients after spreading the leaders, since a single leader is trivially consistent."""
         for host in self.hosts.values():
-            for log in [
-                log for log in host.directory.replicas.values() if log.is_leader and not log.uses_views
-            ]:
+            for log in [log for log in host.router.replicas.values() if log.is_leader and not log.uses_views]:
                 log.administer(TransferLeadership(self.draw.randint(1, 3)), lambda _: None)
         self.run(200)
         self.counter, self.banker = self.connect(1), self.connect(1)
@@ -223,7 +221,7 @@ class BusyCluster(Cluster):
         flying, self.flying = self.flying, []
         for sender, peer, envelopes in flying:
             if peer in self.hosts:
-                self.hosts[peer].at(self.now_ns, self.wall_ms)
+                self.hosts[peer].set_time(self.now_ns, self.wall_ms)
                 self.hosts[peer].peer_input.frame(sender, envelopes)
                 self.turn(peer)
         if reply := self.received(1, self.counter):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster, encode
 
-from comity.node.clients.drain import PATIENCE_NS
+from comity.node.clients.drain import DRAIN_TIMEOUT_NS
 from comity.node.host import STOP_GRACE_NS
 from comity.node.runtime.errors import STOPPING
 
@@ -17,14 +17,14 @@ def test_shutdown_does_not_busy_loop_during_final_sync() -> None:
     host.stop()
     jobs = host.turn().jobs
     assert jobs, "the final sync has started"
-    host.at(cluster.now_ns + STOP_GRACE_NS + 1, cluster.wall_ms)
-    host.wake()
+    host.set_time(cluster.now_ns + STOP_GRACE_NS + 1, cluster.wall_ms)
+    host.on_timer()
     host.turn()
     assert host.deadline_ns > host.context.now_ns
     for _ in range(3):
         for job in jobs:
             job.run()
-            host.job_done(job.number)
+            host.on_job_done(job.number)
         jobs = host.turn().jobs
     assert host.stopped
 
@@ -34,7 +34,7 @@ def test_shutdown_answers_pending_commands_and_closes_connections_without_errors
     follower = cluster.elect() % 3 + 1
     host = cluster.hosts[follower]
     idle, busy = cluster.connect(follower), cluster.connect(follower)
-    host.client_input.data(busy, encode(("INCR", "n")) + encode(("PING",)) + encode(("INCR", "n")))
+    host.client_input.on_data(busy, encode(("INCR", "n")) + encode(("PING",)) + encode(("INCR", "n")))
     host.stop()
     late = cluster.connect(follower)
     cluster.send(follower, late, ("INCR", "n"))
@@ -49,13 +49,13 @@ def test_incomplete_request_delays_shutdown_only_until_the_drain_timeout() -> No
     cluster = Cluster(1)
     cluster.elect()
     host, connection, request = cluster.hosts[1], cluster.connect(1), encode(("SET", "key", "value"))
-    host.client_input.data(connection, request[:-3])
+    host.client_input.on_data(connection, request[:-3])
     host.stop()
     cluster.turn(1)
-    assert not host.context.refusing
-    cluster.run(PATIENCE_NS // MILLISECOND_NS + 1)
+    assert not host.context.drained
+    cluster.run(DRAIN_TIMEOUT_NS // MILLISECOND_NS + 1)
     assert host.stopped
-    host.client_input.data(connection, request[-3:])
+    host.client_input.on_data(connection, request[-3:])
     cluster.turn(1)
     assert cluster.received(1, connection) == STOPPING
 

@@ -109,12 +109,12 @@ def redis(rng: random.Random, inputs: int) -> None:
     for _ in range(inputs // ROUND):
         connections = [cluster.connect(1) for _ in range(4)]
         for _ in range(ROUND):
-            host.client_input.data(rng.choice(connections), mutate(rng, rng.choice(known), known))
+            host.client_input.on_data(rng.choice(connections), mutate(rng, rng.choice(known), known))
         cluster.turn(1)
-        held = sum(each.held_bytes for each in host.clients.connections.values())
+        held = sum(each.buffered_bytes for each in host.clients.connections.values())
         assert held <= BOUNDS.waiting_bytes + 4 * BOUNDS.request_bytes
         for connection in connections:
-            host.client_input.disconnected(connection)
+            host.client_input.on_disconnect(connection)
         cluster.replies.clear()
     assert cluster.call(1, ("PING",)) == b"+PONG\r\n"
 

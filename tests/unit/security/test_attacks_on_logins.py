@@ -43,7 +43,7 @@ def test_commands_before_login_are_rejected(closed: AclCluster) -> None:
 def test_large_request_before_login_closes_connection(closed: AclCluster, sent: bytes) -> None:
     """An unauthenticated client announces or sends a large request to consume memory."""
     connection = closed.connect(1)
-    closed.hosts[1].client_input.data(connection, sent)
+    closed.hosts[1].client_input.on_data(connection, sent)
     closed.turn(1)
     assert b"unauthenticated" in closed.received(1, connection)
     assert closed.is_closed(1, connection)
@@ -89,10 +89,10 @@ def test_concurrent_password_checks_are_limited(cluster: AclCluster) -> None:
     """Clients start many expensive password checks at once. The node runs a few and rejects the rest."""
     cluster.run_ok(1, "ACL", "SETUSER", "ann", "on", argon2_hash("right"), "+@all", "~*")
     host, begun = cluster.hosts[1], []
-    host.context.work = lambda work, then: begun.append((work, then))  # type: ignore[method-assign]
+    host.context.offload = lambda work, then: begun.append((work, then))  # type: ignore[method-assign]
     for number in range(60):
         cluster.send(1, cluster.connect(1), ("AUTH", "ann", "right" if number < 2 else f"guess{number}"))
-    del host.context.work
+    del host.context.offload
     assert len(begun) == 32
     for work, then in begun:
         work()
@@ -167,10 +167,10 @@ def test_login_fails_if_user_is_disabled_during_password_check(cluster: AclClust
     """A client starts a login before the user is disabled, and completes it afterwards."""
     cluster.run_ok(1, "ACL", "SETUSER", "slow", "on", argon2_hash("right"), "+@all", "~*")
     host, begun = cluster.hosts[1], []
-    host.context.work = lambda work, then: begun.append((work, then))  # type: ignore[method-assign]
+    host.context.offload = lambda work, then: begun.append((work, then))  # type: ignore[method-assign]
     connection = cluster.connect(1)
     cluster.send(1, connection, ("AUTH", "slow", "right"))
-    del host.context.work
+    del host.context.offload
     cluster.run_ok(1, "ACL", "SETUSER", "slow", "off")
     begun[0][0]()
     begun[0][1]()

@@ -211,9 +211,9 @@ def test_node_distrusts_its_acl_after_process_pause(cluster: AclCluster) -> None
     """A node is paused while a permission is revoked. It rejects the first command after it resumes."""
     connection = cluster.login(2)
     host = cluster.hosts[2]
-    host.at(cluster.now_ns + 60_000_000_000, cluster.wall_ms + 60_000)
-    assert (host.access.doubtful, host.clients.connections[connection].restricted) == (True, True)
-    host.at(cluster.now_ns, cluster.wall_ms)
+    host.set_time(cluster.now_ns + 60_000_000_000, cluster.wall_ms + 60_000)
+    assert (host.access.lease_expired, host.clients.connections[connection].restricted) == (True, True)
+    host.set_time(cluster.now_ns, cluster.wall_ms)
     cluster.run(3000)
     assert cluster.ask(2, connection, "GET", "app:1")[:1] == b"$"
 

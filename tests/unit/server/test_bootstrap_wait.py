@@ -31,7 +31,7 @@ def test_new_node_rejects_writes_until_it_has_recorded_every_member(monkeypatch)
         await waiting
 
     asyncio.run(scenario())
-    assert host.journal.directories == {1: "first", 2: "second"}
+    assert host.wal.directories == {1: "first", 2: "second"}
     assert cluster.call(3, ("SET", "key", 1)) == b"+OK\r\n"
 
 

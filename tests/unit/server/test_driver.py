@@ -12,7 +12,7 @@ import pytest
 
 from comity.elapsed import elapsed_ns
 from comity.formats.versions import SUPPORTED
-from comity.node import Host, Job, JournalWrite, NodeLimits, Turn
+from comity.node import Host, Job, NodeLimits, Turn, WalWrite
 from comity.node.runtime.metrics import Metrics
 from comity.server import driver as driver_module
 from comity.server.clients import Client
@@ -100,7 +100,7 @@ class Disk:
         self.low_space_reason = ""
         self.calls: list[tuple[str, Any]] = []
 
-    def append(self, order: JournalWrite) -> None:
+    def append(self, order: WalWrite) -> None:
         self.calls.append(("append", order.sequence))
         answer = self.answers.pop(0) if self.answers else None
         if answer is not None:
@@ -145,7 +145,7 @@ def run(
 
 
 def write(sequence: int, *, creates: bool = False, removes: tuple[str, ...] = ()) -> Turn:
-    return Turn(journal=JournalWrite(sequence, "1.wal", b"x", creates, removes))
+    return Turn(wal_write=WalWrite(sequence, "1.wal", b"x", creates, removes))
 
 
 def test_inputs_in_one_loop_iteration_share_one_turn() -> None:
@@ -242,7 +242,7 @@ def test_disk_failure_stops_all_further_writes_and_replies(broken: Exception) ->
         await driver.ended.wait()
         assert driver.fatal is not None
         assert str(broken) in driver.fatal
-        host.turns = [Turn(replies=[(client.number, b"+OK\r\n")], journal=write(2).journal)]
+        host.turns = [Turn(replies=[(client.number, b"+OK\r\n")], wal_write=write(2).wal_write)]
         driver.flush()
         await asyncio.sleep(0.01)
         assert answers == []
@@ -370,7 +370,9 @@ def test_back_to_back_writes_do_not_starve_timer() -> None:
 
     async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
         # Each write is followed immediately by a turn with another write and a client reply.
-        host.turns = [Turn(replies=[(9, b"+OK\r\n")], journal=write(each).journal) for each in range(writes)]
+        host.turns = [
+            Turn(replies=[(9, b"+OK\r\n")], wal_write=write(each).wal_write) for each in range(writes)
+        ]
         host.deadline_ns = 0
         driver.flush()
         await until(lambda: ("wake",) in host.calls)
@@ -388,7 +390,7 @@ def test_pending_write_is_dropped_after_close(
         disk = Disk(DiskFullError("no room"))
         host = FakeHost()
         driver = AsyncioDriver(cast("Host", host), cast("WalFiles", disk), lambda *given, **fields: None)
-        host.turns = [write(1), Turn(replies=[(9, b"+OK\r\n")], journal=write(2).journal)]
+        host.turns = [write(1), Turn(replies=[(9, b"+OK\r\n")], wal_write=write(2).wal_write)]
         driver.flush()
         driver.flush()
         await driver.close()

@@ -9,7 +9,7 @@ from typing import cast
 
 import pytest
 
-from comity.node.runtime.turn import JournalWrite
+from comity.node.runtime.turn import WalWrite
 from comity.server.ballast import BallastFile
 from comity.server.wal_files import (
     LARGE_FRAME_BYTES,
@@ -20,8 +20,8 @@ from comity.server.wal_files import (
 )
 
 
-def wal_write(data: bytes, segment: str = "1.wal") -> JournalWrite:
-    return JournalWrite(1, segment, data, creates=False)
+def wal_write(data: bytes, segment: str = "1.wal") -> WalWrite:
+    return WalWrite(1, segment, data, creates=False)
 
 
 class SmallDisk:

@@ -42,7 +42,7 @@ def test_ordered_index_matches_stored_keys(monkeypatch: pytest.MonkeyPatch, prot
     assert run_case(msgspec.structs.replace(case, faults=tuple(faults)), simulations.append).violation is None
     found = 0
     for process in simulations[0].cluster.processes.values():
-        for group in process.host.directory.replicas.values() if process.host is not None else ():
+        for group in process.host.router.replicas.values() if process.host is not None else ():
             context = group.machine.context if group.has_log else None
             if context is not None and context.order is not None:
                 keys = sorted((place[HASH_BYTES:], cell[2]) for place, cell in context.walk())

@@ -11,14 +11,14 @@ import msgspec
 from comity.node.clients.connection import Connection
 from comity.node.runtime.context import NodeContext
 
-ALIKE_MS = 60_000
+MERGE_WINDOW_MS = 60_000
 """An identical denial within this time increments the existing entry."""
-LOOKED_AT = 10
+MERGE_SEARCH_DEPTH = 10
 """The number of recent entries that are searched for an identical denial."""
 NAME_BYTES = 256
 AUTH = "auth"
 KINDS = (AUTH, "command", "key", "channel")
-SLOT, TOLD = "slot", "told"
+SLOT, READY_REPLY = "slot", "told"
 """Pseudo-denials of the cluster port, which are not logged: another node owns the slot, or the reply is
 already known and stored in `Denial.name`.
 """
@@ -57,13 +57,13 @@ class AclLog:
     def add(self, connection: Connection, reason: str, context: str, name: bytes, user: bytes) -> None:
         """Record a denial, merging it into a recent identical entry if there is one."""
         self.counts[reason] += 1
-        most, now_ms = self.context.settings.number("acllog-max-len"), self.context.wall_ms
-        if not most:
+        limit, now_ms = self.context.settings.number("acllog-max-len"), self.context.wall_ms
+        if not limit:
             return
         name, client = name[:NAME_BYTES], self.describe(connection)
-        for entry in list(islice(self.entries, LOOKED_AT)):
+        for entry in list(islice(self.entries, MERGE_SEARCH_DEPTH)):
             same = (entry.reason, entry.context, entry.name, entry.user) == (reason, context, name, user)
-            if same and now_ms - entry.updated_ms <= ALIKE_MS:
+            if same and now_ms - entry.updated_ms <= MERGE_WINDOW_MS:
                 entry.count += 1
                 entry.updated_ms, entry.client = now_ms, client
                 self.entries.remove(entry)
@@ -73,5 +73,5 @@ class AclLog:
             Entry(self._number, reason, context, name, user, now_ms, now_ms, client=client)
         )
         self._number += 1
-        while len(self.entries) > most:
+        while len(self.entries) > limit:
             self.entries.pop()

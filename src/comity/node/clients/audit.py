@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from comity.node.clients.command_info import CommandInfo
-from comity.node.clients.connection import NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import NO_GROUP, CommandGroup, Connection
 from comity.node.runtime import messages
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
@@ -27,13 +27,13 @@ from comity.store.glob import matcher
 
 START, LOGIN, DENIED, ADMINISTRATION = "start", "login", "denied", "administration"
 COMMAND, HEAD, LOST = "command", "head", "lost"
-MOST_WAITING = 20_000
+MAX_PENDING_LINES = 20_000
 """The limit on lines that wait to be written. Further lines are only counted as lost."""
 TEXT_BYTES = 512
-MOST_REFUSED = 20
+MAX_DENIALS_PER_S = 20
 """The limit on logged denials per second and client host."""
 HEAD_NS = SECOND_NS
-REFUSED = (
+AUDIT_UNAVAILABLE = (
     b"-MISCONF the audit log cannot be written: nothing was done; free disk space, or see the "
     b"setting comity-audit-failure\r\n"
 )
@@ -44,169 +44,173 @@ class AuditTrail:
     """The producer of one node's audit log lines. It records nothing unless `enabled` is true."""
 
     context: NodeContext
-    on: bool
+    enabled: bool
     peers: Callable[[], Sequence[int]]
     """Returns the IDs of the reachable peers."""
     lines: list[Line] = field(default_factory=list)
     """The lines that this turn hands to the I/O driver."""
-    trouble: str = ""
+    write_error: str = ""
     """The reason why the last write of the audit log failed, or an empty string."""
-    wanted: dict[str, Callable[[bytes], object | None]] = field(default_factory=dict)
+    audited_commands: dict[str, Callable[[bytes], object | None]] = field(default_factory=dict)
     """The additional commands to log, each with a predicate that selects its keys."""
-    _waiting: int = 0
+    _pending: int = 0
     _lost: int = 0
     _head: tuple[int, str] = (0, "")
     _second: int = 0
-    _refused: Counter[str] = field(default_factory=Counter)
+    _denials: Counter[str] = field(default_factory=Counter)
     """The number of denials for each client host in the current second."""
-    _news: bool = False
+    _has_own_lines: bool = False
     """Whether lines other than peers' heads were added. Otherwise nodes would exchange heads forever."""
-    _told: int = 0
-    _backing_up: Connection | None = None
+    _announced: int = 0
+    _backup_connection: Connection | None = None
     """The backup's connection. It sends many requests per second, and only its first is logged."""
 
     def __post_init__(self) -> None:
-        self.timer = self.context.timers.register(TimerId.AUDIT, self.wake)
-        if self.on:
+        self.timer = self.context.timers.register(TimerId.AUDIT, self.on_timer)
+        if self.enabled:
             self.context.settings.watch(self._configure)
 
     def _configure(self) -> None:
         """Parse `comity-audit-commands`: commands or categories with optional key patterns (`@write=a:*`)."""
-        self.wanted = {}
+        self.audited_commands = {}
         for word in self.context.settings.text("comity-audit-commands").split():
             names, _, pattern = word.lower().partition("=")
             matches = matcher((word[len(names) + 1 :] if pattern else "*").encode())
-            self.wanted.update(dict.fromkeys(named_by(names), matches))
+            self.audited_commands.update(dict.fromkeys(named_by(names), matches))
 
     @property
-    def refuses(self) -> bool:
+    def rejects_commands(self) -> bool:
         """Whether commands must be rejected because they cannot be audited."""
-        return bool(self.trouble) and self.context.settings.text("comity-audit-failure") == "refuse"
+        return bool(self.write_error) and self.context.settings.text("comity-audit-failure") == "refuse"
 
     # -- recording
 
     def begin(self) -> None:
         """Record the start of this node."""
-        self.note(START, b"", "", f"node {self.context.node}")
+        self.record(START, b"", "", f"node {self.context.node}")
 
-    def note(self, kind: str, user: bytes, address: str, what: str, *, allowed: bool = True) -> None:
+    def record(self, kind: str, user: bytes, address: str, what: str, *, allowed: bool = True) -> None:
         """Add a line to the audit log. Denials are rate-limited for each client host."""
-        if self.on and (allowed or not address or self._worth_a_line(address)):
+        if self.enabled and (allowed or not address or self._count_denial(address)):
             self._add(kind, user, address, what, allowed)
 
-    def _worth_a_line(self, address: str) -> bool:
+    def _count_denial(self, address: str) -> bool:
         """Count a denial and return whether to log it. The limit keeps a flood from displacing
         older lines.
         """
         second = self.context.now_ns // SECOND_NS
         if second != self._second:
-            self._fold()
+            self._summarize_denials()
             self._second = second
         host = address.rpartition(":")[0]
-        self._refused[host] += 1
-        return self._refused[host] <= MOST_REFUSED
+        self._denials[host] += 1
+        return self._denials[host] <= MAX_DENIALS_PER_S
 
-    def _fold(self) -> None:
+    def _summarize_denials(self) -> None:
         """Log one summary line for each host whose denials exceeded the limit, and reset the counts."""
-        for host, count in self._refused.items():
-            if count > MOST_REFUSED:
-                self._add(DENIED, b"", host, f"{count - MOST_REFUSED} more", allowed=False)
-        self._refused = Counter()
+        for host, count in self._denials.items():
+            if count > MAX_DENIALS_PER_S:
+                self._add(DENIED, b"", host, f"{count - MAX_DENIALS_PER_S} more", allowed=False)
+        self._denials = Counter()
 
     def _add(self, kind: str, user: bytes, address: str, what: str, allowed: bool) -> None:
-        if self._waiting >= MOST_WAITING:
+        if self._pending >= MAX_PENDING_LINES:
             self._lost += 1
             return
         if self._lost:
             lost, self._lost = self._lost, 0
             self._add(LOST, b"", "", f"{lost} lines could not be written to disk", allowed=False)
-        self._waiting += 1
-        self._news = self._news or kind != HEAD
-        name = _shown(user)
+        self._pending += 1
+        self._has_own_lines = self._has_own_lines or kind != HEAD
+        name = _printable(user)
         self.lines.append(Line(self.context.wall_ms, kind, name, address, what[:TEXT_BYTES], allowed))
 
-    def look(self, run: CommandGroup) -> None:
+    def record_commands(self, request: CommandGroup) -> None:
         """Log the commands of a request that `comity-audit-commands` selects, before they are executed."""
-        connection = run.connection
+        connection = request.connection
         # A proxied command is audited on the node that its client is connected to.
-        if connection.relayed != NOBODY:
+        if connection.proxied_group != NO_GROUP:
             return
-        for args in run.commands:
-            name = name_of(run.route.command, args)
-            matches = self.wanted.get(name)
+        for args in request.commands:
+            name = name_of(request.info.command, args)
+            matches = self.audited_commands.get(name)
             if matches is not None:
-                keys = keys_of(run.route.command, args)
+                keys = keys_of(request.info.command, args)
                 if not keys or any(matches(key) for key in keys):
-                    self._note_of(connection, COMMAND, " ".join([name, *map(_shown, keys)]))
+                    self._record_for(connection, COMMAND, " ".join([name, *map(_printable, keys)]))
 
-    def administered(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> bytes | None:
+    def record_admin_command(
+        self, connection: Connection, info: CommandInfo, args: list[bytes]
+    ) -> bytes | None:
         """Log a locally handled command if it is administrative.
 
         Return an error if the command must be rejected because the audit log cannot be written. CONFIG is
         exempt, so that an operator can change that policy.
         """
-        command = route.command
+        command = info.command
         entry = find_subcommand(command, args[1]) if command.subcommands and len(args) > 1 else command
         if entry is not None and "admin" in entry.flags:
-            if self.trouble and self.refuses and command.name != b"CONFIG":
-                return REFUSED
+            if self.write_error and self.rejects_commands and command.name != b"CONFIG":
+                return AUDIT_UNAVAILABLE
             if command.name == b"COMITY.BACKUP":
-                if connection is self._backing_up:
+                if connection is self._backup_connection:
                     return None
-                self._backing_up, args = connection, args[:1]
-            self._note_of(connection, ADMINISTRATION, " ".join(_open(name_of(command, args), args)))
+                self._backup_connection, args = connection, args[:1]
+            self._record_for(
+                connection, ADMINISTRATION, " ".join(_redacted_words(name_of(command, args), args))
+            )
         return None
 
-    def _note_of(self, connection: Connection, kind: str, what: str) -> None:
+    def _record_for(self, connection: Connection, kind: str, what: str) -> None:
         user = connection.rights.name if connection.rights is not None else b""
-        self.note(kind, user, connection.address, what)
+        self.record(kind, user, connection.address, what)
 
     # -- writing, and exchanging heads with peers
 
-    def take(self) -> list[Line]:
+    def drain(self) -> list[Line]:
         """Remove and return the lines to be written."""
         lines, self.lines = self.lines, []
         return lines
 
-    def written(self, count: int, head: tuple[int, str], trouble: str) -> None:
+    def on_written(self, count: int, head: tuple[int, str], error: str) -> None:
         """Handle the write of `count` lines. `head` is the new end of the chain, unless `trouble` is set."""
-        self._waiting -= count
-        if trouble != self.trouble:
-            self.context.note(
-                "audit log " + ("cannot be written" if trouble else "is written again"), reason=trouble
+        self._pending -= count
+        if error != self.write_error:
+            self.context.log_event(
+                "audit log " + ("cannot be written" if error else "is written again"), reason=error
             )
-        self.trouble = trouble
-        self.context.moment += 1
-        if trouble:
+        self.write_error = error
+        self.context.admission_epoch += 1
+        if error:
             self.context.metrics.audit_failures += 1
             self._lost += count
             return
         self._head = head
-        if self._news and self.timer.deadline_ns == NEVER:
+        if self._has_own_lines and self.timer.deadline_ns == NEVER:
             self.timer.set(self.context.now_ns + HEAD_NS)
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Send the head of the hash chain to the peers, if it has advanced."""
-        self._fold()
+        self._summarize_denials()
         self.timer.set(NEVER)
-        self._news = False
+        self._has_own_lines = False
         number, digest = self._head
-        if number > self._told:
-            self._told = number
-            said = messages.encode(messages.AuditHead(number, digest))
+        if number > self._announced:
+            self._announced = number
+            head = messages.encode(messages.AuditHead(number, digest))
             for peer in self.peers():
-                self.context.send(peer, 0, messages.KIND_AUDIT, said)
+                self.context.send(peer, 0, messages.KIND_AUDIT, head)
 
-    def on_head(self, peer: int, number: int, said: messages.AuditHead) -> None:
+    def on_head(self, peer: int, number: int, head: messages.AuditHead) -> None:
         """Record the head of a peer's hash chain in this node's log."""
-        self.note(HEAD, b"", f"node {peer}", f"{said.number} {said.digest[:64]}")
+        self.record(HEAD, b"", f"node {peer}", f"{head.number} {head.digest[:64]}")
 
 
-def _shown(word: bytes) -> str:
+def _printable(word: bytes) -> str:
     return word[:128].decode("utf-8", "backslashreplace")
 
 
-def _open(name: str, args: list[bytes]) -> list[str]:
+def _redacted_words(name: str, args: list[bytes]) -> list[str]:
     """Return the words to log for an administrative command, without passwords or script bodies."""
     rest = args[2:] if "|" in name else args[1:]
     if name == "acl|setuser":
@@ -225,4 +229,4 @@ def _open(name: str, args: list[bytes]) -> list[str]:
         ]
     elif name.startswith(("function|", "script|")):
         rest = []
-    return [name, *map(_shown, rest[:16])]
+    return [name, *map(_printable, rest[:16])]

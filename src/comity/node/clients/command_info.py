@@ -6,7 +6,7 @@ from comity.formats.versions import FIRST, REQUIRES_FINALIZE
 from comity.store.command import RANGED
 from comity.store.command_table import TABLE, Command
 
-HERE = 0
+LOCAL = 0
 LOG = 1
 READ = 2
 """The kinds of command: handled by this node, replicated through the log, or read-only."""
@@ -20,35 +20,35 @@ class CommandInfo:
     """An entry of the command table, with the properties that the dispatcher needs precomputed."""
 
     __slots__ = (
+        "admission_class",
+        "all_shards",
         "calls",
         "command",
-        "does",
-        "everywhere",
         "failed",
         "first_key",
         "kind",
-        "least",
-        "most",
+        "max_args",
+        "may_block",
+        "min_args",
         "name",
         "nests",
-        "only_first",
         "ranged",
         "rejected",
         "scripted",
-        "waits",
+        "single_key",
     )
 
     def __init__(self, command: Command) -> None:
         self.command = command
         self.name = command.name.decode().lower()
-        self.least = abs(command.arity)
-        self.most = command.arity if command.arity > 0 else 1 << 62
+        self.min_args = abs(command.arity)
+        self.max_args = command.arity if command.arity > 0 else 1 << 62
         self.first_key = command.first_key
         alone = command.last_key == command.first_key and "stores" not in command.flags
         self.ranged = command.tips == (RANGED,)
         """Whether the command operates on a range of keys."""
-        self.only_first = command.first_key > 0 and alone and not self.ranged
-        self.waits = "blocking" in command.flags
+        self.single_key = command.first_key > 0 and alone and not self.ranged
+        self.may_block = "blocking" in command.flags
         self.scripted = "script" in command.flags
         self.nests = command.name == b"EXEC"
         """Whether its reply contains the replies of other commands."""
@@ -58,15 +58,15 @@ class CommandInfo:
         self.failed = 0
         """The number of calls that were executed and returned an error."""
         if "connection" in command.flags:
-            self.kind = HERE
+            self.kind = LOCAL
         elif not {"write", "timed", "script"}.isdisjoint(command.flags):
             self.kind = LOG
         else:
             self.kind = READ
         policies = [tip for tip in command.tips if tip.startswith("request_policy")]
-        self.everywhere = bool(policies) and not command.first_key and self.kind != HERE
+        self.all_shards = bool(policies) and not command.first_key and self.kind != LOCAL
         """Whether the command names no key and applies to all shards, such as DBSIZE."""
-        self.does = ADDS if self.kind == LOG and "denyoom" in command.flags else self.kind
+        self.admission_class = ADDS if self.kind == LOG and "denyoom" in command.flags else self.kind
         """The command's index into `GroupHandle.cached_rejections`: `ADDS`, or else its kind."""
 
 
@@ -77,22 +77,22 @@ class CommandIndex:
         self._all = {
             name: CommandInfo(command) for name, command in TABLE.items() if "internal" not in command.flags
         }
-        self.learn(FIRST)
+        self.set_format(FIRST)
 
-    def learn(self, number: int) -> None:
+    def set_format(self, number: int) -> None:
         """Enable exactly the commands that cluster format version `number` supports."""
         self.format = number
-        self.by_name = {name: route for name, route in self._all.items() if route.command.format <= number}
-        self.spelled = self.by_name | {name.lower(): route for name, route in self.by_name.items()}
+        self.by_name = {name: info for name, info in self._all.items() if info.command.format <= number}
+        self.by_spelling = self.by_name | {name.lower(): info for name, info in self.by_name.items()}
         """The commands by upper-case and lower-case name, so that most lookups need no case conversion."""
 
-    def objection(self, name: bytes) -> str:
+    def unsupported_reason(self, name: bytes) -> str:
         """Return the error for a command that needs a newer cluster format, otherwise an empty string."""
-        route = self._all.get(name.upper())
-        if route is None or route.command.format <= self.format:
+        info = self._all.get(name.upper())
+        if info is None or info.command.format <= self.format:
             return ""
-        return f"ERR '{route.name}' {REQUIRES_FINALIZE}"
+        return f"ERR '{info.name}' {REQUIRES_FINALIZE}"
 
     def find(self, name: bytes) -> CommandInfo | None:
         """Return the command with this name in any letter case, or None."""
-        return self.spelled.get(name) or self.by_name.get(name.upper())
+        return self.by_spelling.get(name) or self.by_name.get(name.upper())

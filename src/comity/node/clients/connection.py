@@ -14,21 +14,21 @@ from typing import Protocol
 import msgspec
 
 from comity.formats.resp import RequestParser
-from comity.node.clients.command_info import HERE, CommandInfo
+from comity.node.clients.command_info import LOCAL, CommandInfo
 from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION
 from comity.security.rights import Rights
 
-IDLE = HERE
+IDLE = LOCAL
 
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
 
 APPLIED = "applied"
 """The internal consistency level of reads that follow a write applied here: local state is fresh enough."""
 
-NOBODY = -1
+NO_GROUP = -1
 """A group ID that matches no group. No command can be pipelined behind one that is outstanding in it."""
-NO_MORE = -2
+REROUTED = -2
 """The `Connection.proxied_group` after a proxied command was returned to its sender. It matches no group, so
 the commands behind that one are returned too.
 """
@@ -37,7 +37,7 @@ the commands behind that one are returned too.
 class Executor(Protocol):
     """A replication group, or a component of this node, that executes commands."""
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, request: CommandGroup) -> None:
         """Execute a group of commands and reply to its connection, now or later."""
 
 
@@ -57,15 +57,15 @@ class Tracking(msgspec.Struct, eq=False):
     """The ID of the connection that receives the invalidations, or 0 for the tracking connection itself."""
     prefixes: tuple[bytes, ...] = ()
     """The BCAST prefixes. The client is notified of all keys under them, whether it read them or not."""
-    only: str = ""
+    mode: str = ""
     """`optin` tracks only reads after CLIENT CACHING YES; `optout` all but those after CLIENT CACHING NO."""
     noloop: bool = False
     """Whether the client is not notified of its own writes."""
-    said: bool | None = None
+    caching: bool | None = None
     """The CLIENT CACHING choice for the next command, or None."""
-    reading: set[bytes] = set()
+    script_reads: set[bytes] = set()
     """The keys that the client's script has read, kept until the script is answered."""
-    broken: bool = False
+    redirect_broken: bool = False
     """Whether the redirect target has disconnected."""
 
 
@@ -87,7 +87,7 @@ class Connection(msgspec.Struct, eq=False):
     queue_bytes: int = 0
     # The kind of all outstanding commands, `LOG` or `READ`. Always `IDLE` when none is outstanding.
     mode: int = IDLE
-    served: int = NOBODY
+    group_id: int = NO_GROUP
     """The ID of the replication group that all outstanding commands belong to."""
     outstanding: int = 0
     """The number of commands that were dispatched and are not yet answered. Never negative."""
@@ -100,7 +100,7 @@ class Connection(msgspec.Struct, eq=False):
     protocol: int = 2
     rights: Rights | None = None
     """The permissions of the authenticated user, or None before authentication."""
-    certified: bytes = b""
+    certificate_user: bytes = b""
     """The user named in the client's TLS certificate."""
     restricted: bool = False
     """Whether each command must pass `AccessControl.denial`. False is the fast path."""
@@ -127,50 +127,50 @@ class Connection(msgspec.Struct, eq=False):
     closed: bool = False
     # Whether the I/O driver has been told to stop reading from the socket.
     paused: bool = False
-    paced: bool = False
+    rate_limited: bool = False
     """Whether the connection is paused because its user exceeded a rate limit."""
     writable: bool = True
-    refused: bytes | None = None
+    final_error: bytes | None = None
     """The error to send before closing, once all earlier commands are answered. No more input is read."""
     tokens: dict[int, bytes] = {}
     """The session token for each group ID, which records how much of the group the client has observed."""
-    leaving: Session | None = None
+    retired_replica: Session | None = None
     """The replica that still owes this connection replies, although it no longer serves its group."""
-    reading: CommandGroup | None = None
+    pending_reads: CommandGroup | None = None
     """The reads whose ReadIndex round has not started yet, so that more reads can join them."""
-    covered: int = 0
+    covered_reads: int = 0
     """The number of reads at the head of `queue` that need no ReadIndex round once nothing is outstanding."""
-    given: list[list[bytes]] = []
+    maybe_executed: list[list[bytes]] = []
     """The commands in `queue` that were proxied before, and that another node may have executed."""
-    returned: int = 0
+    requeued: int = 0
     """The number of requeued commands at the head of `queue`. Commands requeued later go behind them."""
-    in_turn: bool = False
+    serial_reads: bool = False
     """Whether pipelined reads go to one group at a time, because their replies are too large to gather."""
-    part: bool = False
+    is_subrequest: bool = False
     """Whether this internal connection runs part of a client's command, which was monitored as a whole."""
-    looked: bool = False
+    catalogue_refreshed: bool = False
     """Whether the command is being retried after a refresh of the catalogue, which may have been stale."""
     importing: bool = False
     """Whether the connection carries internal commands, such as the keys that a migration copies."""
-    whole: list[bytes] | None = None
+    original_command: list[bytes] | None = None
     """The original of a command that is outstanding in a partial or rewritten form.
 
     Nothing is pipelined behind it, and on a retry this original is requeued.
     """
-    relayed: int = NOBODY
+    proxied_group: int = NO_GROUP
     """For commands proxied from another node, the schedule key of the only replica that may serve them."""
-    listens: dict[tuple[str, bytes], dict[bytes, dict[int, Connection]]] = {}
+    subscriptions: dict[tuple[str, bytes], dict[bytes, dict[int, Connection]]] = {}
     """The subscriptions as (kind, channel), each with the subscriber table that it is registered in.
 
     The kind is `p` for a pattern and `s` for a shard channel.
     """
-    partings: set[Callable[[Connection], None]] = set()
+    close_callbacks: set[Callable[[Connection], None]] = set()
     """The callbacks to run when the connection closes."""
     tracking: Tracking | None = None
     """The CLIENT TRACKING state, or None if tracking is off."""
-    silent: int = 0
+    suppressed_replies: int = 0
     """The number of upcoming replies to discard, see CLIENT REPLY."""
-    behind: list[bytes] = []
+    pushes_after_reply: list[bytes] = []
     """Push messages that the client's own command caused. They are sent after its reply."""
     command: str = ""
     """The name of the last dispatched command."""
@@ -180,66 +180,66 @@ class Connection(msgspec.Struct, eq=False):
     """The number of commands answered on this connection."""
     trace: ActiveSpan | None = None
     """The span of the command that is being traced."""
-    wanted: SpanContext | None = None
+    trace_parent: SpanContext | None = None
     """The parent span that the client supplied for its next command."""
-    answered: Callable[[], None] | None = None
+    on_output: Callable[[], None] | None = None
     """For an internal connection, the callback that consumes `output` in each turn that has some."""
 
-    def begin(self, mode: int, served: int, count: int = 1) -> None:
+    def begin(self, mode: int, group_id: int, count: int = 1) -> None:
         """Record that `count` more commands are outstanding in a group."""
         self.mode = mode
-        self.served = served
+        self.group_id = group_id
         self.outstanding += count
 
     def end(self) -> None:
         """Close an internal connection. Clearing `on_output` breaks the reference cycle through the
         callback.
         """
-        self.closed, self.answered = True, None
+        self.closed, self.on_output = True, None
 
-    def returned_by_others(self, commands: list[list[bytes]]) -> None:
+    def mark_maybe_executed(self, commands: list[list[bytes]]) -> None:
         """Mark requeued commands as possibly executed: the last node rejected them, but an earlier may not
         have.
 
         Marks of commands that have left the queue are dropped.
         """
-        queued = {id(args) for args in self.queue} if self.given else ()
-        self.given = [*(args for args in self.given if id(args) in queued), *commands]
+        queued = {id(args) for args in self.queue} if self.maybe_executed else ()
+        self.maybe_executed = [*(args for args in self.maybe_executed if id(args) in queued), *commands]
 
-    def was_given(self, args: list[bytes]) -> bool:
+    def may_have_executed(self, args: list[bytes]) -> bool:
         """Return whether another node may have executed this command, which is compared by identity."""
-        return any(args is each for each in self.given)
+        return any(args is each for each in self.maybe_executed)
 
-    def forget(self) -> None:
+    def discard_input(self) -> None:
         """Discard all input that has not been dispatched, including an open transaction."""
         self.queue.clear()
-        if self.relayed == NOBODY:
+        if self.proxied_group == NO_GROUP:
             self.parser = RequestParser()
         self.partial_bytes = 0
-        self.forget_transaction()
+        self.discard_transaction()
 
-    def forget_transaction(self) -> None:
+    def discard_transaction(self) -> None:
         """Leave MULTI and unwatch all keys."""
         self.queued = None
         self.queued_bytes = 0
         self.queued_error = False
         self.watches.clear()
 
-    def forget_watches(self) -> None:
+    def unwatch(self) -> None:
         """Unwatch all keys."""
         self.queued_bytes -= sum(len(key) for _, key in self.watches)
         self.watches.clear()
 
-    def arrived(self) -> None:
+    def settle_retired_replica(self) -> None:
         """Advance the session token past the state of the retired replica that sent the last reply,
         if any.
         """
-        if self.leaving is not None:
-            self.leaving.advance_session(self)
-            self.leaving = None
+        if self.retired_replica is not None:
+            self.retired_replica.advance_session(self)
+            self.retired_replica = None
 
     @property
-    def held_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """The size of undispatched input: a partial request, an open transaction and queued commands."""
         return self.partial_bytes + self.queued_bytes + (self.queue_bytes if self.queue else 0)
 
@@ -248,8 +248,8 @@ class CommandGroup(msgspec.Struct, eq=False):
     """Consecutive commands of one connection that are dispatched and answered together."""
 
     connection: Connection
-    served: Executor
-    route: CommandInfo
+    executor: Executor
+    info: CommandInfo
     """The metadata of the first command."""
     mode: int
     level: str
@@ -263,21 +263,21 @@ class CommandGroup(msgspec.Struct, eq=False):
     """A hook that maps the replies to those for the client. If it returns None, nothing is delivered."""
     done: bool = False
     """Whether the commands were answered or requeued. A late reply, as after a timeout, is then dropped."""
-    looked: list[tuple[CommandInfo, list[bytes], list[bytes]]] = []
+    validated: list[tuple[CommandInfo, list[bytes], list[bytes]]] = []
     """The (metadata, arguments, keys) of each command, if the executor validates commands individually."""
-    makes: int = 0
+    output_bytes: int = 0
     """The estimated size of the values and replies that the commands produce."""
-    behind: bool = False
+    follows_traced: bool = False
     """Whether these commands were pipelined behind the traced one, and so are not part of its trace."""
 
     @property
     def trace(self) -> ActiveSpan | None:
         """The span of the request that these commands belong to, or None if they are not traced."""
-        return None if self.behind else self.connection.trace
+        return None if self.follows_traced else self.connection.trace
 
 
 class _NoExecutor:
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, request: CommandGroup) -> None:
         raise AssertionError("a command group that only awaits its reply was dispatched")
 
 

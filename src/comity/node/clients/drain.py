@@ -13,7 +13,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
 
-PATIENCE_NS = 500 * MILLISECOND_NS
+DRAIN_TIMEOUT_NS = 500 * MILLISECOND_NS
 """The time limit for clients that never become idle, or are blocked on a key."""
 
 
@@ -23,14 +23,14 @@ class ClientDrain:
 
     context: NodeContext
     clients: ClientManager
-    due_ns: int = NEVER
+    deadline_ns: int = NEVER
 
     def begin(self) -> None:
         """Start draining."""
-        self.due_ns = self.context.now_ns + PATIENCE_NS
-        self.wake()
+        self.deadline_ns = self.context.now_ns + DRAIN_TIMEOUT_NS
+        self.tick()
 
-    def wake(self) -> None:
+    def tick(self) -> None:
         """Close the idle connections, and end the drain once none is busy or the timeout has passed."""
         busy = False
         for connection in self.clients.connections.values():
@@ -40,6 +40,6 @@ class ClientDrain:
                     busy = True
                 else:
                     self.clients.close(connection)
-        if not busy or self.context.now_ns >= self.due_ns:
-            self.due_ns, self.context.refusing = NEVER, True
-            self.context.moment += 1
+        if not busy or self.context.now_ns >= self.deadline_ns:
+            self.deadline_ns, self.context.drained = NEVER, True
+            self.context.admission_epoch += 1

@@ -11,18 +11,18 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import HotKey
 from comity.store.command_table import keys_of
 
-MOST_KEYS = 100
+MAX_COUNTED_KEYS = 100
 """The number of keys whose accesses are counted in one window."""
 WINDOW_NS = 10 * SECOND_NS
-LEAST_SEEN = 5
+MIN_SAMPLES = 5
 """The number of samples below which a key is never reported as hot."""
-HOT = 0.02
+HOT_SHARE = 0.02
 """The fraction of sampled commands at which a key is hot."""
 LARGE_BYTES = 64 << 10
-FORGOTTEN_NS = 600 * SECOND_NS
+LARGE_KEY_TTL_NS = 600 * SECOND_NS
 """How long a large key is reported after it was last sampled."""
-MOST_TOLD = 10
-SHOWN = 200
+MAX_REPORTED = 10
+MAX_KEY_CHARACTERS = 200
 """The length to which reported keys are truncated."""
 
 
@@ -36,23 +36,23 @@ class HotKeys:
         self.large: dict[bytes, tuple[int, int]] = {}
         """The (size, time of the sample) of the largest keys."""
         self._counts: dict[bytes, int] = {}
-        self._seen = 0
+        self._samples = 0
         self._began_ns = 0
         self._last: tuple[dict[bytes, int], int] = ({}, 0)
         """The counts by key and the total number of samples in the previous window."""
 
-    def look(self, run: CommandGroup) -> None:
+    def sample(self, request: CommandGroup) -> None:
         """Sample the first key of a request."""
-        if not run.route.first_key or not run.commands:
+        if not request.info.first_key or not request.commands:
             return
-        keys = keys_of(run.route.command, run.commands[0])
+        keys = keys_of(request.info.command, request.commands[0])
         if not keys:
             return
         key = keys[0]
-        self._turn_over()
-        self._seen += 1
+        self._rotate_window()
+        self._samples += 1
         counts = self._counts
-        if key in counts or len(counts) < MOST_KEYS:
+        if key in counts or len(counts) < MAX_COUNTED_KEYS:
             counts[key] = counts.get(key, 0) + 1
         else:
             # Space-Saving ("Efficient computation of frequent and top-k elements", Metwally et al., 2005):
@@ -62,30 +62,32 @@ class HotKeys:
         size = self.key_size(key)
         if size >= LARGE_BYTES:
             self.large[key] = size, self.context.now_ns
-            if len(self.large) > MOST_TOLD:
+            if len(self.large) > MAX_REPORTED:
                 del self.large[min(self.large, key=self.large.__getitem__)]
         elif self.large:
             self.large.pop(key, None)
 
-    def _turn_over(self) -> None:
+    def _rotate_window(self) -> None:
         now_ns = self.context.now_ns
         if now_ns - self._began_ns >= WINDOW_NS:
             fresh = now_ns - self._began_ns < 2 * WINDOW_NS
-            self._last = (self._counts, self._seen) if fresh else ({}, 0)
-            self._counts, self._seen, self._began_ns = {}, 0, now_ns
+            self._last = (self._counts, self._samples) if fresh else ({}, 0)
+            self._counts, self._samples, self._began_ns = {}, 0, now_ns
 
-    def told(self) -> Sequence[HotKey]:
+    def report(self) -> Sequence[HotKey]:
         """Return the hot keys of the previous window, and the recently sampled large keys."""
-        self._turn_over()
+        self._rotate_window()
         # Large keys age out. Reading them all to see whether they still exist would be too slow.
-        oldest_ns = self.context.now_ns - FORGOTTEN_NS
+        oldest_ns = self.context.now_ns - LARGE_KEY_TTL_NS
         self.large = {key: seen for key, seen in self.large.items() if seen[1] >= oldest_ns}
         counts, seen = self._last
-        hot = {key: count / seen for key, count in counts.items() if count >= max(HOT * seen, LEAST_SEEN)}
-        chosen = dict.fromkeys((*nlargest(MOST_TOLD, hot, key=hot.__getitem__), *self.large))
+        hot = {
+            key: count / seen for key, count in counts.items() if count >= max(HOT_SHARE * seen, MIN_SAMPLES)
+        }
+        chosen = dict.fromkeys((*nlargest(MAX_REPORTED, hot, key=hot.__getitem__), *self.large))
         return [
             HotKey(
-                key[:SHOWN].decode("utf-8", "backslashreplace")[:SHOWN],
+                key[:MAX_KEY_CHARACTERS].decode("utf-8", "backslashreplace")[:MAX_KEY_CHARACTERS],
                 round(hot.get(key, 0.0), 3),
                 self.large.get(key, (0, 0))[0],
             )

@@ -28,37 +28,37 @@ class IdleReaper:
         self.connections = connections
         self.close = close
         self.busy = busy
-        self.strangers: dict[int, int] = {}
+        self.unauthenticated: dict[int, int] = {}
         """The authentication deadline by connection ID, oldest first. Clients that log in are
         removed lazily.
         """
-        self.timer = context.timers.register(TimerId.IDLE_CLIENTS, self.wake)
+        self.timer = context.timers.register(TimerId.IDLE_CLIENTS, self.on_timer)
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
         self._idle_ns = self.context.settings.number("timeout") * SECOND_NS
         self._login_ns = self.context.settings.number("comity-login-seconds") * SECOND_NS
-        self._plan()
+        self._schedule()
 
-    def _plan(self) -> None:
+    def _schedule(self) -> None:
         """Set the timer for the next check, which is at least a second away."""
         now_ns = self.context.now_ns
         self.timer.set(now_ns + max(self._idle_ns // 4, SECOND_NS) if self._idle_ns else NEVER)
-        if self.strangers:
-            first_ns = next(iter(self.strangers.values()))
+        if self.unauthenticated:
+            first_ns = next(iter(self.unauthenticated.values()))
             self.timer.advance(max(first_ns, now_ns + SECOND_NS))
 
     def begin(self, connection: Connection) -> None:
         """Start the authentication timeout of a new connection."""
-        self.strangers[connection.number] = self.context.now_ns + self._login_ns
+        self.unauthenticated[connection.number] = self.context.now_ns + self._login_ns
         if self.timer.deadline_ns == NEVER:
-            self._plan()
+            self._schedule()
 
     def end(self, number: int) -> None:
         """Forget a closed connection."""
-        self.strangers.pop(number, None)
+        self.unauthenticated.pop(number, None)
 
-    def make_room(self, newest: Connection) -> bool:
+    def evict_unauthenticated(self, newest: Connection) -> bool:
         """Close the oldest unauthenticated connection other than `newest`, and return whether there was one.
 
         At the connection limit, this keeps unauthenticated clients from locking out everyone else.
@@ -66,29 +66,29 @@ class IdleReaper:
         oldest = self._oldest()
         if oldest is None or oldest is newest:
             return False
-        self._part(oldest)
+        self._evict(oldest)
         return True
 
     def _oldest(self) -> Connection | None:
         """Return the oldest unauthenticated connection, dropping the entries of those that have logged in."""
-        while self.strangers:
-            oldest = self.connections[next(iter(self.strangers))]
+        while self.unauthenticated:
+            oldest = self.connections[next(iter(self.unauthenticated))]
             if oldest.rights is None:
                 return oldest
-            del self.strangers[oldest.number]
+            del self.unauthenticated[oldest.number]
         return None
 
-    def _part(self, stranger: Connection) -> None:
-        del self.strangers[stranger.number]
-        self.close(stranger)
+    def _evict(self, connection: Connection) -> None:
+        del self.unauthenticated[connection.number]
+        self.close(connection)
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Close the connections whose authentication or idle timeout has expired."""
         now_ns = self.context.now_ns
-        while (oldest := self._oldest()) is not None and self.strangers[oldest.number] <= now_ns:
-            self._part(oldest)
+        while (oldest := self._oldest()) is not None and self.unauthenticated[oldest.number] <= now_ns:
+            self._evict(oldest)
         if self._idle_ns:
             for connection in self.connections.values():
                 if connection.last_ns <= now_ns - self._idle_ns and not self.busy(connection):
                     self.close(connection)
-        self._plan()
+        self._schedule()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.command_info import LOG, CommandIndex, CommandInfo
-from comity.node.clients.connection import IDLE, NO_MORE, NOBODY, CommandGroup, Connection, Session
+from comity.node.clients.connection import IDLE, NO_GROUP, REROUTED, CommandGroup, Connection, Session
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
 from comity.node.clients.parked import ParkedClients
@@ -35,33 +35,33 @@ class ClientManager:
         self,
         context: NodeContext,
         audit: AuditTrail,
-        routes: CommandIndex,
+        command_index: CommandIndex,
         key_size: Callable[[bytes], int],
         on_tracked_reply: Callable[[Connection, list[list[bytes]], int], None],
     ) -> None:
-        self.routes = routes
+        self.command_index = command_index
         self.on_tracked_reply = on_tracked_reply
         """Called when a client with CLIENT TRACKING is answered, with its commands and how many wrote."""
         self.context = context
         self.audit = audit
         self.bounds = context.bounds
-        self.onlookers = Monitor(context, self.tell)
-        self.pause = Pause(context, self._resumes)
-        self.limits = RateLimiter(context, self._go_on_reading)
+        self.monitor = Monitor(context, self.push)
+        self.pause = Pause(context, self._mark_resumable)
+        self.limits = RateLimiter(context, self._end_rate_limit)
         self.connections: dict[int, Connection] = {}
-        self.silence = IdleReaper(context, self.connections, self.close, self._busy)
+        self.idle_reaper = IdleReaper(context, self.connections, self.close, self._busy)
         self.resumable: dict[int, Connection] = {}
         """The connections that may be able to dispatch more commands, or to resume reading."""
         self._deferred: dict[int, Connection] = {}
         """The connections that become resumable in the next turn."""
         self.read_bytes = 0
         """The size of the replies produced synchronously in this turn."""
-        self._holding: dict[int, Connection] = {}
+        self._large_buffers: dict[int, Connection] = {}
         """The connections that exceeded `HELD_BYTES_FREE` at the last check."""
         self._touched: list[Connection] = []
-        self.held = ParkedClients(context, self._resumes, self.answer)
-        self.traced = TraceSampler(context, self.held.since_ns, key_size)
-        self._after_much = False
+        self.parked = ParkedClients(context, self._mark_resumable, self.answer)
+        self.sampler = TraceSampler(context, self.parked.since_ns, key_size)
+        self._read_budget_exhausted = False
         """Whether the previous turn used up its read budget and deferred a connection."""
         self._unpause: list[int] = []
 
@@ -72,34 +72,36 @@ class ClientManager:
         connection = self.connections.pop(number, None)
         if connection is not None:
             connection.closed = True
-            self.limits.left(connection.address)
-            self.silence.end(number)
+            self.limits.on_disconnect(connection.address)
+            self.idle_reaper.end(number)
             self.context.metrics.received_bytes += connection.received_bytes
             self.context.metrics.sent_bytes += connection.sent_bytes
-            for part in connection.partings:
-                part(connection)
-            self.traced.gone(connection)
-            connection.forget()
+            for callback in connection.close_callbacks:
+                callback(connection)
+            self.sampler.on_disconnect(connection)
+            connection.discard_input()
             self.resumable.pop(number, None)
             self._deferred.pop(number, None)
-            self._holding.pop(number, None)
+            self._large_buffers.pop(number, None)
 
     def close(self, connection: Connection) -> None:
         """Close a connection once its outstanding commands are answered. Queued commands are discarded."""
         connection.closing = True
-        connection.forget()
+        connection.discard_input()
         if not connection.outstanding:
             self._touch(connection)
 
-    def holds_too_much(self, connection: Connection) -> bool:
+    def exceeds_input_limit(self, connection: Connection) -> bool:
         """Return whether all clients' undispatched input exceeds the limit, now that `connection`
         sent more.
         """
-        self._holding[connection.number] = connection
-        self._holding = {
-            number: each for number, each in self._holding.items() if each.held_bytes > HELD_BYTES_FREE
+        self._large_buffers[connection.number] = connection
+        self._large_buffers = {
+            number: each
+            for number, each in self._large_buffers.items()
+            if each.buffered_bytes > HELD_BYTES_FREE
         }
-        return sum(each.held_bytes for each in self._holding.values()) > self.bounds.waiting_bytes
+        return sum(each.buffered_bytes for each in self._large_buffers.values()) > self.bounds.waiting_bytes
 
     def defer(self, connection: Connection) -> None:
         """Suspend a connection until the next turn, when the I/O driver has reported any backpressure."""
@@ -114,127 +116,135 @@ class ClientManager:
     @property
     def must_reply_first(self) -> bool:
         """Whether pending replies must be sent before another turn with many reads begins."""
-        return self._after_much and bool(self._touched)
+        return self._read_budget_exhausted and bool(self._touched)
 
     # -- replies
 
-    def answer(self, connection: Connection, reply: bytes, refused: CommandInfo | None = None) -> None:
+    def answer(self, connection: Connection, reply: bytes, rejected: CommandInfo | None = None) -> None:
         """Reply to a command immediately. The connection must have no earlier command outstanding.
 
         Pass the command as `rejected` if it was rejected before execution.
         """
         connection.commands += 1
-        if connection.silent:
-            connection.silent -= 1
+        if connection.suppressed_replies:
+            connection.suppressed_replies -= 1
             return
         if reply[:1] == b"-":
             self.context.metrics.error(reply)
-            name = refused.name if refused else connection.command
-            self.traced.failed(connection, name, self.context.now_ns, reply)
-            if refused:
-                refused.rejected += 1
-            elif route := self.routes.find(connection.command.encode()):
-                route.failed += 1
+            name = rejected.name if rejected else connection.command
+            self.sampler.on_error(connection, name, self.context.now_ns, reply)
+            if rejected:
+                rejected.rejected += 1
+            elif info := self.command_index.find(connection.command.encode()):
+                info.failed += 1
             # Only real clients get reworded errors. Peers compare the original bytes.
             if connection.number in self.connections:
                 reply = reworded(reply)
         tracking = connection.tracking
         if tracking is not None and connection.queued is None and not connection.command.startswith("client"):
-            tracking.said = None  # CLIENT CACHING applies to one command only.
+            tracking.caching = None  # CLIENT CACHING applies to one command only.
         connection.output.append(reply)
-        if connection.behind:
-            self._catch_up(connection)
+        if connection.pushes_after_reply:
+            self._flush_pushes(connection)
         self.read_bytes += len(reply)
         if self.read_bytes >= READ_BYTES_PER_TURN:
             self.defer(connection)
         self._touch(connection)
 
-    def tell(self, connection: Connection, message: bytes) -> None:
+    def push(self, connection: Connection, message: bytes) -> None:
         """Send an out-of-band message, which may overtake the replies to outstanding commands."""
         if not (connection.closed or connection.closing):
             connection.output.append(message)
             self._touch(connection)
 
-    def _catch_up(self, connection: Connection) -> None:
+    def _flush_pushes(self, connection: Connection) -> None:
         """Send the push messages that were waiting for a reply."""
-        connection.output += connection.behind
-        connection.behind = []
+        connection.output += connection.pushes_after_reply
+        connection.pushes_after_reply = []
 
-    def _resumes(self, connection: Connection) -> None:
+    def _mark_resumable(self, connection: Connection) -> None:
         self.resumable[connection.number] = connection
 
     def _busy(self, connection: Connection) -> bool:
         """Return whether a client is waiting for a reply, subscribed or monitoring."""
         return bool(
-            connection.outstanding or connection.listens or connection.number in self.onlookers.monitors
+            connection.outstanding or connection.subscriptions or connection.number in self.monitor.monitors
         )
 
-    def _go_on_reading(self, number: int) -> None:
+    def _end_rate_limit(self, number: int) -> None:
         """Resume a connection whose rate limit delay has passed."""
         connection = self.connections.get(number)
         if connection is not None:
-            connection.paced = False
+            connection.rate_limited = False
             self.resumable[number] = connection
 
-    def deliver(self, runs: Sequence[CommandGroup], replies: list[bytes]) -> None:
+    def deliver(self, requests: Sequence[CommandGroup], replies: list[bytes]) -> None:
         """Deliver the replies to several requests. `replies` has one item for each command, in order."""
         position = 0
         now = self.context.now_ns
-        metrics, slow_ns = self.context.metrics, self.onlookers.least_ns
+        metrics, slow_ns = self.context.metrics, self.monitor.threshold_ns
         failed = self._count_errors(replies)
-        if runs:
+        if requests:
             # Observe the whole batch once, with the latency of its oldest request.
-            of_group = metrics.of_group(runs[0].connection.served)
-            of_group.observe(now - runs[0].arrived_ns, len(replies))
-            of_group.failed += sum([reply[:1] == b"-" for reply in replies]) if failed else 0
-        route, histogram = None, metrics.sync
-        for run in runs:
-            start, position = position, position + run.count
-            if run.done:
+            group_histogram = metrics.group_histogram(requests[0].connection.group_id)
+            group_histogram.observe(now - requests[0].arrived_ns, len(replies))
+            group_histogram.failed += sum([reply[:1] == b"-" for reply in replies]) if failed else 0
+        info, histogram = None, metrics.sync
+        for request in requests:
+            start, position = position, position + request.count
+            if request.done:
                 continue
-            run.done = True
-            given = replies[start:position] if len(runs) > 1 else replies
-            if run.finish is not None:
-                finished = run.finish(given)
+            request.done = True
+            own_replies = replies[start:position] if len(requests) > 1 else replies
+            if request.finish is not None:
+                finished = request.finish(own_replies)
                 if finished is None:
                     continue
-                given = finished
-            connection = run.connection
-            connection.outstanding -= run.count
-            connection.commands += run.count
+                own_replies = finished
+            connection = request.connection
+            connection.outstanding -= request.count
+            connection.commands += request.count
             if (
-                failed or run.finish is not None or run.route.nests
+                failed or request.finish is not None or request.info.nests
             ) and connection.number in self.connections:
-                given = list(map(reworded_within if run.route.nests else reworded, given))
+                own_replies = list(map(reworded_within if request.info.nests else reworded, own_replies))
             if not connection.importing:  # Commands that nodes send each other are not client traffic.
-                took_ns = now - run.arrived_ns
-                if run.route is not route:
-                    route = run.route
-                    histogram = metrics.histogram(route.name)
-                histogram.observe(took_ns, run.count)
-                if failed and given[0][:1] == b"-":
-                    run.route.failed += 1
-                    if not run.behind:
-                        self.traced.failed(connection, run.route.name, run.arrived_ns, given[0])
-                if took_ns >= slow_ns and not connection.part:
-                    self.onlookers.took(run, took_ns)
-                    self.traced.slow(run)
+                took_ns = now - request.arrived_ns
+                if request.info is not info:
+                    info = request.info
+                    histogram = metrics.histogram(info.name)
+                histogram.observe(took_ns, request.count)
+                if failed and own_replies[0][:1] == b"-":
+                    request.info.failed += 1
+                    if not request.follows_traced:
+                        self.sampler.on_error(
+                            connection, request.info.name, request.arrived_ns, own_replies[0]
+                        )
+                if took_ns >= slow_ns and not connection.is_subrequest:
+                    self.monitor.record_latency(request, took_ns)
+                    self.sampler.on_slow(request)
             if not connection.closed:
-                connection.output += given if not connection.silent else _heard(connection, given)
-                if connection.behind:
-                    self._catch_up(connection)
+                connection.output += (
+                    own_replies
+                    if not connection.suppressed_replies
+                    else _unsuppressed(connection, own_replies)
+                )
+                if connection.pushes_after_reply:
+                    self._flush_pushes(connection)
                 if connection.tracking is not None:
-                    self.on_tracked_reply(connection, run.commands, run.count if run.mode == LOG else 0)
-                self._answered(connection)
+                    self.on_tracked_reply(
+                        connection, request.commands, request.count if request.mode == LOG else 0
+                    )
+                self._on_answered(connection)
 
-    def deliver_error(self, runs: Sequence[CommandGroup], error: bytes) -> None:
+    def deliver_error(self, requests: Sequence[CommandGroup], error: bytes) -> None:
         """Reply with the same error to every command of these requests."""
-        for run in runs:
-            if run.done:
+        for request in requests:
+            if request.done:
                 continue
             # The reads behind a failed write can no longer rely on it for freshness.
-            run.connection.covered = 0
-            self.deliver([run], [error] * run.count)
+            request.connection.covered_reads = 0
+            self.deliver([request], [error] * request.count)
 
     def answer_reads(self, connection: Connection, commands: list[list[bytes]], replies: list[bytes]) -> None:
         """Deliver the replies to reads served synchronously, and requeue the reads that have no reply."""
@@ -243,60 +253,62 @@ class ClientManager:
         connection.commands += len(replies)
         if self._count_errors(replies) and connection.number in self.connections:
             replies = list(map(reworded, replies))
-        connection.output += replies if not connection.silent else _heard(connection, replies)
+        connection.output += (
+            replies if not connection.suppressed_replies else _unsuppressed(connection, replies)
+        )
         if connection.tracking is not None:
             self.on_tracked_reply(connection, commands[: len(replies)], 0)
         self._touch(connection)
         if len(replies) < len(commands):
-            self._put_back(connection, commands[len(replies) :])
+            self._defer_reads(connection, commands[len(replies) :])
 
-    def hand_back(self, connection: Connection, commands: list[list[bytes]]) -> None:
+    def requeue_reads(self, connection: Connection, commands: list[list[bytes]]) -> None:
         """Requeue outstanding reads that were not executed, for a later turn."""
         if commands:
             connection.outstanding -= len(commands)
             if not connection.outstanding:
                 connection.mode = IDLE
-            self._put_back(connection, commands)
+            self._defer_reads(connection, commands)
 
-    def _put_back(self, connection: Connection, commands: list[list[bytes]]) -> None:
+    def _defer_reads(self, connection: Connection, commands: list[list[bytes]]) -> None:
         if connection.closed or connection.closing:
             if not connection.outstanding:
                 self._touch(connection)
             return
-        whole, connection.whole = connection.whole, None
+        whole, connection.original_command = connection.original_command, None
         connection.queue.extendleft(reversed(commands) if whole is None else [whole])
         # Requeued reads need no new ReadIndex round, unless `reset_covered_reads` is called meanwhile.
         known = whole is None and connection.number in self.connections
-        connection.covered = len(commands) if known else 0
+        connection.covered_reads = len(commands) if known else 0
         self.defer(connection)
 
-    def put_back(self, runs: Sequence[CommandGroup], first: bool = False) -> None:
+    def requeue(self, requests: Sequence[CommandGroup], first: bool = False) -> None:
         """Requeue unexecuted requests whose keys may have moved, so that they are routed again.
 
         Internal and proxied requests get an error instead. For `first`, see `requeue_commands`.
         """
         commands: dict[int, list[list[bytes]]] = {}
         connections: dict[int, Connection] = {}
-        for run in runs:
-            if run.done:
+        for request in requests:
+            if request.done:
                 continue
-            if run.finish is not None:
-                self.deliver([run], [HELD] * run.count)
+            if request.finish is not None:
+                self.deliver([request], [HELD] * request.count)
                 continue
-            connection = run.connection
-            if connection.relayed != NOBODY:
-                connection.relayed = NO_MORE
+            connection = request.connection
+            if connection.proxied_group != NO_GROUP:
+                connection.proxied_group = REROUTED
                 self.deliver(
-                    [run], [MOVED] * run.count
+                    [request], [MOVED] * request.count
                 )  # The proxying node keeps its client waiting and retries.
                 continue
-            run.done = True
+            request.done = True
             connections[id(connection)] = connection
-            commands.setdefault(id(connection), []).extend(run.commands)
+            commands.setdefault(id(connection), []).extend(request.commands)
         for key, connection in connections.items():
-            self.return_to(connection, commands[key], first=first)
+            self.requeue_commands(connection, commands[key], first=first)
 
-    def return_to(
+    def requeue_commands(
         self, connection: Connection, commands: list[list[bytes]], first: bool = False, hold: bool = False
     ) -> None:
         """Return outstanding commands to the head of their connection's queue.
@@ -305,37 +317,37 @@ class ClientManager:
         parked instead of retrying immediately.
         """
         connection.outstanding -= len(commands)
-        connection.covered = 0
-        whole, connection.whole = connection.whole, None
+        connection.covered_reads = 0
+        whole, connection.original_command = connection.original_command, None
         if not (connection.closed or connection.closing):
-            at = connection.returned
+            at = connection.requeued
             for command in commands if whole is None else [whole]:
                 connection.queue.insert(at, command)
                 at += 1
             if first:
-                connection.returned = at
-        self._answered(connection)
+                connection.requeued = at
+        self._on_answered(connection)
         if hold and connection.queue:
             self.resumable.pop(connection.number, None)
-            self.held.hold(connection)
+            self.parked.park(connection)
 
-    def left(self, served: int, replica: Session) -> None:
+    def on_replica_retired(self, group_id: int, replica: Session) -> None:
         """Advance all sessions to the state of a replica that stops serving its group.
 
         The replicas that take over may have applied less than clients have already seen here.
         """
         for connection in self.connections.values():
             replica.advance_session(connection)
-            if connection.outstanding and connection.served == served:
-                connection.arrived()  # Settle an earlier retired replica before replacing it.
-                connection.leaving = replica
+            if connection.outstanding and connection.group_id == group_id:
+                connection.settle_retired_replica()  # Settle an earlier retired replica before replacing it.
+                connection.retired_replica = replica
 
-    def uncover(self) -> None:
+    def reset_covered_reads(self) -> None:
         """Make all queued reads use ReadIndex again, after a group's state was replaced or
         keyspaces changed.
         """
         for connection in self.connections.values():
-            connection.covered = 0
+            connection.covered_reads = 0
 
     def _count_errors(self, replies: list[bytes]) -> bool:
         """Count the error replies in the metrics, and return whether there were any."""
@@ -346,12 +358,12 @@ class ClientManager:
                 found = True
         return found
 
-    def _answered(self, connection: Connection) -> None:
+    def _on_answered(self, connection: Connection) -> None:
         if not connection.outstanding:
             connection.mode = IDLE
-            connection.whole = connection.reading = None
-            connection.returned = 0
-            if connection.queue or connection.paused or connection.refused is not None:
+            connection.original_command = connection.pending_reads = None
+            connection.requeued = 0
+            if connection.queue or connection.paused or connection.final_error is not None:
                 self.resumable[connection.number] = connection
         elif connection.paused:
             self.resumable[connection.number] = connection
@@ -363,7 +375,7 @@ class ClientManager:
             self._touched.append(connection)
 
     @property
-    def restless(self) -> bool:
+    def has_work(self) -> bool:
         """Whether the next turn has work to do for clients."""
         return bool(self._touched or self.resumable or self._deferred or self._unpause)
 
@@ -372,11 +384,11 @@ class ClientManager:
         for connection in self._touched:
             connection.touched = False
             if connection.trace is not None:
-                self.traced.answered(connection)
+                self.sampler.on_reply(connection)
             if connection.closed:
                 continue
-            if connection.answered is not None:
-                connection.answered()
+            if connection.on_output is not None:
+                connection.on_output()
                 continue
             output = connection.output
             if output:
@@ -388,7 +400,7 @@ class ClientManager:
                 turn.close.append(connection.number)
         self._touched.clear()
         self.read_bytes = 0
-        self._after_much = bool(self._deferred)
+        self._read_budget_exhausted = bool(self._deferred)
         if self._deferred:
             for connection in self._deferred.values():
                 connection.deferred = False
@@ -406,8 +418,8 @@ class ClientManager:
             )
 
 
-def _heard(connection: Connection, replies: list[bytes]) -> list[bytes]:
+def _unsuppressed(connection: Connection, replies: list[bytes]) -> list[bytes]:
     """Return `replies` without those that the client suppressed with CLIENT REPLY."""
-    unwanted = min(connection.silent, len(replies))
-    connection.silent -= unwanted
+    unwanted = min(connection.suppressed_replies, len(replies))
+    connection.suppressed_replies -= unwanted
     return replies[unwanted:]

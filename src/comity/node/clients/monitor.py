@@ -12,10 +12,10 @@ from comity.node.runtime.latency import COMMAND, NEVER_NS
 from comity.protocols.engine.options import has_password
 from comity.store.command_table import INTERNAL, names_with
 
-MOST_WORDS = 32
-MOST_BYTES = 128
+MAX_ARGUMENTS = 32
+MAX_ARGUMENT_BYTES = 128
 """The limits on the arguments of a slow log entry, and on the size of each."""
-SHOWN_BYTES = 4096
+MONITOR_ARGUMENT_BYTES = 4096
 """The size to which MONITOR truncates each argument."""
 SECRET = names_with("secret")
 """The commands whose arguments may be passwords. CONFIG SET requirepass is handled separately."""
@@ -41,56 +41,56 @@ class SlowLogEntry(NamedTuple):
 class Monitor:
     """The MONITOR clients and the slow log of one node."""
 
-    def __init__(self, context: NodeContext, tell: Callable[[Connection, bytes], None]) -> None:
+    def __init__(self, context: NodeContext, push: Callable[[Connection, bytes], None]) -> None:
         self.context = context
-        self.tell = tell
+        self.push = push
         self.monitors: dict[int, Connection] = {}
         self.slow: deque[SlowLogEntry] = deque()
         """The slow log, newest first."""
-        self.least_ns = NEVER_NS
+        self.threshold_ns = NEVER_NS
         """The lower of the slow log and LATENCY thresholds. Faster commands need not be reported."""
         self._number = 0
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
         settings = self.context.settings
-        slower_us, most = settings.number("slowlog-log-slower-than"), settings.number("slowlog-max-len")
+        slower_us, limit = settings.number("slowlog-log-slower-than"), settings.number("slowlog-max-len")
         self._slow_ns = slower_us * 1000 if slower_us >= 0 else NEVER_NS
-        self.slow = deque(list(self.slow)[:most], maxlen=most)
+        self.slow = deque(list(self.slow)[:limit], maxlen=limit)
         spikes_ns = settings.number("latency-monitor-threshold") * 1_000_000 or NEVER_NS
-        self.least_ns = min(self._slow_ns, spikes_ns)
+        self.threshold_ns = min(self._slow_ns, spikes_ns)
 
-    def part(self, connection: Connection) -> None:
+    def remove(self, connection: Connection) -> None:
         """Stop streaming commands to a connection."""
         self.monitors.pop(connection.number, None)
 
-    def show(self, run: CommandGroup) -> None:
+    def broadcast(self, request: CommandGroup) -> None:
         """Send a request's commands to all monitors, unless they are administrative."""
-        if "admin" not in run.route.command.flags:
-            for words in run.commands:
-                self.show_words(run.connection.address, _as_sent(run, words))
+        if "admin" not in request.info.command.flags:
+            for words in request.commands:
+                self.broadcast_command(request.connection.address, _as_sent(request, words))
 
-    def show_words(self, who: str, words: list[bytes]) -> None:
+    def broadcast_command(self, address: str, words: list[bytes]) -> None:
         """Send one command to all monitors."""
         seconds, milliseconds = divmod(self.context.wall_ms, 1000)
-        line = b" ".join(map(_quoted, _open(words)))
-        said = b"+%d.%06d [0 %b] %b\r\n" % (seconds, milliseconds * 1000, who.encode(), line)
+        line = b" ".join(map(_quoted, _redacted(words)))
+        message = b"+%d.%06d [0 %b] %b\r\n" % (seconds, milliseconds * 1000, address.encode(), line)
         for connection in list(self.monitors.values()):
-            self.tell(connection, said)
+            self.push(connection, message)
 
-    def took(self, run: CommandGroup, took_ns: int) -> None:
+    def record_latency(self, request: CommandGroup, took_ns: int) -> None:
         """Record a request's time from arrival to reply in the latency monitor and the slow log."""
-        if run.route.waits:
+        if request.info.may_block:
             return  # A blocking command is slow by design.
-        self.context.spikes.note(COMMAND, took_ns, self.context.wall_ms)
-        if took_ns >= self._slow_ns and self.slow.maxlen and run.commands:
-            words, more = _open(_as_sent(run, run.commands[0])), run.count - 1
-            shown = [_shortened(word) for word in words[: MOST_WORDS - 1]]
-            if len(words) >= MOST_WORDS:
-                shown.append(b"... (%d more arguments)" % (len(words) - MOST_WORDS + 1))
+        self.context.latency.record(COMMAND, took_ns, self.context.wall_ms)
+        if took_ns >= self._slow_ns and self.slow.maxlen and request.commands:
+            words, more = _redacted(_as_sent(request, request.commands[0])), request.count - 1
+            shown = [_shortened(word) for word in words[: MAX_ARGUMENTS - 1]]
+            if len(words) >= MAX_ARGUMENTS:
+                shown.append(b"... (%d more arguments)" % (len(words) - MAX_ARGUMENTS + 1))
             if more:
                 shown.append(b"... (%d more commands)" % more)
-            connection, wall_s = run.connection, self.context.wall_ms // 1000
+            connection, wall_s = request.connection, self.context.wall_ms // 1000
             slow = SlowLogEntry(
                 self._number, wall_s, took_ns // 1000, shown, connection.address, connection.name
             )
@@ -98,16 +98,16 @@ class Monitor:
             self._number += 1
 
 
-def _as_sent(run: CommandGroup, words: list[bytes]) -> list[bytes]:
+def _as_sent(request: CommandGroup, words: list[bytes]) -> list[bytes]:
     """Return the client's command, where a node has wrapped it or replaced it with an internal form."""
     if len(words) > 4 and words[:2] == [b"CLIENT", b"ONCE"] and words[2].startswith(_NODE_CLIENT_ID):
         words = words[4:]
     if words[0] in INTERNAL:
-        return [run.route.command.name]
+        return [request.info.command.name]
     return words[:1] if words[0] == b"EXEC" else words
 
 
-def _open(words: list[bytes]) -> list[bytes]:
+def _redacted(words: list[bytes]) -> list[bytes]:
     """Return a command with its arguments redacted if they may contain a password."""
     name = words[0].upper()
     hidden = name in SECRET or (name == b"CONFIG" and b"requirepass" in [word.lower() for word in words[2:]])
@@ -116,10 +116,10 @@ def _open(words: list[bytes]) -> list[bytes]:
 
 
 def _quoted(word: bytes) -> bytes:
-    return b'"%b"' % b"".join([_QUOTED[byte] for byte in word[:SHOWN_BYTES]])
+    return b'"%b"' % b"".join([_QUOTED[byte] for byte in word[:MONITOR_ARGUMENT_BYTES]])
 
 
 def _shortened(word: bytes) -> bytes:
-    if len(word) <= MOST_BYTES:
+    if len(word) <= MAX_ARGUMENT_BYTES:
         return word
-    return b"%b... (%d more bytes)" % (word[:MOST_BYTES], len(word) - MOST_BYTES)
+    return b"%b... (%d more bytes)" % (word[:MAX_ARGUMENT_BYTES], len(word) - MAX_ARGUMENT_BYTES)

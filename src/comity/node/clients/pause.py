@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from comity.node.clients.command_info import HERE, READ, CommandInfo
+from comity.node.clients.command_info import LOCAL, READ, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
@@ -30,16 +30,16 @@ class Pause:
 
     def begin(self, wait_ns: int, writes_only: bool) -> None:
         """Pause commands for `wait_ns`. A pause in progress is never shortened or relaxed to writes only."""
-        going_on = self.context.now_ns < self.until_ns
-        self.writes_only = writes_only and (self.writes_only or not going_on)
+        in_progress = self.context.now_ns < self.until_ns
+        self.writes_only = writes_only and (self.writes_only or not in_progress)
         self.until_ns = max(self.until_ns, self.context.now_ns + wait_ns)
         self.timer.set(self.until_ns or NEVER)
 
     def holds(self, connection: Connection, find: Callable[[bytes], CommandInfo | None]) -> bool:
         """Hold a connection and return True if its next command must wait. Local commands never do."""
         args = connection.queue[0]
-        route = find((nested_command(args) or args)[0])
-        if route is None or route.kind == HERE or (self.writes_only and route.kind == READ):
+        info = find((nested_command(args) or args)[0])
+        if info is None or info.kind == LOCAL or (self.writes_only and info.kind == READ):
             return False
         self.held[connection.number] = connection
         return True

@@ -23,7 +23,7 @@ NOT_ALLOWED = b"-NOPERM connections from your address are not allowed: see the s
 TOO_MANY = b"-ERR max number of clients reached for your address: see comity-connections-per-address\r\n"
 
 
-MOST_BUCKETS = 10_000
+MAX_BUCKETS = 10_000
 
 
 class TokenBucket(msgspec.Struct, eq=False):
@@ -40,22 +40,22 @@ class RateLimiter:
     def __init__(self, context: NodeContext, resume: Callable[[int], None]) -> None:
         self.context = context
         self.resume = resume
-        self.rated = False
+        self.has_rate_limits = False
         """Whether any per-user rate limit is set."""
         self._allowed: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
         self._buckets: dict[bytes, TokenBucket] = {}
         self._due: list[tuple[int, int]] = []
-        self.timer = context.timers.register(TimerId.RATE_LIMITS, self.wake)
+        self.timer = context.timers.register(TimerId.RATE_LIMITS, self.on_timer)
         self._connections: Counter[str] = Counter()
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
         settings = self.context.settings
         self._allowed = networks(settings.text("comity-allow"))
-        self._most = settings.number("comity-connections-per-address")
+        self._max_per_address = settings.number("comity-connections-per-address")
         self._requests = settings.number("comity-requests-per-user")
         self._bytes = settings.number("comity-bytes-per-user")
-        self.rated = bool(self._requests or self._bytes)
+        self.has_rate_limits = bool(self._requests or self._bytes)
 
     # -- connection limits
 
@@ -63,19 +63,19 @@ class RateLimiter:
         """Count a new connection, and return an error if it must be rejected. Loopback clients are exempt."""
         host = address.rpartition(":")[0]
         self._connections[host] += 1
-        found = _parsed(host)
+        found = _remote_address(host)
         if found is None:
             return None
         if not self.allows(host):
             return NOT_ALLOWED
-        return TOO_MANY if self._most and self._connections[host] > self._most else None
+        return TOO_MANY if self._max_per_address and self._connections[host] > self._max_per_address else None
 
     def allows(self, host: str) -> bool:
         """Return whether the allowlist permits connections from `host`."""
-        found = _parsed(host) if self._allowed else None
+        found = _remote_address(host) if self._allowed else None
         return found is None or any(found in network for network in self._allowed)
 
-    def left(self, address: str) -> None:
+    def on_disconnect(self, address: str) -> None:
         """Stop counting a closed connection."""
         host = address.rpartition(":")[0]
         self._connections[host] -= 1
@@ -84,19 +84,19 @@ class RateLimiter:
 
     # -- rate limits
 
-    def pace(self, connection: Connection, requests: int, size: int) -> bool:
+    def charge(self, connection: Connection, requests: int, size: int) -> bool:
         """Charge a client's input to its user, and return whether reading must pause until a timer fires."""
         name = connection.rights.name if connection.rights is not None else b""
         now = self.context.now_ns
         bucket = self._buckets.get(name)
         if bucket is None:
-            if len(self._buckets) >= MOST_BUCKETS:
+            if len(self._buckets) >= MAX_BUCKETS:
                 self._buckets.clear()  # Most of these belong to users that are no longer active.
             bucket = self._buckets[name] = TokenBucket(self._requests, self._bytes, now)
-        passed_s = (now - bucket.at_ns) / SECOND_NS
+        elapsed_s = (now - bucket.at_ns) / SECOND_NS
         bucket.at_ns = now
-        bucket.requests = min(self._requests, bucket.requests + passed_s * self._requests) - requests
-        bucket.size = min(self._bytes, bucket.size + passed_s * self._bytes) - size
+        bucket.requests = min(self._requests, bucket.requests + elapsed_s * self._requests) - requests
+        bucket.size = min(self._bytes, bucket.size + elapsed_s * self._bytes) - size
         wait_s = max(
             -bucket.requests / self._requests if self._requests else 0.0,
             -bucket.size / self._bytes if self._bytes else 0.0,
@@ -107,14 +107,14 @@ class RateLimiter:
         self.timer.set(self._due[0][0])
         return True
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Resume the connections whose delay has passed."""
         while self._due and self._due[0][0] <= self.context.now_ns:
             self.resume(heappop(self._due)[1])
         self.timer.set(self._due[0][0] if self._due else NEVER)
 
 
-def _parsed(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def _remote_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     """Parse a remote IP address. Return None for a loopback address, or if `host` is not an IP address."""
     try:
         found = ipaddress.ip_address(host.partition("%")[0])

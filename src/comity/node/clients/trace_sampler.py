@@ -13,7 +13,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.observe.log import EventRateLimiter
 
-LOOK_AT = 251
+KEY_SAMPLE_INTERVAL = 251
 """The sampling interval for hot keys, in commands. It is prime to avoid aliasing with periodic workloads."""
 
 
@@ -21,79 +21,82 @@ class TraceSampler:
     """The owner of the root spans of one node's client requests."""
 
     def __init__(
-        self, context: NodeContext, held_since: Callable[[Connection], int], key_size: Callable[[bytes], int]
+        self,
+        context: NodeContext,
+        parked_since: Callable[[Connection], int],
+        key_size: Callable[[bytes], int],
     ) -> None:
         self.context = context
-        self.spans = context.spans
-        self.held_since = held_since
+        self.tracer = context.tracer
+        self.parked_since = parked_since
         """Returns when a connection's current command was first parked, or 0 if it never was."""
         self.keys = HotKeys(context, key_size)
-        self.left = 0
+        self.countdown = 0
         """The commands left until `sample` must be called. The caller decrements it."""
-        self._credit = 0
+        self._since_trace = 0
         """The number of commands since the last sampled trace."""
-        self._unseen = 0
-        self._restraint = EventRateLimiter()
+        self._since_key_sample = 0
+        self._rate_limiter = EventRateLimiter()
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
         self._one_in = self.context.settings.number("comity-trace-one-in")
-        self._step = min(LOOK_AT, self._one_in or LOOK_AT)
-        self.left = min(self.left, self._step)
+        self._step = min(KEY_SAMPLE_INTERVAL, self._one_in or KEY_SAMPLE_INTERVAL)
+        self.countdown = min(self.countdown, self._step)
 
-    def gone(self, connection: Connection) -> None:
+    def on_disconnect(self, connection: Connection) -> None:
         """End the span of a closed connection, if it has one."""
         self._end(connection, "client disconnected")
 
-    def look(self, run: CommandGroup) -> None:
+    def sample(self, request: CommandGroup) -> None:
         """Sample a request before execution, and start its span if it is to be traced."""
-        connection = run.connection
-        if self.left <= 0:
-            passed, self.left = self._step - self.left, self._step
-            self._credit += passed
-            self._unseen += passed
+        connection = request.connection
+        if self.countdown <= 0:
+            passed, self.countdown = self._step - self.countdown, self._step
+            self._since_trace += passed
+            self._since_key_sample += passed
             # Key sampling costs more than a trace, so a higher trace rate does not increase it.
-            if self._unseen >= LOOK_AT:
-                self._unseen %= LOOK_AT
-                self.keys.look(run)
+            if self._since_key_sample >= KEY_SAMPLE_INTERVAL:
+                self._since_key_sample %= KEY_SAMPLE_INTERVAL
+                self.keys.sample(request)
         # Internal connections inherit the span of their client.
         if connection.number < 0:
             return
-        self.answered(connection)  # The previous traced command may have been answered earlier in this turn.
+        self.on_reply(connection)  # The previous traced command may have been answered earlier in this turn.
         if connection.trace is not None:
-            run.behind = True
+            request.follows_traced = True
             return
-        parent, connection.wanted = connection.wanted, None
-        due = 0 < self._one_in <= self._credit
+        parent, connection.trace_parent = connection.trace_parent, None
+        due = 0 < self._one_in <= self._since_trace
         if due:
-            self._credit = 0
+            self._since_trace = 0
         if due or parent is not None:
-            since_ns = self.held_since(connection)
-            step = self._begin(connection, run.route.name, since_ns or run.arrived_ns, parent)
-            step.until += connection.outstanding + run.count
+            since_ns = self.parked_since(connection)
+            span = self._begin(connection, request.info.name, since_ns or request.arrived_ns, parent)
+            span.until += connection.outstanding + request.count
             if since_ns:
-                self.spans.note("blocked", step.mark, since_ns)
+                self.tracer.record("blocked", span.context, since_ns)
 
     def _begin(
         self, connection: Connection, name: str, began_ns: int, parent: SpanContext | None = None
     ) -> ActiveSpan:
-        step = self.spans.begin(name.upper(), parent, began_ns, client=connection.address or "local")
-        step.until = connection.commands
-        connection.trace = step
-        return step
+        span = self.tracer.begin(name.upper(), parent, began_ns, client=connection.address or "local")
+        span.until = connection.commands
+        connection.trace = span
+        return span
 
-    def slow(self, run: CommandGroup) -> None:
+    def on_slow(self, request: CommandGroup) -> None:
         """Trace a slow request retroactively, just before its reply, subject to a rate limit."""
-        connection, route = run.connection, run.route
+        connection, info = request.connection, request.info
         untraced = connection.trace is None and connection.number >= 0 and not connection.closed
-        if untraced and not route.waits and self._may("slow"):
-            self._begin(connection, route.name, run.arrived_ns)
+        if untraced and not info.may_block and self._may_trace("slow"):
+            self._begin(connection, info.name, request.arrived_ns)
 
-    def failed(self, connection: Connection, name: str, began_ns: int, reply: bytes) -> None:
+    def on_error(self, connection: Connection, name: str, began_ns: int, reply: bytes) -> None:
         """Mark the connection's span as failed, starting one if the rate limit allows."""
         if connection.trace is None:
-            parent, connection.wanted = connection.wanted, None
-            if connection.number < 0 or connection.closed or not (parent or self._may("failed")):
+            parent, connection.trace_parent = connection.trace_parent, None
+            if connection.number < 0 or connection.closed or not (parent or self._may_trace("failed")):
                 return
             self._begin(connection, name, began_ns, parent)
         assert connection.trace is not None
@@ -101,15 +104,15 @@ class TraceSampler:
         # Record only a plain error code: a script's error text may contain keys.
         connection.trace.failed = word.decode() if word.isalpha() and word.isupper() else "ERR"
 
-    def _may(self, why: str) -> bool:
-        return self._restraint.admit(why, self.context.now_ns)[0]
+    def _may_trace(self, why: str) -> bool:
+        return self._rate_limiter.admit(why, self.context.now_ns)[0]
 
-    def answered(self, connection: Connection) -> None:
+    def on_reply(self, connection: Connection) -> None:
         """End the connection's span if the traced command has been answered."""
         if connection.trace is not None and connection.commands >= connection.trace.until:
             self._end(connection)
 
     def _end(self, connection: Connection, failed: str = "") -> None:
         if connection.trace is not None and connection.number >= 0:
-            self.spans.end(connection.trace, failed)
+            self.tracer.end(connection.trace, failed)
             connection.trace = None

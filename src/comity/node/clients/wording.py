@@ -23,7 +23,7 @@ REWORDED: dict[bytes, bytes] = {
     errors.MOVED: b"TRYAGAIN the keyspace has been reconfigured: nothing was done; try again",
     errors.HELD: _MIGRATING,
     errors.BEHIND: b"TRYAGAIN this node is catching up: nothing was done; use another node",
-    errors.NOT_KEPT: _REPLY_DROPPED,
+    errors.REPLY_NOT_STORED: _REPLY_DROPPED,
     b"INDETERMINATE the command was carried out, and its answer is too large to be brought from the node "
     b"that holds the keyspace: ask that node, see KEYSPACE INFO": (
         b"INDETERMINATE the command was executed, but its reply is too large to proxy: connect to a replica "

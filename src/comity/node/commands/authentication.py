@@ -17,7 +17,7 @@ from comity.node.auth.acl import DEFAULT, AccessControl
 from comity.node.auth.acl_log import AUTH
 from comity.node.clients.audit import LOGIN
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
@@ -90,7 +90,7 @@ class Authenticator:
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.LOGINS, self.on_timer)
-        self._secret = self.context.draw(32)
+        self._secret = self.context.random_bytes(32)
 
     # -- checking credentials
 
@@ -186,8 +186,8 @@ class Authenticator:
         same = (name, result.argon2_hashes, self._digest(password))
         if same not in self._verifying and len(self._verifying) >= MAX_PENDING_VERIFICATIONS:
             return TOO_MANY_LOGINS
-        connection.begin(LOG, NOBODY)
-        info = self.admission.routes.by_name[connection.command.upper().encode()]
+        connection.begin(LOG, NO_GROUP)
+        info = self.admission.command_index.by_name[connection.command.upper().encode()]
         request = CommandGroup(
             connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
         )
@@ -208,7 +208,7 @@ class Authenticator:
             for each in self._verifying.pop(same):
                 each(any(matched))
 
-        self.context.work(
+        self.context.offload(
             lambda: matched.append(passwords.matches_argon2(result.argon2_hashes, password)), checked
         )
         return None
@@ -217,17 +217,17 @@ class Authenticator:
         self, connection: Connection, name: bytes, result: AuthResult, then: Callable[[], bytes]
     ) -> bytes:
         rights = result.rights
-        self.clients.audit.note(LOGIN, name, connection.address, "", allowed=rights is not None)
+        self.clients.audit.record(LOGIN, name, connection.address, "", allowed=rights is not None)
         if not result.rejection:
             self.record_attempt(host_of(connection), name, matched=rights is not None)
         if rights is None:
-            self.access.denials.add(connection, AUTH, "toplevel", b"AUTH", name)
+            self.access.acl_log.add(connection, AUTH, "toplevel", b"AUTH", name)
             return result.rejection or WRONG_PASSWORD
         self._forget_token_login(connection)
-        self.access.become(connection, rights)
+        self.access.log_in(connection, rights)
         if result.token is not None:
             self._token_logins[connection.number] = (result.token.number, result.token.expires_ms)
-            connection.partings.add(self._forget_token_login)
+            connection.close_callbacks.add(self._forget_token_login)
             self.timer.advance(self.context.now_ns + SECOND_NS)
         return then()
 

@@ -11,7 +11,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, CommandGroup, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.local import Commands, Handler
@@ -23,7 +23,7 @@ from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.peers import Peers
 from comity.node.runtime import backup_messages
 from comity.node.runtime.backup_buffer import ENTRY_BYTES, Tail
-from comity.node.runtime.backup_messages import MOST_KEYS, RUN, Greeting, Group, Progress
+from comity.node.runtime.backup_messages import MAX_KEYS, SESSION_ID_SETTING, Greeting, Group, Progress
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Answered, Outcome
@@ -59,7 +59,7 @@ class BackupCommands(Commands):
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.backup": self._backup}
-        self.barrier = WriteBarrier(self.context, self.directory)
+        self.barrier = WriteBarrier(self.context, self.router)
         self.timer = self.context.timers.register(TimerId.BACKUP, self.on_timer)
         self._request_handlers: dict[type, Callable[[Connection, Any], object]] = {
             backup_messages.GetCatalogue: self._get_catalogue,
@@ -84,15 +84,15 @@ class BackupCommands(Commands):
         self.context.settings.watch(self._configure)
 
     def _configure(self) -> None:
-        run_id, tails = self.context.settings.text(RUN), self.context.tails
+        run_id, tails = self.context.settings.text(SESSION_ID_SETTING), self.context.backup_buffer
         if run_id == self._run_id:
             return
         # A new run inherits the old progress, or a backup process that keeps restarting would look healthy.
         if not self._run_id:
             self._progress, self._progress_ns = Progress(), self.context.now_ns
-        self._run_id, self._backup_connection, tails.wanted = run_id, None, bool(run_id)
+        self._run_id, self._backup_connection, tails.enabled = run_id, None, bool(run_id)
         self._last_changed_request.clear()
-        for number, group in self.directory.replicas.items():
+        for number, group in self.router.replicas.items():
             tails.drop(number)
             if group.keyed:
                 group.machine.unsaved = None
@@ -129,15 +129,15 @@ class BackupCommands(Commands):
         return None if answer is REPLY_LATER else resp.bulk(backup_messages.encode(answer))
 
     def _defer_reply(self, connection: Connection) -> Callable[[object], None]:
-        connection.begin(LOG, NOBODY)
-        info = self.admission.routes.by_name[b"COMITY.BACKUP"]
+        connection.begin(LOG, NO_GROUP)
+        info = self.admission.command_index.by_name[b"COMITY.BACKUP"]
         request = CommandGroup(
             connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
         )
         return lambda answer: self.clients.deliver([request], [resp.bulk(backup_messages.encode(answer))])
 
     def _local_replica(self, number: int, kind: type[_Replica]) -> _Replica:
-        group = self.directory.replicas.get(number)
+        group = self.router.replicas.get(number)
         if not isinstance(group, kind) or group.installing:
             raise CommandError(b"ERR this node no longer has a replica of that shard")
         return group
@@ -160,10 +160,10 @@ class BackupCommands(Commands):
             if not reported.newest_ms:
                 reported = msgspec.structs.replace(reported, newest_ms=before.newest_ms, age_ms=before.age_ms)
             self._backup_connection, self._progress, self._progress_ns = connection, reported, context.now_ns
-            for number in context.tails.of:
-                context.tails.trim(number, request.fetched.get(number, 0))
-        addresses = {member.node: member.redis for member in self.directory.default.known_members()}
-        groups = self.groups() if version >= request.version and not self.directory.unsupported else None
+            for number in context.backup_buffer.tails:
+                context.backup_buffer.trim(number, request.fetched.get(number, 0))
+        addresses = {member.node: member.redis for member in self.router.default.known_members()}
+        groups = self.groups() if version >= request.version and not self.router.unsupported else None
         reachable = [
             peer for peer, at_ns in self.peers.heard_ns.items() if context.now_ns - at_ns < PEER_TIMEOUT_NS
         ]
@@ -177,13 +177,13 @@ class BackupCommands(Commands):
         """
         found = {
             number: Group(group.name, group.protocol.name, group.level, fixed=True)
-            for number, group in self.directory.replicas.items()
+            for number, group in self.router.replicas.items()
         }
         for each in self.control.catalogue.keyspaces.values():
             if each.space:
                 found.pop(each.number, None)
                 continue
-            group = self.directory.serving(each.number)
+            group = self.router.serving(each.number)
             nodes = each.view.nodes if group.uses_views else ()
             replica_count = 0 if group.has_log else group.guarantees.replication_factor
             if replica_count and (old := each.view.outgoing):  # The new replicas may still be empty.
@@ -213,10 +213,10 @@ class BackupCommands(Commands):
         found: backup_messages.Fetched = {}
         bytes_left = MAX_REPLY_BYTES
         for number, (position, last) in request.wanted.items():
-            group = self.directory.replicas.get(number)
+            group = self.router.replicas.get(number)
             if group is not None and group.has_log and not group.installing:
                 applied = group.machine.applied_term, group.machine.applied
-                tail = self.context.tails.of.get(number) or Tail(applied)
+                tail = self.context.backup_buffer.tails.get(number) or Tail(applied)
                 entries = found[number] = tail.after(position, last, bytes_left)
                 bytes_left -= sum([len(entry.payload) + ENTRY_BYTES for entry in entries or ()])
         return found
@@ -271,14 +271,16 @@ class BackupCommands(Commands):
         )
         return keys if before == request.number - 1 else None
 
-    def _scan_keys(self, connection: Connection, request: backup_messages.ScanKeys) -> backup_messages.Walked:
+    def _scan_keys(
+        self, connection: Connection, request: backup_messages.ScanKeys
+    ) -> backup_messages.KeyPage:
         cells = self._local_replica(request.group, KeyedReplica).machine.peek_walk(
             int.from_bytes(request.position, "big")
         )
         found: list[tuple[bytes, bytes]] = []
         last, size = -1, 0
         for scanned, (position, name, cell) in enumerate(cells):
-            if (scanned >= MOST_KEYS or size >= MAX_REPLY_BYTES) and position != last:
+            if (scanned >= MAX_KEYS or size >= MAX_REPLY_BYTES) and position != last:
                 return found, position.to_bytes(8, "big")
             last, size = position, size + len(name) + len(cell)
             if name[:1] == CLIENT:
@@ -293,7 +295,7 @@ class BackupCommands(Commands):
             if size < MAX_REPLY_BYTES:
                 keys[key] = None
                 size += len(key) + group.key_size(key)
-        if not keys or self._finish_read is not None or group.internal_operations > 4 * MOST_KEYS:
+        if not keys or self._finish_read is not None or group.internal_operations > 4 * MAX_KEYS:
             return {}
         found: backup_messages.Values = {}
         reading = self._finish_read = partial(self._defer_reply(connection), found)

@@ -46,7 +46,7 @@ class CachingCommands(Commands):
             raise syntax_error()
         tracking, modes = self._parse_options(connection, args[3:])
         if switch == b"OFF":
-            self.tracking.part(connection)
+            self.tracking.disable(connection)
             return resp.OK
         before = connection.tracking
         if {b"OPTIN", b"OPTOUT"} <= modes:
@@ -55,7 +55,7 @@ class CachingCommands(Commands):
             raise CommandError(b"ERR OPTIN and OPTOUT are not compatible with BCAST")
         if before is not None and bool(before.prefixes) != (b"BCAST" in modes):
             raise CommandError(OTHER_MODE % b"BCAST")
-        if before is not None and before.only and tracking.only not in ("", before.only):
+        if before is not None and before.mode and tracking.mode not in ("", before.mode):
             raise CommandError(OTHER_MODE % b"OPTIN/OPTOUT")
         if b"BCAST" in modes:
             tracking.prefixes = _merge_prefixes(
@@ -63,7 +63,7 @@ class CachingCommands(Commands):
             )
         elif tracking.prefixes:
             raise CommandError(b"ERR PREFIX option requires BCAST mode to be enabled")
-        self.tracking.follow(connection, tracking)
+        self.tracking.enable(connection, tracking)
         return resp.OK
 
     def _parse_options(self, connection: Connection, words: list[bytes]) -> tuple[Tracking, set[bytes]]:
@@ -84,7 +84,7 @@ class CachingCommands(Commands):
                 if tracking.redirect not in self.clients.connections:
                     raise CommandError(b"ERR The client ID you want redirect to does not exist")
         tracking.noloop = b"NOLOOP" in modes
-        tracking.only = next((mode.decode().lower() for mode in (b"OPTIN", b"OPTOUT") if mode in modes), "")
+        tracking.mode = next((mode.decode().lower() for mode in (b"OPTIN", b"OPTOUT") if mode in modes), "")
         return tracking, modes
 
 
@@ -108,17 +108,17 @@ def _merge_prefixes(existing: tuple[bytes, ...], requested: tuple[bytes, ...]) -
 
 def _caching(connection: Connection, args: list[bytes]) -> bytes:
     tracking, value = connection.tracking, args[2].upper()
-    if tracking is None or not tracking.only:
+    if tracking is None or not tracking.mode:
         raise CommandError(NOT_TRACKING)
     if value not in (b"YES", b"NO"):
         raise syntax_error()
     mode = "optin" if value == b"YES" else "optout"
-    if tracking.only != mode:
+    if tracking.mode != mode:
         raise CommandError(
             b"ERR CLIENT CACHING %b is only valid when tracking is enabled in %b mode."
             % (value, mode.upper().encode())
         )
-    tracking.said = value == b"YES"
+    tracking.caching = value == b"YES"
     return resp.OK
 
 
@@ -132,9 +132,9 @@ def _trackinginfo(connection: Connection, args: list[bytes]) -> bytes:
     redirect, prefixes = -1, tuple[bytes, ...]()
     if tracking is not None:
         redirect, prefixes = tracking.redirect, tracking.prefixes
-        value = "" if tracking.said is None else f"caching-{'yes' if tracking.said else 'no'}"
-        flags += [tracking.only, value, "bcast" if prefixes else "", "noloop" if tracking.noloop else ""]
-        flags += ["broken_redirect" if tracking.broken else ""]
+        value = "" if tracking.caching is None else f"caching-{'yes' if tracking.caching else 'no'}"
+        flags += [tracking.mode, value, "bcast" if prefixes else "", "noloop" if tracking.noloop else ""]
+        flags += ["broken_redirect" if tracking.redirect_broken else ""]
     pairs = [
         (
             resp.bulk(b"flags"),

@@ -10,7 +10,7 @@ from comity.formats.versions import FIRST
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.creation import Edit
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
@@ -65,7 +65,7 @@ class CatalogueUpdates:
                 done(resp.error(f"ERR cannot use the external backend at {url}: nothing was done: {error}"))
 
             if url:
-                self.context.errand(url, lambda engine: engine.inspect(), change, failed)
+                self.context.call_engine(url, lambda engine: engine.inspect(), change, failed)
             else:
                 change()
 
@@ -77,11 +77,11 @@ class CatalogueUpdates:
         """Call `begin` with a callback that delivers the reply. Return an error if writes are not admitted
         now.
         """
-        rejection = self.admission.refusal(self.router.default, write=True, removes=removes)
+        rejection = self.admission.rejection(self.router.default, write=True, removes=removes)
         if rejection is not None:
             return rejection
-        connection.begin(LOG, NOBODY)
-        info = self.admission.routes.by_name[connection.command.upper().encode()]
+        connection.begin(LOG, NO_GROUP)
+        info = self.admission.command_index.by_name[connection.command.upper().encode()]
         request = CommandGroup(
             connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
         )

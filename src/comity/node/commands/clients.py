@@ -44,7 +44,7 @@ class ClientCommands(Commands):
 
     def describe(self, connection: Connection) -> str:
         """Return a connection's line in CLIENT LIST: Redis's fields in Redis's order, then comity's own."""
-        now, channels = self.context.now_ns, [kind for kind, _ in connection.listens]
+        now, channels = self.context.now_ns, [kind for kind, _ in connection.subscriptions]
         kinds = {kind: channels.count(kind) for kind in channels}
         tracking = connection.tracking
         pending = connection.parser.pending_bytes
@@ -53,9 +53,9 @@ class ClientCommands(Commands):
             "x": connection.queued is not None,
             "b": connection.number in self.blocked.waiters,
             "t": tracking is not None,
-            "R": tracking is not None and tracking.broken,
+            "R": tracking is not None and tracking.redirect_broken,
             "B": tracking is not None and bool(tracking.prefixes),
-            "O": connection.number in self.clients.onlookers.monitors,
+            "O": connection.number in self.clients.monitor.monitors,
         }
         fields = {
             "id": connection.number,
@@ -81,7 +81,7 @@ class ClientCommands(Commands):
             "obl": 0,
             "oll": 0,
             "omem": 0,
-            "tot-mem": connection.held_bytes,
+            "tot-mem": connection.buffered_bytes,
             "events": "r",
             "cmd": connection.command or "NULL",
             "user": connection.rights.name.decode("latin-1") if connection.rights else "(none)",
@@ -99,7 +99,7 @@ class ClientCommands(Commands):
     @property
     def address(self) -> str:
         """The address at which clients connect to this node."""
-        known = {member.node: member.redis for member in self.directory.default.known_members()}
+        known = {member.node: member.redis for member in self.router.default.known_members()}
         return known.get(self.context.node, "") or "?:0"
 
     def _list(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -121,7 +121,7 @@ class ClientCommands(Commands):
         if kind is None:
             raise CommandError(b"ERR Unknown client type '%b'" % word[:128])
         wanted = {"normal": False, "pubsub": True}.get(kind)
-        return [other for other in self.clients.connections.values() if bool(other.listens) is wanted]
+        return [other for other in self.clients.connections.values() if bool(other.subscriptions) is wanted]
 
     def _info(self, connection: Connection, args: list[bytes]) -> bytes:
         connection.command = "client|info"

@@ -38,12 +38,12 @@ class ClockCommands(Commands):
         entry = encode_rewind(context.wall_ms, short_ttl_ms, context.format)
         logs = [
             log
-            for log in self.directory.replicas.values()
+            for log in self.router.replicas.values()
             if isinstance(log, LogReplica) and not isinstance(log, ByzantineReplica)
-            if log.is_leader and log.clock_lead_ms() and context.barred is None
+            if log.is_leader and log.clock_lead_ms() and context.at_barrier is None
         ]
         for log in logs:
-            context.note("log time reset proposed", keyspace=log.name, ahead_ms=log.clock_lead_ms())
-            log.core.propose(context.now_ns, context.request(), entry)
-            context.stirred[log.key] = None
+            context.log_event("log time reset proposed", keyspace=log.name, ahead_ms=log.clock_lead_ms())
+            log.core.propose(context.now_ns, context.next_request_id(), entry)
+            context.dirty[log.key] = None
         return resp.integer(len(logs))

@@ -120,7 +120,7 @@ class ClusterCommands(Commands):
             b"ip": resp.bulk(host.encode()),
             b"endpoint": resp.bulk(host.encode()),
             b"role": resp.bulk(b"master" if owns else b"replica"),
-            b"replication-offset": resp.integer(self.directory.default.machine.applied),
+            b"replication-offset": resp.integer(self.router.default.machine.applied),
             b"health": resp.bulk(b"online"),
         }
         return resp.mapping([(resp.bulk(name), value) for name, value in fields.items()], protocol)
@@ -186,7 +186,7 @@ class ClusterCommands(Commands):
 
     def _keys(self, slot: int) -> Iterator[bytes]:
         """Yield the keys of a hash slot that are in this node's log-replicated groups."""
-        for group in self.directory.replicas.values():
+        for group in self.router.replicas.values():
             if group.keyed:
                 continue
             context = group.machine.context
@@ -194,7 +194,7 @@ class ClusterCommands(Commands):
                 raise CommandError(b"ERR this node has too many keys to search by slot: use SCAN")
             for place, _ in context.live():
                 key = place[HASH_BYTES:]
-                if slot_of(key) == slot and self.directory.route_key(key) is group:
+                if slot_of(key) == slot and self.router.route_key(key) is group:
                     yield key
 
 

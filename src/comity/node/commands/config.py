@@ -14,8 +14,8 @@ from comity.keyspaces.catalogue import KeyspaceError, Revision
 from comity.keyspaces.config_history import ALL_NODES, differing_settings, find_revision, with_revision
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.dispatch.local import Commands, Handler, always, shown
-from comity.node.runtime.dynamic_config import SETTINGS, SettingError, read_setting, setting_of
+from comity.node.dispatch.local import Commands, Handler, always, printable
+from comity.node.runtime.dynamic_config import SETTINGS, SettingError, parse_setting, setting_of
 from comity.node.runtime.errors import TOO_OLD
 from comity.store.commands import encodings
 from comity.store.commands.arguments import integer
@@ -54,7 +54,7 @@ class ConfigCommands(Commands):
             encodings.LIMITS[name] = min(self.context.settings.number(name.decode()), encodings.MAX_LIMIT)
 
     def _resetstat(self, connection: Connection, args: list[bytes]) -> bytes:
-        for info in self.admission.routes.by_name.values():
+        for info in self.admission.command_index.by_name.values():
             info.calls = info.rejected = info.failed = 0
         self.context.metrics.errors.clear()
         self.context.metrics.latency.clear()
@@ -88,7 +88,7 @@ class ConfigCommands(Commands):
         }
         for name in SETTINGS:
             found[name] = found[name.replace("listpack", "ziplist")] = settings.text(name)
-        found |= {name: value for name, value in settings.given.items() if ":" in name}
+        found |= {name: value for name, value in settings.overrides.items() if ":" in name}
         values = msgspec.structs.asdict(bounds)
         return found | {f"comity-{name.replace('_', '-')}": str(value) for name, value in values.items()}
 
@@ -163,22 +163,22 @@ class ConfigCommands(Commands):
         wanted: dict[str, str | None] = {}
         for word, value in pairs:
             try:
-                name, text = read_setting(word.decode(), None if value is None else value.decode())
+                name, text = parse_setting(word.decode(), None if value is None else value.decode())
                 if name in wanted:
                     raise SettingError("duplicate parameter")
                 self._check_scope(name, node, text)
                 wanted[name] = None if node == ALL_NODES and text == setting_of(name).default else text
             except (SettingError, UnicodeDecodeError) as error:
-                fixed = self._all_settings().get(shown(word).lower())
+                fixed = self._all_settings().get(printable(word).lower())
                 if not str(error) and value is not None and fixed == value.decode("latin-1"):
                     continue
                 if not str(error) and fixed is None:
                     return resp.error(
-                        f"ERR Unknown option or number of arguments for CONFIG SET - '{shown(word)}'"
+                        f"ERR Unknown option or number of arguments for CONFIG SET - '{printable(word)}'"
                     )
                 reason = str(error) or "can't set immutable config: set it when the node starts"
                 return resp.error(
-                    f"ERR CONFIG SET failed (possibly related to argument '{shown(word)}') - {reason}"
+                    f"ERR CONFIG SET failed (possibly related to argument '{printable(word)}') - {reason}"
                 )
         return self._store(connection, node, wanted, undoes)
 
@@ -188,12 +188,12 @@ class ConfigCommands(Commands):
         """
         keyspace, colon, _ = name.rpartition(":")
         catalogue = self.updates.control.catalogue
-        known = catalogue.has(keyspace) or keyspace.encode() in self.directory.by_name
+        known = catalogue.has(keyspace) or keyspace.encode() in self.router.by_name
         if colon and not known and name not in catalogue.settings:
             raise SettingError(f"there is no keyspace {keyspace[:64]!r}")
         if node == ALL_NODES:
             return
-        if not setting_of(name).of_node:
+        if not setting_of(name).per_node:
             raise SettingError("this setting has no per-node override; use CONFIG SET")
         control = self.updates.control
         members = sorted(control.members.everyone())

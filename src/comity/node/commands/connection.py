@@ -8,7 +8,7 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import Authenticator
 from comity.node.dispatch.admission import check_once
-from comity.node.dispatch.local import Commands, Handler, shown
+from comity.node.dispatch.local import Commands, Handler, printable
 from comity.store import replies
 from comity.store.commands.arguments import (
     NOT_AN_INTEGER,
@@ -84,16 +84,16 @@ class ConnectionCommands(Commands):
         self.clients.close(connection)
 
     def _reset(self, connection: Connection, args: list[bytes]) -> bytes:
-        connection.forget_transaction()
-        for part in connection.partings:
+        connection.discard_transaction()
+        for part in connection.close_callbacks:
             part(connection)
-        connection.protocol, connection.silent = 2, 0
+        connection.protocol, connection.suppressed_replies = 2, 0
         connection.name = b""
         connection.level = ""
         connection.reads_replicas = False
         connection.tokens.clear()
         connection.read_quorum = connection.write_quorum = 0
-        self.admission.access.greet(connection, connection.certified)
+        self.admission.access.on_connect(connection, connection.certificate_user)
         return b"+RESET\r\n"
 
     def _hello(self, connection: Connection, args: list[bytes]) -> bytes | None:
@@ -123,7 +123,7 @@ class ConnectionCommands(Commands):
                     )
                 position += 2
             else:
-                return resp.error(f"ERR Syntax error in HELLO option '{shown(args[position])}'")
+                return resp.error(f"ERR Syntax error in HELLO option '{printable(args[position])}'")
         if login is not None:
             return self.authenticator.log_in(
                 connection, *login, lambda: self._finish_hello(connection, protocol, name)
@@ -135,7 +135,7 @@ class ConnectionCommands(Commands):
     def _finish_hello(self, connection: Connection, protocol: int, name: bytes) -> bytes:
         connection.protocol = protocol
         connection.name = name
-        leads = self.directory.default.core.leader == self.context.node
+        leads = self.router.default.core.leader == self.context.node
         pairs = [
             (resp.bulk(b"server"), resp.bulk(b"redis")),
             (resp.bulk(b"version"), resp.bulk(REDIS_VERSION)),
@@ -154,7 +154,7 @@ class ConnectionCommands(Commands):
         """Return the error for a malformed CLIENT ONCE. The dispatcher routes well-formed ones to their
         group.
         """
-        return check_once(self.admission.routes, args)
+        return check_once(self.admission.command_index, args)
 
     def _reply(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle CLIENT REPLY: turn replies on or off, or skip the next one."""
@@ -162,9 +162,11 @@ class ConnectionCommands(Commands):
         if wanted not in (b"ON", b"OFF", b"SKIP"):
             raise syntax_error()
         if wanted == b"ON":
-            connection.silent = 0
+            connection.suppressed_replies = 0
             return resp.OK
-        connection.silent = max(connection.silent, SUPPRESS_ALL_REPLIES if wanted == b"OFF" else 1)
+        connection.suppressed_replies = max(
+            connection.suppressed_replies, SUPPRESS_ALL_REPLIES if wanted == b"OFF" else 1
+        )
         return None
 
 
@@ -186,10 +188,10 @@ def _getname(connection: Connection, args: list[bytes]) -> bytes:
 def _setinfo(connection: Connection, args: list[bytes]) -> bytes:
     attribute = args[2].upper()
     if attribute not in (b"LIB-NAME", b"LIB-VER"):
-        return resp.error(f"ERR Unrecognized option '{shown(args[2])}'")
+        return resp.error(f"ERR Unrecognized option '{printable(args[2])}'")
     if _is_invalid_name(args[3]):
         return resp.error(
-            f"ERR {shown(args[2]).lower()} cannot contain spaces, newlines or special characters."
+            f"ERR {printable(args[2]).lower()} cannot contain spaces, newlines or special characters."
         )
     connection.library[attribute] = args[3][:128]
     return resp.OK

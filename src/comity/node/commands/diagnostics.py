@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.local import Commands, Handler, always
-from comity.node.runtime.latency import KEPT
+from comity.node.runtime.latency import MAX_SAMPLES
 from comity.node.runtime.metrics import Histogram
 from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
@@ -20,7 +20,7 @@ class DiagnosticCommands(Commands):
     """The handlers of MONITOR, SLOWLOG and LATENCY."""
 
     def __post_init__(self) -> None:
-        self.monitor = self.clients.onlookers
+        self.monitor = self.clients.monitor
         self.handlers: dict[str, Handler] = {
             "monitor": self._monitor,
             "slowlog|get": self._slowlog_get,
@@ -34,7 +34,7 @@ class DiagnosticCommands(Commands):
         }
 
     def _monitor(self, connection: Connection, args: list[bytes]) -> bytes:
-        connection.partings.add(self.monitor.part)
+        connection.close_callbacks.add(self.monitor.remove)
         self.monitor.monitors[connection.number] = connection
         return resp.OK
 
@@ -66,7 +66,7 @@ class DiagnosticCommands(Commands):
     # -- LATENCY
 
     def _latest(self, connection: Connection, args: list[bytes]) -> bytes:
-        spikes = self.context.spikes
+        spikes = self.context.latency
         found = []
         for event, series in spikes.events.items():
             second, took_ms = series[-1]
@@ -75,11 +75,11 @@ class DiagnosticCommands(Commands):
         return resp.array(found)
 
     def _history(self, connection: Connection, args: list[bytes]) -> bytes:
-        series = self.context.spikes.events.get(args[2].decode("latin-1"), ())
+        series = self.context.latency.events.get(args[2].decode("latin-1"), ())
         return resp.array([resp.array([*map(resp.integer, spike)]) for spike in series])
 
     def _reset(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.integer(self.context.spikes.reset([word.decode("latin-1") for word in args[2:]]))
+        return resp.integer(self.context.latency.reset([word.decode("latin-1") for word in args[2:]]))
 
     def _histogram(self, connection: Connection, args: list[bytes]) -> bytes:
         known = self.context.metrics.latency
@@ -92,7 +92,7 @@ class DiagnosticCommands(Commands):
         return resp.mapping(pairs, connection.protocol)
 
     def _doctor(self, connection: Connection, args: list[bytes]) -> bytes:
-        spikes = self.context.spikes
+        spikes = self.context.latency
         if not self.context.settings.number("latency-monitor-threshold"):
             text = (
                 "Latency monitoring is disabled. To enable it, set a threshold in "
@@ -102,7 +102,7 @@ class DiagnosticCommands(Commands):
             text = "No event exceeded `latency-monitor-threshold`.\n"
         else:
             text = "".join(
-                f"{event}: {len(series)} latency spikes (the last {KEPT} are kept), average "
+                f"{event}: {len(series)} latency spikes (the last {MAX_SAMPLES} are kept), average "
                 f"{sum(took for _, took in series) // len(series)} ms, worst {spikes.worst[event]} "
                 "ms\n"
                 for event, series in spikes.events.items()

@@ -10,7 +10,7 @@ from comity.formats.versions import WITH_ELEMENTS
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_libraries
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.dispatch.local import Commands, Handler, always, shown
+from comity.node.dispatch.local import Commands, Handler, always, printable
 from comity.node.txn.scripts import NOT_BUSY, ScriptExecutor
 from comity.store import replies
 from comity.store.errors import CommandError
@@ -73,8 +73,8 @@ class FunctionCommands(Commands):
     def _load(self, connection: Connection, args: list[bytes]) -> bytes | None:
         words = args[2:-1]
         if any(word.upper() != b"REPLACE" for word in words):
-            return resp.error(f"ERR Unknown option given: {shown(words[0])}")
-        if rejection := self.directory.default.oom_rejection():
+            return resp.error(f"ERR Unknown option given: {printable(words[0])}")
+        if rejection := self.router.default.oom_rejection():
             return rejection
         (library,) = self._compile_all([args[-1]])
         return self._store(
@@ -119,7 +119,7 @@ class FunctionCommands(Commands):
         return self.updates.change(connection, edit, what, holds, answer, since=WITH_ELEMENTS)
 
     def _delete(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        name = shown(args[2])
+        name = printable(args[2])
         if name not in self.scripts.functions.libraries:
             return resp.error("ERR Library not found")
 
@@ -157,7 +157,7 @@ class FunctionCommands(Commands):
             return resp.error(
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."
             )
-        if rejection := self.directory.default.oom_rejection():
+        if rejection := self.router.default.oom_rejection():
             return rejection
         try:
             libraries = self._compile_all(decode_dump(args[2]))
@@ -182,7 +182,7 @@ class FunctionCommands(Commands):
                 if not pattern:
                     return resp.error("ERR library name argument was not given")
             else:
-                return resp.error(f"ERR Unknown argument {shown(word)}")
+                return resp.error(f"ERR Unknown argument {printable(word)}")
         matches, protocol = matcher(pattern or b"*"), connection.protocol
         chosen = [
             library for library in self.scripts.functions.libraries.values() if matches(library.name.encode())

@@ -76,7 +76,7 @@ class InfoCommand(Commands):
 
     def _server(self) -> Fields:
         context = self.context
-        up_s = (context.now_ns - context.began_ns) // SECOND_NS
+        up_s = (context.now_ns - context.started_ns) // SECOND_NS
         return {
             "redis_version": REDIS_VERSION.decode(),
             "comity_version": self.config.version,
@@ -95,19 +95,19 @@ class InfoCommand(Commands):
             "maxclients": self.context.bounds.connections,
             "blocked_clients": len(self.blocked.waiters),
             "tracking_clients": len(self.tracking.tracked),
-            "pubsub_clients": sum([bool(each.listens) for each in connections]),
+            "pubsub_clients": sum([bool(each.subscriptions) for each in connections]),
             "watching_clients": sum([bool(each.watches) for each in connections]),
             "total_watched_keys": sum([len(each.watches) for each in connections]),
             "total_blocking_keys_on_nokey": len(
-                {place for each in waiters if each.run.route.name == "xreadgroup" for place in each.places}
+                {place for each in waiters if each.request.info.name == "xreadgroup" for place in each.keys}
             ),
-            "total_blocking_keys": len({place for each in waiters for place in each.places}),
+            "total_blocking_keys": len({place for each in waiters for place in each.keys}),
         }
 
     def _memory(self) -> Fields:
         settings = self.context.settings
         return {
-            "used_memory": self.directory.default.size(),
+            "used_memory": self.router.default.size(),
             "maxmemory": settings.number("maxmemory"),
             "maxmemory_policy": settings.text("maxmemory-policy"),
             "used_memory_lua": self.scripts.lua.memory,
@@ -124,16 +124,18 @@ class InfoCommand(Commands):
             "aof_enabled": 1,
             "aof_rewrite_in_progress": 0,
             "aof_last_write_status": "err" if self.disk.reason else "ok",
-            "aof_current_size": self.disk.journal.size,
+            "aof_current_size": self.disk.wal.size,
         }
 
     def _stats(self) -> Fields:
         metrics, pubsub = self.context.metrics, self.pubsub
-        stats = self.directory.default.machine.stats()
+        stats = self.router.default.machine.stats()
         connections, readers = self.clients.connections.values(), self.tracking.readers
         return {
             "total_connections_received": metrics.connections,
-            "total_commands_processed": sum(info.calls for info in self.admission.routes.by_name.values()),
+            "total_commands_processed": sum(
+                info.calls for info in self.admission.command_index.by_name.values()
+            ),
             "rejected_connections": metrics.connections_refused,
             "total_net_input_bytes": metrics.received_bytes
             + sum([each.received_bytes for each in connections]),
@@ -149,12 +151,12 @@ class InfoCommand(Commands):
             "total_error_replies": sum(metrics.errors.values()),
             **{
                 f"acl_access_denied_{reason if reason != 'command' else 'cmd'}": count
-                for reason, count in self.admission.access.denials.counts.items()
+                for reason, count in self.admission.access.acl_log.counts.items()
             },
         }
 
     def _replication(self) -> Fields:
-        core = self.directory.default.core
+        core = self.router.default.core
         member = self.peers.member(core.leader) if core.leader else None
         return {
             "role": "master",
@@ -167,7 +169,7 @@ class InfoCommand(Commands):
 
     def _commandstats(self) -> Fields:
         latency, found = self.context.metrics.latency, dict[str, object]()
-        for name, info in self.admission.routes.by_name.items():
+        for name, info in self.admission.command_index.by_name.items():
             if info.calls or info.rejected:
                 timed = latency.get(info.name)
                 spent_us = timed.sum_ns // 1000 if timed is not None else 0
@@ -190,12 +192,12 @@ class InfoCommand(Commands):
         return {f"errorstat_{prefix}": f"count={count}" for prefix, count in sorted(errors.items())}
 
     def _keyspace(self) -> Fields:
-        stats = self.directory.default.machine.stats()
+        stats = self.router.default.machine.stats()
         keys = stats["keys"]
         return {"db0": f"keys={keys},expires={stats['expires']},avg_ttl=0"} if keys else {}
 
     def _comity(self) -> Fields:
-        machine = self.directory.default.machine
+        machine = self.router.default.machine
         healthy, text = self.health()
         return {
             "node": self.context.node,
@@ -204,9 +206,7 @@ class InfoCommand(Commands):
             "health": text,
             "applied": machine.applied,
             "durable": machine.durable,
-            "keyspaces": ",".join(
-                sorted({group.keyspace_name for group in self.directory.replicas.values()})
-            ),
+            "keyspaces": ",".join(sorted({group.keyspace_name for group in self.router.replicas.values()})),
         }
 
 

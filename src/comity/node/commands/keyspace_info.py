@@ -218,7 +218,7 @@ class KeyspaceInfo:
             return resp.page(spelled.as_text(explained), connection.protocol)
 
         def inspect_backend(done: Callable[[bytes], None]) -> None:
-            self.context.errand(
+            self.context.call_engine(
                 options["url"],
                 partial(spelled.with_backend_findings, explained),
                 lambda found: done(reply(found)),

@@ -39,7 +39,7 @@ from comity.node.commands.keyspace_info import KeyspaceInfo
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.control.split_points import choose_split_points
-from comity.node.dispatch.local import Commands, Handler, shown
+from comity.node.dispatch.local import Commands, Handler, printable
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import KeyspaceConfig
 from comity.placement import RANGE, WHOLE
@@ -86,7 +86,7 @@ class KeyspaceCommands(Commands):
         self.handlers: dict[str, Handler] = {"keyspace": self._keyspace}
         info = KeyspaceInfo(
             self.context,
-            self.directory,
+            self.router,
             self.control,
             self.reconciler,
             self.protocols,
@@ -108,14 +108,14 @@ class KeyspaceCommands(Commands):
         """Dispatch a KEYSPACE subcommand; `HELP` lists them."""
         handler = self._subcommands.get(args[1].upper())
         if handler is None:
-            return resp.error(f"ERR unknown subcommand '{shown(args[1])}'. Try KEYSPACE HELP.")
+            return resp.error(f"ERR unknown subcommand '{printable(args[1])}'. Try KEYSPACE HELP.")
         changes = args[1].upper() in (b"CREATE", b"ALTER", b"LEAD", b"DROP")
-        if changes and len(args) > 2 and args[2] in self.directory.chartered:
+        if changes and len(args) > 2 and args[2] in self.router.chartered:
             return resp.error(
-                f"ERR keyspace '{shown(args[2])}' is Byzantine, and its charter defines it: see "
+                f"ERR keyspace '{printable(args[2])}' is Byzantine, and its charter defines it: see "
                 "`comity charter amend --help`"
             )
-        caught_up, connection.looked = connection.looked, False
+        caught_up, connection.catalogue_refreshed = connection.catalogue_refreshed, False
         try:
             return handler(connection, args)
         except KeyspaceError as error:
@@ -125,8 +125,8 @@ class KeyspaceCommands(Commands):
 
     def _catch_up_and_retry(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Catch up with the metadata group through a linearizable read, then run the command again."""
-        default = self.directory.default
-        rejection = self.updates.admission.refusal(default, write=False)
+        default = self.router.default
+        rejection = self.updates.admission.rejection(default, write=False)
         if rejection is not None:
             return rejection
 
@@ -134,14 +134,14 @@ class KeyspaceCommands(Commands):
             if replies[0][:1] == b"-":
                 return replies
             self.control.refresh()
-            connection.looked = True
-            self.clients.return_to(connection, [args])
+            connection.catalogue_refreshed = True
+            self.clients.requeue_commands(connection, [args])
             return None
 
-        info, now_ns = self.updates.admission.routes.by_name[b"WATCH"], self.context.now_ns
+        info, now_ns = self.updates.admission.command_index.by_name[b"WATCH"], self.context.now_ns
         request = CommandGroup(connection, default, info, READ, LINEARIZABLE, [[b"WATCH", b""]], now_ns)
         request.finish = on_caught_up
-        default.take(request)
+        default.submit(request)
         return None
 
     def _create(self, connection: Connection, args: list[bytes]) -> bytes | None:
@@ -160,7 +160,7 @@ class KeyspaceCommands(Commands):
             shards=_parse_shards(words, 0),
             allowed_nodes=self._parse_allowed_nodes(words.get("NODES", "any")),
         )
-        default = self.directory.default
+        default = self.router.default
         nodes = self.reconciler.controller.candidate_nodes
         edit = creation_edit(
             self.protocols, default.core.members.voters, nodes, self.control.local_worker, spec
@@ -264,7 +264,7 @@ class KeyspaceCommands(Commands):
                     f"KEYSPACE INFO {name} shows that the migration has finished"
                 )
             placed = self.control.catalogue.shard_maps().get(name, migrations.METADATA_SHARDS)
-            split_points = choose_split_points(self.directory, name, placed, min(shards, MAX_SHARDS))
+            split_points = choose_split_points(self.router, name, placed, min(shards, MAX_SHARDS))
         level = words.get("CONSISTENCY")
         if level is None and replication == before.replication and chosen == before.options:
             level = before.level

@@ -51,7 +51,7 @@ class NodeCommands(Commands):
         """Handle COMITY.DIGEST [keyspace]: return the local replica's applied index and a digest of its
         state.
         """
-        group = self.directory.by_name.get(args[1] if len(args) > 1 else b"default")
+        group = self.router.by_name.get(args[1] if len(args) > 1 else b"default")
         if group is None:
             return resp.error("ERR no such keyspace")
         # The digest reads every key, so yield to other clients.

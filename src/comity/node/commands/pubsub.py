@@ -62,13 +62,13 @@ class PubSub(Commands):
             self.handlers[f"{kind}unsubscribe"] = self._unsubscribe_handler(kind, subscribers)
         self.context.settings.watch(self._configure)
 
-    def take(self, request: CommandGroup) -> None:
+    def submit(self, request: CommandGroup) -> None:
         """Handle a command from a subscribed RESP2 client.
 
         Only a few commands are allowed, because RESP2 cannot distinguish messages from replies.
         """
-        connection, name = request.connection, request.route.name
-        if "in_subscribe" not in request.route.command.flags:
+        connection, name = request.connection, request.info.name
+        if "in_subscribe" not in request.info.command.flags:
             self.clients.answer(connection, NOT_ALLOWED_WHILE_SUBSCRIBED % name.encode())
         elif name == "ping":
             value = request.commands[0][1] if len(request.commands[0]) > 1 else b""
@@ -80,20 +80,20 @@ class PubSub(Commands):
 
     def _subscribe_handler(self, kind: str, subscribers: Subscribers) -> Handler:
         def subscribe(connection: Connection, args: list[bytes]) -> bytes | None:
-            if len(connection.listens) + len(args) > MAX_SUBSCRIPTIONS:
+            if len(connection.subscriptions) + len(args) > MAX_SUBSCRIPTIONS:
                 return resp.error(f"ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels")
             if max(map(len, args[1:])) > MAX_CHANNEL_BYTES:
                 return TOO_LONG
             if subscribers is self.patterns:
                 for pattern in args[1:]:  # `matcher` raises if a pattern is too long.
                     self._matchers[pattern] = matcher(pattern)
-            connection.partings.add(self.unsubscribe_all)
+            connection.close_callbacks.add(self.unsubscribe_all)
             self.context.timers.invalidate(TimerId.SENTINEL)  # It runs only while there are subscribers.
             count, confirmations = self._subscription_count(connection, subscribers), []
             for channel in args[1:]:
-                count += (kind, channel) not in connection.listens
+                count += (kind, channel) not in connection.subscriptions
                 subscribers.setdefault(channel, {})[connection.number] = connection
-                connection.listens[kind, channel] = subscribers
+                connection.subscriptions[kind, channel] = subscribers
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
             return self._confirm(connection, b"".join(confirmations))
 
@@ -101,7 +101,7 @@ class PubSub(Commands):
 
     def _unsubscribe_handler(self, kind: str, subscribers: Subscribers) -> Handler:
         def unsubscribe(connection: Connection, args: list[bytes]) -> bytes | None:
-            subscribed = [channel for of, channel in connection.listens if of == kind]
+            subscribed = [channel for of, channel in connection.subscriptions if of == kind]
             count, confirmations = self._subscription_count(connection, subscribers), []
             for channel in args[1:] or subscribed:
                 count -= self._unsubscribe(connection, kind, subscribers, channel)
@@ -113,10 +113,10 @@ class PubSub(Commands):
 
     def _confirm(self, connection: Connection, confirmations: bytes) -> bytes | None:
         """Return a subscription confirmation as the reply, or push it if CLIENT REPLY suppresses replies."""
-        if not connection.silent:
+        if not connection.suppressed_replies:
             return confirmations
-        connection.silent -= 1
-        self.clients.tell(connection, confirmations)
+        connection.suppressed_replies -= 1
+        self.clients.push(connection, confirmations)
         return None
 
     def _subscription_count(self, connection: Connection, subscribers: Subscribers) -> int:
@@ -124,13 +124,15 @@ class PubSub(Commands):
         the rest.
         """
         apart = subscribers is self.sharded
-        return sum([(subscribed is self.sharded) == apart for subscribed in connection.listens.values()])
+        return sum(
+            [(subscribed is self.sharded) == apart for subscribed in connection.subscriptions.values()]
+        )
 
     def _unsubscribe(
         self, connection: Connection, kind: str, subscribers: Subscribers, channel: bytes
     ) -> bool:
         """Remove one subscription, and return whether it existed."""
-        if connection.listens.pop((kind, channel), None) is None:
+        if connection.subscriptions.pop((kind, channel), None) is None:
             return False
         del subscribers[channel][connection.number]
         if not subscribers[channel]:
@@ -141,7 +143,7 @@ class PubSub(Commands):
 
     def unsubscribe_all(self, connection: Connection) -> None:
         """Remove all subscriptions of a connection."""
-        for (kind, channel), subscribers in list(connection.listens.items()):
+        for (kind, channel), subscribers in list(connection.subscriptions.items()):
             self._unsubscribe(connection, kind, subscribers, channel)
 
     # -- messages
@@ -153,7 +155,7 @@ class PubSub(Commands):
         sharded = args[0].upper() == b"SPUBLISH"
         context = self.context
         publication = messages.encode(
-            messages.Publication(args[1], args[2], sharded, context.incarnation, context.request())
+            messages.Publication(args[1], args[2], sharded, context.incarnation, context.next_request_id())
         )
         for peer in self.peers.up:
             self.context.send(peer, 0, messages.KIND_PUBLICATION, publication)
@@ -198,9 +200,9 @@ class PubSub(Commands):
         encoded = {2: resp.array(parts), 3: resp.push(parts)}
         for connection in connections:
             if connection is publisher:
-                connection.behind.append(encoded[connection.protocol])
+                connection.pushes_after_reply.append(encoded[connection.protocol])
             else:
-                self.clients.tell(connection, encoded[connection.protocol])
+                self.clients.push(connection, encoded[connection.protocol])
         return len(connections)
 
     def _notify(self) -> None:

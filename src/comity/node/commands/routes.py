@@ -27,7 +27,7 @@ class RouteCommands(Commands):
 
         The totals are the node ID, the number of non-blocking commands, and their total time in microseconds.
         """
-        by_name = self.admission.routes.by_name
+        by_name = self.admission.command_index.by_name
         histograms = [
             each
             for name, each in self.context.metrics.latency.items()
@@ -51,7 +51,7 @@ class RouteCommands(Commands):
 
     def _keyspace(self, name: str) -> bytes:
         shards = self.locator.shards(name)
-        first = self.directory.serving(shards.groups[0])
+        first = self.router.serving(shards.groups[0])
         parts = [self._shard(start, group) for start, group in zip(shards.starts, shards.groups, strict=True)]
         words = (name, first.level, shards.partition)
         logged = resp.integer(first.has_log)

@@ -31,7 +31,7 @@ class ServerCommands(Commands):
         }
 
     def _role(self, connection: Connection, args: list[bytes]) -> bytes:
-        applied = self.directory.default.machine.applied
+        applied = self.router.default.machine.applied
         others = []
         for node, found in self.peers.addresses().items():
             if node != self.context.node:
@@ -43,7 +43,7 @@ class ServerCommands(Commands):
 
     def _acknowledged_replicas(self) -> int:
         """Return how many other nodes are sure to have every acknowledged write: a majority, less one."""
-        return len(self.directory.default.core.members.voters) // 2
+        return len(self.router.default.core.members.voters) // 2
 
     def _wait(self, connection: Connection, args: list[bytes]) -> bytes:
         integer(args[1])

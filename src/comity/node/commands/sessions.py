@@ -12,7 +12,7 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 from comity.formats import resp
-from comity.node.clients.command_info import HERE
+from comity.node.clients.command_info import LOCAL
 from comity.node.clients.connection import LEVELS, Connection
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.local import LocalReplica
@@ -62,8 +62,8 @@ class SessionCommands(Commands):
             if found is None:
                 return resp.error(f"ERR a quorum must be a number of replicas from 0 to {MAX_QUORUM}")
             inner, quorums = inner[3:], found
-        info = self.admission.routes.find(inner[0])
-        if info is None or info.kind == HERE:
+        info = self.admission.command_index.find(inner[0])
+        if info is None or info.kind == LOCAL:
             return resp.error("ERR COMITY.AT requires a command that accesses keys")
         before = (connection.level, connection.read_quorum, connection.write_quorum)
         rest, connection.queue = connection.queue, deque([inner])
@@ -76,9 +76,9 @@ class SessionCommands(Commands):
             connection.level, connection.read_quorum, connection.write_quorum = before
         if left and not connection.closing:
             connection.queue.appendleft(args)  # The inner command must wait, so requeue it with its wrapper.
-            connection.covered = 0
+            connection.covered_reads = 0
         elif connection.outstanding:
-            connection.whole = args
+            connection.original_command = args
         return None
 
     def _quorum(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -97,7 +97,7 @@ class SessionCommands(Commands):
 
     def _siblings(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.SIBLINGS key: return the concurrent values of a key on the local replica."""
-        group = self.directory.route_key(args[1])
+        group = self.router.route_key(args[1])
         if group.closed_reason:
             return resp.error(group.closed_reason)
         core: object = group.core if isinstance(group, LocalReplica) else None
@@ -112,7 +112,7 @@ class SessionCommands(Commands):
     def _consistency(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.CONSISTENCY [level]: get or set the connection's consistency level."""
         if len(args) == 1:
-            return resp.bulk((connection.level or self.directory.default.level).encode())
+            return resp.bulk((connection.level or self.router.default.level).encode())
         level = args[1].decode("latin-1").lower()
         if level != "default" and level not in LEVELS:
             return resp.error(f"{UNKNOWN_LEVEL}, or default")
@@ -122,9 +122,9 @@ class SessionCommands(Commands):
     def _session(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.SESSION [token]: export the connection's session token, or merge another into it."""
         if len(args) == 1:
-            connection.arrived()
-            for number, group in self.directory.replicas.items():
-                if number not in self.directory.remotes:
+            connection.settle_retired_replica()
+            for number, group in self.router.replicas.items():
+                if number not in self.router.remotes:
                     group.advance_session(connection)
             return resp.bulk(base64.urlsafe_b64encode(msgspec.msgpack.encode(connection.tokens)))
         if len(args) != 2:
@@ -138,10 +138,10 @@ class SessionCommands(Commands):
             return resp.error("ERR invalid session token; get one with COMITY.SESSION")
         joined = connection.tokens.copy()
         for number, token in tokens.items():
-            known = self.directory.replicas.get(number) or self.directory.remotes.get(number)
+            known = self.router.replicas.get(number) or self.router.remotes.get(number)
             before = joined.get(number, b"")
             if known is None:
-                if not self.directory.ready:
+                if not self.router.ready:
                     joined[number] = token  # The node is starting and may not know this group yet.
                 continue
             if known.has_log and len(token) != TOKEN_INDEX_BYTES:

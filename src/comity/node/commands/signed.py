@@ -13,7 +13,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import NO_GROUP, CommandGroup, Connection
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.node.groups.log.signed_requests import FORGED
@@ -45,10 +45,10 @@ class SignedCommands(Commands):
         log, request = self._find_replica(args[1]), read(REQUEST, args[2])
         if request is None or request.kind != ORDER or not is_allowed(log.core.charter, request):
             return FORGED
-        if rejection := self.admission.refusal(log, write=False):
+        if rejection := self.admission.rejection(log, write=False):
             return rejection
-        connection.begin(LOG, NOBODY)
-        info = self.admission.routes.by_name[COMMAND]
+        connection.begin(LOG, NO_GROUP)
+        info = self.admission.command_index.by_name[COMMAND]
         log.orders.take(CommandGroup(connection, log, info, LOG, "", [args], self.context.now_ns), request)
         return None
 
@@ -68,5 +68,5 @@ class SignedCommands(Commands):
                     "by the operator"
                 )
             core.submit_signed(AMENDMENT, args[2])
-            self.context.stirred[log.key] = None
+            self.context.dirty[log.key] = None
         return resp.bulk(msgspec.json.encode(core.status()))

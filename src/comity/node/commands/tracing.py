@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.local import Commands, Handler
-from comity.node.runtime.spans import is_trace, read_mark
+from comity.node.runtime.spans import is_trace_id, parse_traceparent
 from comity.node.status.trace_collector import TraceCollector
 
 
@@ -25,14 +25,14 @@ class TraceCommands(Commands):
         """Handle COMITY.TRACE traceparent: if the trace is sampled, make it the parent of the next
         command.
         """
-        found = read_mark(args[1].decode("latin-1"))
+        found = parse_traceparent(args[1].decode("latin-1"))
         if found is None:
             return resp.error(
                 "ERR invalid traceparent; example: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
             )
         parent, traced = found
         if traced:
-            connection.wanted = parent
+            connection.trace_parent = parent
         return resp.OK
 
     def _spans(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -40,7 +40,7 @@ class TraceCommands(Commands):
         so far.
         """
         name = args[1].decode("latin-1")
-        if not is_trace(name):
+        if not is_trace_id(name):
             return resp.error("ERR a trace ID must have 32 hexadecimal digits")
         self.collector.request_spans(name)
         return resp.bulk(json.dumps(self.collector.trace(name)).encode())

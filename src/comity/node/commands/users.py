@@ -16,7 +16,7 @@ from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import Authenticator
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.control.join_tokens import hash_token
-from comity.node.dispatch.local import Commands, Handler, always, shown
+from comity.node.dispatch.local import Commands, Handler, always, printable
 from comity.security import tokens, users
 from comity.security.rights import COMMAND, Denial
 from comity.security.users import DEFAULT_USER, RuleError, Selector, User
@@ -124,11 +124,11 @@ class UserCommands(Commands):
     def _dryrun(self, connection: Connection, args: list[bytes]) -> bytes:
         found, inner = self.access.users.get(args[2]), args[3:]
         if found is None:
-            return resp.error(f"ERR User '{shown(args[2])}' not found")
-        info = self.admission.routes.find(inner[0])
+            return resp.error(f"ERR User '{printable(args[2])}' not found")
+        info = self.admission.command_index.find(inner[0])
         if info is None:
-            return resp.error(f"ERR Command '{shown(inner[0])}' not found")
-        if not info.least <= len(inner) <= info.most:
+            return resp.error(f"ERR Command '{printable(inner[0])}' not found")
+        if not info.min_args <= len(inner) <= info.max_args:
             return resp.error(f"ERR wrong number of arguments for '{info.name}' command")
         denied = found.denial(info.command, inner)
         return resp.OK if denied is None else resp.bulk(_denial_message(args[2], denied))
@@ -136,9 +136,9 @@ class UserCommands(Commands):
     def _cat(self, connection: Connection, args: list[bytes]) -> bytes:
         if len(args) > 3:
             return resp.error("ERR unknown subcommand or wrong number of arguments for 'CAT'. Try ACL HELP.")
-        names = tuple(CATEGORIES) if len(args) == 2 else CATEGORIES.get(shown(args[2]).lower())
+        names = tuple(CATEGORIES) if len(args) == 2 else CATEGORIES.get(printable(args[2]).lower())
         if names is None:
-            return resp.error(f"ERR Unknown category '{shown(args[2])}'")
+            return resp.error(f"ERR Unknown category '{printable(args[2])}'")
         return resp.array([resp.bulk(name.encode()) for name in names])
 
     def _genpass(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -149,10 +149,10 @@ class UserCommands(Commands):
                 f"number up to {MAX_GENPASS_BITS}"
             )
         digits = (bits + 3) // 4
-        return resp.bulk(self.context.draw((digits + 1) // 2).hex()[:digits].encode())
+        return resp.bulk(self.context.random_bytes((digits + 1) // 2).hex()[:digits].encode())
 
     def _log(self, connection: Connection, args: list[bytes]) -> bytes:
-        entries = self.access.denials.entries
+        entries = self.access.acl_log.entries
         if len(args) > 2 and args[2].upper() == b"RESET":
             entries.clear()
             return resp.OK
@@ -180,7 +180,7 @@ class UserCommands(Commands):
             return resp.error(f"ERR the limit is {MAX_USERS} users and {MAX_TOTAL_RULE_BYTES} bytes of rules")
         if not _has_admin(found):
             return NO_ADMIN_LEFT
-        return self._change(connection, wanted, f"user '{shown(name)}'", resp.OK, {name: found[name]})
+        return self._change(connection, wanted, f"user '{printable(name)}'", resp.OK, {name: found[name]})
 
     def _deluser(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if DEFAULT in args[2:]:
@@ -253,10 +253,10 @@ class UserCommands(Commands):
     def _issue(self, connection: Connection, args: list[bytes]) -> bytes | None:
         name, seconds = args[2], integer(args[3])
         if name not in self.access.users:
-            return resp.error(f"ERR there is no user '{shown(name)}'")
+            return resp.error(f"ERR there is no user '{printable(name)}'")
         if not 0 < seconds * 1000 <= tokens.MAX_LIFETIME_MS:
             return resp.error(f"ERR a token's lifetime must be 1 to {tokens.MAX_LIFETIME_MS // 1000} seconds")
-        number, new_key = self.context.draw(8).hex(), self.context.draw(32).hex()
+        number, new_key = self.context.random_bytes(8).hex(), self.context.random_bytes(32).hex()
         key = self.updates.control.catalogue.token_key or new_key
         now_ms = self.context.wall_ms
         made_ms = max(now_ms, tokens.user_deleted_at_ms(self.updates.control.catalogue.revoked, name))
@@ -271,7 +271,7 @@ class UserCommands(Commands):
         return self._change_tokens(connection, edit, lambda catalogue: catalogue.token_key == key, answer)
 
     def _revoke(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        number, now_ms = shown(args[2]), self.context.wall_ms
+        number, now_ms = printable(args[2]), self.context.wall_ms
         if len(number) != 16 or not set(number) <= set("0123456789abcdef"):
             return resp.error("ERR invalid token ID; use the ID that COMITY.TOKEN ISSUE returned")
 
@@ -291,7 +291,7 @@ class UserCommands(Commands):
     def _invite(self, connection: Connection, args: list[bytes]) -> bytes | None:
         node, join_token = (
             positive(args[2], b"ERR invalid node ID", minimum=1),
-            self.context.draw(16).hex(),
+            self.context.random_bytes(16).hex(),
         )
         kept = hash_token(join_token)
 

@@ -46,14 +46,16 @@ class AclLease:
     def on_catalogue_changed(self) -> None:
         """Load the users of a new catalogue, and start or stop renewing the lease."""
         catalogue = self.metadata.catalogue
-        self.access.adopt(catalogue.users)
+        self.access.set_users(catalogue.users)
         if not catalogue.users:
             self.deadline_ns = self.context.now_ns if self.metadata.initial_users else NEVER
-            self.access.trust(NEVER)
+            self.access.renew_lease(NEVER)
         elif self.deadline_ns == NEVER:
             # A node that has just started may have an old catalogue, so it gets no initial lease.
             self.deadline_ns = self.context.now_ns
-            self.access.trust(self.context.now_ns + LEASE_NS if self.metadata.ready else self.context.now_ns)
+            self.access.renew_lease(
+                self.context.now_ns + LEASE_NS if self.metadata.ready else self.context.now_ns
+            )
 
     def on_timer(self) -> None:
         """Start a lease renewal, replacing any that has timed out. Without users, propose the
@@ -66,11 +68,11 @@ class AclLease:
             self._propose_initial_users()
             return
         default.core_callbacks.pop(self._request_id, None)
-        self._request_id, self._requested_ns, self._read_index = self.context.request(), now, -1
+        self._request_id, self._requested_ns, self._read_index = self.context.next_request_id(), now, -1
         self.deadline_ns = now + REQUEST_TIMEOUT_NS
         default.core_callbacks[self._request_id] = self._on_read_index
         default.core.read(now, self._request_id)
-        self.context.stirred[default.key] = None
+        self.context.dirty[default.key] = None
 
     def _propose_initial_users(self) -> None:
         """Propose the users from this node's configuration as the cluster's initial users."""
@@ -94,4 +96,4 @@ class AclLease:
             self._read_index = -1
             self.deadline_ns = self._requested_ns + RENEW_INTERVAL_NS
             self.context.timers.invalidate(TimerId.CATALOGUE)
-            self.access.trust(self._requested_ns + LEASE_NS)
+            self.access.renew_lease(self._requested_ns + LEASE_NS)

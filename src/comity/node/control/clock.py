@@ -168,7 +168,7 @@ class ClusterClock:
         """Return whether a new process should wait for more samples before it writes timestamps."""
         recent_ns, peers = self.context.now_ns - STARTUP_WAIT_NS, self.peers
         if not peers.up:
-            return self.context.began_ns > recent_ns
+            return self.context.started_ns > recent_ns
         return any(
             peer not in self._samples and peers.since_ns.get(peer, recent_ns) > recent_ns
             for peer in peers.up
@@ -180,13 +180,13 @@ class ClusterClock:
         context.clock_correction_ms += change_ms
         context.wall_ms += change_ms
         if abs(change_ms) > TOLERANCE_MS:
-            context.note("clock adjusted", by_ms=change_ms, system_ahead_ms=-context.clock_correction_ms)
+            context.log_event("clock adjusted", by_ms=change_ms, system_ahead_ms=-context.clock_correction_ms)
             self._schedule_groups()
 
     def _schedule_groups(self) -> None:
         """Have every group propose what it has held back, and compute its expiry deadline again."""
         for group in self.peers.directory.replicas.values():
-            self.context.stirred[group.key] = None
+            self.context.dirty[group.key] = None
 
     def _request_sample(self, peer: int) -> None:
         self._requested_ns[peer] = self.context.now_ns

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from comity.formats import resp
 from comity.keyspaces.slots import SlotRange, slot_map
-from comity.node.auth.acl_log import SLOT, TOLD
+from comity.node.auth.acl_log import READY_REPLY, SLOT
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.control.metadata_group import MetadataGroup
@@ -66,7 +66,7 @@ class SlotMap:
         """Rebuild the slot map if addresses, liveness or the catalogue have changed. Checks at most once per
         turn.
         """
-        now = (self.context.moment, self.context.version)
+        now = (self.context.admission_epoch, self.context.version)
         if now == self._checked_at:
             return
         self._checked_at = now
@@ -114,7 +114,7 @@ class SlotMap:
         """Return the MOVED, CROSSSLOT or empty reply for a command on the cluster port; None to run
         it here.
         """
-        if info.only_first:
+        if info.single_key:
             slots = {slot_of(key) for key in args[info.first_key : info.first_key + 1]}
         elif info.name == "exec":
             queued = connection.queued or ()
@@ -142,7 +142,7 @@ class SlotMap:
         started = info.name == "scan" and args[1] != b"0"
         if started or connection.queued is not None or self.owners(0)[0] == self.context.node:
             return None
-        return Denial(TOLD, EMPTY_REPLIES[info.name])
+        return Denial(READY_REPLY, EMPTY_REPLIES[info.name])
 
 
 def hex_id(text: str) -> bytes:

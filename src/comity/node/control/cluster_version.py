@@ -170,4 +170,4 @@ class ClusterVersion:
             self.wal.change_format(found)
             self._format_1.mark_boundaries()
             self.peers.format_changed()
-            self.context.note("format of the cluster", format=found)
+            self.context.log_event("format of the cluster", format=found)

@@ -210,13 +210,15 @@ class Controller:
             transitions if self.metadata.needs_controller else ()
         ):  # Idle nodes need not report.
             status = transition.status.name.lower()
-            self.context.note("member " + status, node=transition.node, incarnation=transition.incarnation)
+            self.context.log_event(
+                "member " + status, node=transition.node, incarnation=transition.incarnation
+            )
         avoided = tuple(node for node in self.gray_failures.avoid(now_ns) if node in members)
         if avoided != self.avoided:
             self.avoided = avoided
             self._checked_members = None
             for finding in self.gray_failures.findings(now_ns):
-                self.context.note(
+                self.context.log_event(
                     "gray failure", node=finding.node, reason=finding.reason, detail=finding.detail
                 )
         if self.context.node in avoided and now_ns - self._leader_transfer_ns > LEADER_TRANSFER_INTERVAL_NS:
@@ -244,7 +246,7 @@ class Controller:
             if keyspace.state == ACTIVE:
                 nodes = self._desired_nodes(keyspace)
                 if nodes != keyspace.nodes:
-                    self.context.note("other members hold a keyspace", keyspace=name, nodes=list(nodes))
+                    self.context.log_event("other members hold a keyspace", keyspace=name, nodes=list(nodes))
                     return definition.alter(catalogue, name, keyspace.level, nodes, keyspace.replicas)
                 view = self._next_view(keyspace)
                 if view is not None and view.joining and not keyspace.view.joining:
@@ -252,7 +254,7 @@ class Controller:
                         continue
                     self._last_join_ns = self.context.now_ns
                 if view is not None:
-                    self.context.note("view", keyspace=name, epoch=view.epoch, nodes=list(view.nodes))
+                    self.context.log_event("view", keyspace=name, epoch=view.epoch, nodes=list(view.nodes))
                     return definition.with_view(catalogue, name, view)
                 if keyspace.altered and not self.unconfirmed(keyspace.altered):
                     return definition.with_group_fields(catalogue, name, altered=0)

@@ -54,6 +54,6 @@ class Format1Entries:
                 self.jobs.sync()
             else:
                 core.compact_all(machine.durable)
-                self.context.stirred[log.key] = None
+                self.context.dirty[log.key] = None
         self.deadline_ns = self.context.now_ns + RETRY_NS
         return gone

@@ -68,14 +68,14 @@ class MemoryLimits:
         """Poll the replicas that cannot detect by themselves that they have to evict keys."""
         for eviction in self._log_shards:
             if eviction.log.is_leader and eviction.excess() > 0:
-                self.context.stirred[eviction.log.key] = None
+                self.context.dirty[eviction.log.key] = None
         waits_ns = [each.poll(now_ns, reachable) for each in self._leaderless.values()]
         self.deadline_ns = now_ns + min(waits_ns, default=PAUSE_NS)
 
     def _budgets(self, catalogue: Catalogue) -> Iterator[tuple[int, MemoryBudget]]:
         """Yield pairs of a group ID and its memory budget. A later pair overrides an earlier one."""
         settings = self.context.settings
-        for setting in sorted(settings.given, key=lambda name: name.count(":")):
+        for setting in sorted(settings.overrides, key=lambda name: name.count(":")):
             name, _, plain = setting.rpartition(":")
             if plain != "maxmemory" or not (limit := settings.number(plain, name)):
                 continue

@@ -116,7 +116,7 @@ class MetadataGroup:
         """Propose replacing the current catalogue with `after`, and pass the metadata group's reply to
         `on_reply`.
         """
-        after = catalogue.with_spaces(after, self.context.draw)
+        after = catalogue.with_spaces(after, self.context.random_bytes)
         after = msgspec.structs.replace(after, version=self.catalogue.version + 1)
         command = [NAME, b"%d" % self.version, catalogue.encode(after)]
         submit(self.router.default, [command], on_reply)

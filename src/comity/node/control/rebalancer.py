@@ -157,7 +157,7 @@ class Rebalancer:
         changed = catalogue
         for at, step in enumerate(self._steps[:MAX_CONCURRENT_MOVES], 1):
             group = groups[step.name]
-            self.context.note("balanced", keyspace=step.name, nodes=list(step.nodes), reason=step.reason)
+            self.context.log_event("balanced", keyspace=step.name, nodes=list(step.nodes), reason=step.reason)
             changed = definition.alter(changed, step.name, group.level, step.nodes, group.replicas)
             self._start_cooldown(step.name)
             number = self._planned - len(self._steps) + at

@@ -88,7 +88,7 @@ class CatalogueReconciler:
         self.cluster_key = ClusterKey(context, metadata, self.config.cluster_key)
         self.identities = DirectoryIdentities(context, metadata, self.peers)
         self.acl_lease = AclLease(context, metadata, self.access)
-        self.cluster_version = ClusterVersion(context, metadata, self.disk.journal, self.peers)
+        self.cluster_version = ClusterVersion(context, metadata, self.disk.wal, self.peers)
         self.confirmed = 0
         """The newest catalogue version for which no request from an older version is still in flight here."""
         self._static_groups = [group for group in router.replicas.values() if group.number]
@@ -113,7 +113,7 @@ class CatalogueReconciler:
         """Adopt the catalogue stored on disk, then find out how far the metadata log is committed."""
         if self.config.charters_only:
             # Users are stored in the catalogue, and this node has none.
-            self.access.adopt({b"default": b"off"})
+            self.access.set_users({b"default": b"off"})
             return
         self.adopt()
         self._request_read_index()
@@ -121,12 +121,12 @@ class CatalogueReconciler:
     def _request_read_index(self) -> None:
         """Request a read index from the metadata group. The node is ready once it has applied that index."""
         default, now = self.router.default, self.context.now_ns
-        self._read_request_id = self.context.request()
+        self._read_request_id = self.context.next_request_id()
         self.context.timers.invalidate(TimerId.CATALOGUE)
         self._read_retry_ns = now + 10 * READ_RETRY_NS
         default.core_callbacks[self._read_request_id] = self._on_read_index
         default.core.read(now, self._read_request_id)
-        self.context.stirred[default.key] = None
+        self.context.dirty[default.key] = None
 
     def _on_read_index(self, outcome: Outcome) -> None:
         self.context.timers.invalidate(TimerId.CATALOGUE)
@@ -263,8 +263,8 @@ class CatalogueReconciler:
             everyone = [keyspace.view.everyone() for keyspace in self.metadata.catalogue.keyspaces.values()]
             neighbours = chain.from_iterable(nodes for nodes in everyone if self.context.node in nodes)
             self.heartbeats.set_neighbours(frozenset(neighbours))
-        if self.context.settings.adopt(effective_settings(catalogue, self.context.node)):
-            self.context.stirred.update(dict.fromkeys(self.router.replicas))
+        if self.context.settings.update(effective_settings(catalogue, self.context.node)):
+            self.context.dirty.update(dict.fromkeys(self.router.replicas))
         keyspaces, old = self.metadata.catalogue.keyspaces, before.keyspaces
         gone = old.keys() - keyspaces.keys()
         leaving = [
@@ -296,11 +296,11 @@ class CatalogueReconciler:
                 self.metadata.unsettled.pop(group.name, None)
             self.factory.drop(group.number)
         self.memory.adopt(catalogue)
-        self.factory.clients.held.release()
+        self.factory.clients.parked.release()
         self.peers.deliver_early(definition.FIRST_GROUP_ID + self.metadata.catalogue.numbers - 1)
         if before is definition.EMPTY:
             self.peers.members_changed()  # The stored catalogue may name other members.
-        self.context.note("catalogue adopted", version=version, keyspaces=len(keyspaces))
+        self.context.log_event("catalogue adopted", version=version, keyspaces=len(keyspaces))
         urgent = any(
             len(migration.workers) < len(migration.sources)
             for migration in self.metadata.catalogue.migrations.values()

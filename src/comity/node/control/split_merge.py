@@ -65,7 +65,7 @@ class SplitMergePolicy:
                 started = migrations.begin(with_spec, name, self.candidate_nodes, {}, reason)
             except KeyspaceError:
                 continue  # For example, the shard limit has been reached.
-            self.context.note("divided anew", keyspace=name, reason=reason)
+            self.context.log_event("divided anew", keyspace=name, reason=reason)
             return definition.with_decision(started, self.context.wall_ms, f"{name}: {reason}")
         return None
 

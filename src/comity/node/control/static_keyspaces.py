@@ -91,7 +91,7 @@ class StaticKeyspaces:
                 return
             self._retry_ns = self.context.now_ns + RETRY_NS
             self._queue = [name.decode() for name in self.missing]
-        if self.admission.refusal(self.metadata.router.default, write=True) is not None:
+        if self.admission.rejection(self.metadata.router.default, write=True) is not None:
             self._queue.clear()
             return
         name = self._queue.pop(0)
@@ -123,7 +123,7 @@ class StaticKeyspaces:
     def _record_error(self, name: str, reason: str) -> None:
         if self.errors.get(name) != reason:
             self.errors[name] = reason
-            self.context.note("keyspace of the settings failed", keyspace=name, reason=reason)
+            self.context.log_event("keyspace of the settings failed", keyspace=name, reason=reason)
 
     def status(self) -> dict[str, dict[str, str]]:
         """Return the state of each declared keyspace, for /status."""

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.auth.acl import AccessControl
-from comity.node.clients.audit import REFUSED
-from comity.node.clients.command_info import HERE, LOG, READ, REMOVES, CommandIndex, CommandInfo
+from comity.node.clients.audit import AUDIT_UNAVAILABLE
+from comity.node.clients.command_info import LOCAL, LOG, READ, REMOVES, CommandIndex, CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import STALE, GroupHandle
@@ -34,63 +34,63 @@ class Admission:
     clients: ClientManager
     disk: DiskHealth
     access: AccessControl
-    routes: CommandIndex
+    command_index: CommandIndex
 
-    def joining(self, connection: Connection, args: list[bytes]) -> CommandInfo | None:
+    def batchable(self, connection: Connection, args: list[bytes]) -> CommandInfo | None:
         """Return a command's metadata if it is valid, permitted and can be batched with others, else None."""
-        route = self.routes.spelled.get(args[0]) or self.routes.find(args[0])
-        if route is None or route.waits or route.scripted or not route.least <= len(args) <= route.most:
+        info = self.command_index.by_spelling.get(args[0]) or self.command_index.find(args[0])
+        if info is None or info.may_block or info.scripted or not info.min_args <= len(args) <= info.max_args:
             return None
-        if route.kind == HERE and not self.is_once(route, args):
+        if info.kind == LOCAL and not self.is_once(info, args):
             return None
-        if connection.restricted and self.access.denial(connection, route, args) is not None:
+        if connection.restricted and self.access.denial(connection, info, args) is not None:
             return None
-        return route
+        return info
 
-    def refusal(self, served: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
+    def rejection(self, group: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
         """Return the error if a group does not accept a read or a write now, otherwise None.
 
         `removes` marks a write that only removes data, which a nearly full disk still allows.
         """
-        if served.admission_epoch != self.context.moment:
-            self.look(served)
-        return served.cached_rejections[(REMOVES if removes else LOG) if write else READ]
+        if group.admission_epoch != self.context.admission_epoch:
+            self.refresh(group)
+        return group.cached_rejections[(REMOVES if removes else LOG) if write else READ]
 
-    def look(self, served: GroupHandle) -> None:
+    def refresh(self, group: GroupHandle) -> None:
         """Recompute a group's `cached_rejections`, so that each command needs only a tuple lookup."""
         context = self.context
         error = None
-        if served.frozen:
-            served.cached_rejections, served.admission_epoch = (HELD,) * 5, STALE
+        if group.frozen:
+            group.cached_rejections, group.admission_epoch = (HELD,) * 5, STALE
             return
         if not context.serving or context.bootstrapping:
             error = LOADING
         # A stopping leader keeps accepting commands until it has transferred its leadership.
-        elif context.refusing and not (
-            isinstance(served, LogReplicaBase)
-            and served.leader == context.node
-            and served.can_transfer_leadership
+        elif context.drained and not (
+            isinstance(group, LogReplicaBase)
+            and group.leader == context.node
+            and group.can_transfer_leadership
         ):
             error = STOPPING
-        elif served.closed_reason:
-            error = resp.error(served.closed_reason)
-        write = read = error or served.rejection()
-        write = removal = write or served.write_rejection()
-        if error is None and self.disk.troubles:
-            write = self.disk.refusal(True, served.keyed) or write
-            read = self.disk.refusal(False, served.keyed) or read
-            removal = write if self.disk.stuck else removal
-        if self.clients.audit.trouble and self.clients.audit.refuses:
-            write = read = removal = REFUSED
-        adds = write or served.oom_rejection()
+        elif group.closed_reason:
+            error = resp.error(group.closed_reason)
+        write = read = error or group.rejection()
+        write = removal = write or group.write_rejection()
+        if error is None and self.disk.problems:
+            write = self.disk.rejection(True, group.keyed) or write
+            read = self.disk.rejection(False, group.keyed) or read
+            removal = write if self.disk.wal_blocked_reason else removal
+        if self.clients.audit.write_error and self.clients.audit.rejects_commands:
+            write = read = removal = AUDIT_UNAVAILABLE
+        adds = write or group.oom_rejection()
         # Indexed by LOCAL, LOG, READ, ADDS, REMOVES. LOCAL stands for CLIENT ONCE, which may add data.
-        served.cached_rejections = (adds, write, read, adds, removal)
+        group.cached_rejections = (adds, write, read, adds, removal)
         # A rejection of writes is never cached, because it can end at any time.
-        served.admission_epoch = context.moment if write is None else STALE
+        group.admission_epoch = context.admission_epoch if write is None else STALE
 
-    def is_once(self, route: CommandInfo, args: list[bytes]) -> bool:
+    def is_once(self, info: CommandInfo, args: list[bytes]) -> bool:
         """Return whether a command is a well-formed CLIENT ONCE, which is replicated like a write."""
-        return route.name == "client" and is_once(args) and check_once(self.routes, args) is None
+        return info.name == "client" and is_once(args) and check_once(self.command_index, args) is None
 
 
 def is_once(args: list[bytes]) -> bool:
@@ -98,7 +98,7 @@ def is_once(args: list[bytes]) -> bool:
     return len(args) > 1 and args[1].upper() == b"ONCE"
 
 
-def check_once(routes: CommandIndex, args: list[bytes]) -> bytes | None:
+def check_once(command_index: CommandIndex, args: list[bytes]) -> bytes | None:
     """Return the error for a malformed CLIENT ONCE, or None if it is valid."""
     if len(args) < 5:
         return resp.error("ERR wrong number of arguments for 'client|once' command")
@@ -108,33 +108,33 @@ def check_once(routes: CommandIndex, args: list[bytes]) -> bytes | None:
     # Check the length first: int() raises ValueError on thousands of digits.
     if len(sequence) > SEQUENCE_DIGITS or not sequence.isdigit() or not 1 <= int(sequence) < 1 << 63:
         return resp.error("ERR sequence is not an integer or out of range")
-    route = routes.find(inner[0])
-    if route is None:
+    info = command_index.find(inner[0])
+    if info is None:
         return unknown_command(inner)
-    if route.kind == HERE or route.scripted:
-        return resp.error(f"ERR '{route.name}' cannot be used with CLIENT ONCE")
-    return None if route.least <= len(inner) <= route.most else wrong_arity(route.command)
+    if info.kind == LOCAL or info.scripted:
+        return resp.error(f"ERR '{info.name}' cannot be used with CLIENT ONCE")
+    return None if info.min_args <= len(inner) <= info.max_args else wrong_arity(info.command)
 
 
-def no_such_level(served: GroupHandle, level: str) -> bytes:
+def no_such_level(group: GroupHandle, level: str) -> bytes:
     """Return the error for a consistency level that a group does not support."""
-    reason = served.guarantees.unsupported_levels.get(
+    reason = group.guarantees.unsupported_levels.get(
         level, "its replication mode does not support this level"
     )
-    given = ", ".join(served.guarantees.levels)
+    given = ", ".join(group.guarantees.levels)
     return resp.error(
-        f"ERR keyspace '{served.keyspace_name}' ({served.protocol.name}) is not {level}: {reason}; "
+        f"ERR keyspace '{group.keyspace_name}' ({group.protocol.name}) is not {level}: {reason}; "
         f"supported levels: {given}"
     )
 
 
-def count_bytes(run: CommandGroup, total: int) -> None:
+def account_bytes(request: CommandGroup, total: int) -> None:
     """Set `request.size` and deduct it from the queue's size. The queue had `total` commands before."""
-    connection = run.connection
+    connection = request.connection
     if not connection.queue:
-        run.size = connection.queue_bytes
+        request.size = connection.queue_bytes
     elif connection.queue_bytes > COUNTED_BYTES:
-        run.size = sum([len(word) for command in run.commands for word in command])
+        request.size = sum([len(word) for command in request.commands for word in command])
     else:
-        run.size = connection.queue_bytes * len(run.commands) // total
-    connection.queue_bytes -= min(run.size, connection.queue_bytes)
+        request.size = connection.queue_bytes * len(request.commands) // total
+    connection.queue_bytes -= min(request.size, connection.queue_bytes)

@@ -10,7 +10,7 @@ from comity.node.clients.connection import Connection
 from comity.node.clients.manager import HELD_BYTES_FREE, READ_BYTES_PER_TURN, ClientManager
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import DEFECT, OVERLOADED
+from comity.node.runtime.errors import INTERNAL_ERROR, OVERLOADED
 
 TOO_MANY_CLIENTS = b"-ERR max number of clients reached\r\n"
 
@@ -33,32 +33,34 @@ class ClientInput:
         A command's deadline starts when the command leaves the queue.
         """
         clients = self.clients
-        most, traced = clients.bounds.connection_commands, clients.traced
-        while connection.queue and not connection.deferred and connection.outstanding < most:
-            if clients.pause.until_ns and clients.pause.holds(connection, clients.routes.find):
+        limit, traced = clients.bounds.connection_commands, clients.sampler
+        while connection.queue and not connection.deferred and connection.outstanding < limit:
+            if clients.pause.until_ns and clients.pause.holds(connection, clients.command_index.find):
                 break
             try:
-                run = self.dispatcher.admit(connection)
+                request = self.dispatcher.next_request(connection)
             except Exception as error:  # noqa: BLE001 - a bug must affect only the client that hit it
-                self.context.defect(error, command=connection.queue[0][0][:128], address=connection.address)
-                connection.refused = DEFECT
-                connection.forget()
+                self.context.report_internal_error(
+                    error, command=connection.queue[0][0][:128], address=connection.address
+                )
+                connection.final_error = INTERNAL_ERROR
+                connection.discard_input()
                 self.clients.resumable[connection.number] = connection
                 break
-            if run is None:
+            if request is None:
                 break
-            connection.command = run.route.name
-            traced.left -= run.count
-            if traced.left <= 0 or connection.trace is not None or connection.wanted is not None:
-                traced.look(run)
+            connection.command = request.info.name
+            traced.countdown -= request.count
+            if traced.countdown <= 0 or connection.trace is not None or connection.trace_parent is not None:
+                traced.sample(request)
             # A sub-request is not shown or audited: the client's whole command already was.
-            if clients.onlookers.monitors and not connection.part:
-                clients.onlookers.show(run)
-            if clients.audit.wanted and not connection.part:
-                clients.audit.look(run)
-            run.served.take(run)
+            if clients.monitor.monitors and not connection.is_subrequest:
+                clients.monitor.broadcast(request)
+            if clients.audit.audited_commands and not connection.is_subrequest:
+                clients.audit.record_commands(request)
+            request.executor.submit(request)
 
-    def connected(self, number: int, address: str, certified: bytes = b"", clustered: bool = False) -> None:
+    def on_connect(self, number: int, address: str, certified: bytes = b"", clustered: bool = False) -> None:
         """Accept a new connection, whose number the I/O driver never reuses.
 
         `certified` is the user named in the client's certificate. `clustered` is true on the cluster port.
@@ -70,31 +72,31 @@ class ClientInput:
         metrics = self.context.metrics
         metrics.connections += 1
         self.clients.connections[number] = connection
-        self.access.greet(connection, certified)
-        refusal = self.clients.limits.admit(address)
+        self.access.on_connect(connection, certified)
+        rejection = self.clients.limits.admit(address)
         if connection.rights is None:
-            self.clients.silence.begin(connection)
-        if refusal is not None:
+            self.clients.idle_reaper.begin(connection)
+        if rejection is not None:
             metrics.connections_refused += 1
-            self.clients.answer(connection, refusal)
+            self.clients.answer(connection, rejection)
             self.clients.close(connection)
         elif self.context.stopping and address:
             self.clients.close(connection)
-        elif len(self.clients.connections) > bounds.connections and not self.clients.silence.make_room(
-            connection
-        ):
+        elif len(
+            self.clients.connections
+        ) > bounds.connections and not self.clients.idle_reaper.evict_unauthenticated(connection):
             metrics.connections_refused += 1
             self.clients.answer(connection, TOO_MANY_CLIENTS)
             self.clients.close(connection)
 
-    def disconnected(self, number: int) -> None:
+    def on_disconnect(self, number: int) -> None:
         """Handle a closed connection."""
         self.clients.remove(number)
 
-    def data(self, number: int, data: bytes) -> bool:
+    def on_data(self, number: int, data: bytes) -> bool:
         """Parse and dispatch bytes from a client. Return True if reading must pause."""
         connection = self.clients.connections.get(number)
-        if connection is None or connection.closing or connection.refused is not None:
+        if connection is None or connection.closing or connection.final_error is not None:
             return False
         parser, queue = connection.parser, connection.queue
         before = connection.partial_bytes
@@ -105,19 +107,19 @@ class ClientInput:
         if commands:
             if not queue:
                 connection.queue_bytes = 0
-                connection.in_turn = False
+                connection.serial_reads = False
             queue.extend(commands)
             connection.queue_bytes += before + len(data) - partial
             self._dispatch_or_defer(connection)
         holds = partial or queue or connection.queued_bytes
-        if parser.error is not None or (holds and connection.held_bytes > HELD_BYTES_FREE):
+        if parser.error is not None or (holds and connection.buffered_bytes > HELD_BYTES_FREE):
             self._check_input(connection)
         if (
-            self.clients.limits.rated
+            self.clients.limits.has_rate_limits
             and commands
-            and self.clients.limits.pace(connection, len(commands), len(data))
+            and self.clients.limits.charge(connection, len(commands), len(data))
         ):
-            connection.paced = connection.paused = True
+            connection.rate_limited = connection.paused = True
         crowded = queue or connection.outstanding > self.clients.bounds.connection_commands
         if crowded and not self._can_read_more(connection):
             connection.paused = True
@@ -133,17 +135,17 @@ class ClientInput:
     def _check_input(self, connection: Connection) -> None:
         """Reject a connection whose request is malformed, or that exceeds the limit on buffered input."""
         if connection.parser.error is not None:
-            connection.refused = resp.error(f"ERR {connection.parser.error}")
+            connection.final_error = resp.error(f"ERR {connection.parser.error}")
             self.context.metrics.protocol_errors += 1
-            self.context.note(
+            self.context.log_event(
                 "client closed: malformed request",
                 connection=connection.number,
                 address=connection.address,
                 reason=str(connection.parser.error),
             )
-        elif self.clients.holds_too_much(connection):
-            connection.refused = OVERLOADED
-            connection.forget()
+        elif self.clients.exceeds_input_limit(connection):
+            connection.final_error = OVERLOADED
+            connection.discard_input()
         else:
             return
         if not connection.outstanding and not connection.queue:
@@ -151,11 +153,11 @@ class ClientInput:
 
     def _reject_and_close(self, connection: Connection) -> None:
         """Send a connection's final error and close it. All earlier commands must have been answered."""
-        assert connection.refused is not None
-        self.clients.answer(connection, connection.refused)
+        assert connection.final_error is not None
+        self.clients.answer(connection, connection.final_error)
         self.clients.close(connection)
 
-    def writable(self, number: int, ok: bool) -> None:
+    def on_writable(self, number: int, ok: bool) -> None:
         """Apply backpressure: stop reading from a client while its output buffer is full (`ok` is false)."""
         connection = self.clients.connections.get(number)
         if connection is None:
@@ -182,12 +184,12 @@ class ClientInput:
             for connection in resumable.values():
                 if connection.queue and connection.writable:
                     self._dispatch_or_defer(connection)
-                if connection.refused is not None and not connection.outstanding and not connection.queue:
+                if connection.final_error is not None and not connection.outstanding and not connection.queue:
                     self._reject_and_close(connection)
                 if (
                     connection.paused
                     and connection.writable
-                    and not connection.paced
+                    and not connection.rate_limited
                     and len(connection.queue) + connection.outstanding
                     < self.clients.bounds.connection_commands // 2 + 1
                     and self._can_read_more(connection)

@@ -10,12 +10,12 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.node.clients.command_info import ADDS, HERE, LOG, READ, REMOVES, CommandInfo
-from comity.node.clients.connection import APPLIED, NOBODY, CommandGroup, Connection, Executor
+from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, REMOVES, CommandInfo
+from comity.node.clients.connection import APPLIED, NO_GROUP, CommandGroup, Connection, Executor
 from comity.node.dispatch.additions import adds_data
-from comity.node.dispatch.admission import Admission, count_bytes, no_such_level
+from comity.node.dispatch.admission import Admission, account_bytes, no_such_level
 from comity.node.dispatch.removals import only_removes
-from comity.node.dispatch.scatter_gather import ScatterGather, in_parts
+from comity.node.dispatch.scatter_gather import ScatterGather, is_splittable
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import is_proxied_write
 from comity.node.groups.router import KeyRouter
@@ -24,7 +24,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import EVENTUAL
 from comity.store.command_table import unknown_command, wrong_arity
 
-FEW = 4
+MIN_FAST_PATH_COMMANDS = 4
 """The shortest queue for which the fast path for identical commands is tried."""
 
 
@@ -52,122 +52,122 @@ class Executors:
 class Dispatcher:
     """The router of client commands to their executors."""
 
-    def __init__(self, admission: Admission, directory: KeyRouter, executors: Executors) -> None:
+    def __init__(self, admission: Admission, router: KeyRouter, executors: Executors) -> None:
         self.admission = admission
-        self.directory = directory
+        self.router = router
         self.executors = executors
         self.context = admission.context
         self.clients = admission.clients
         self.access = admission.access
-        self.routes = admission.routes
+        self.command_index = admission.command_index
 
-    def admit(self, connection: Connection) -> CommandGroup | None:
+    def next_request(self, connection: Connection) -> CommandGroup | None:
         """Dequeue the next commands that can be executed together, and choose their executor.
 
         Return None if the queue is empty or its first command has to wait. Invalid and rejected commands are
         answered here.
         """
-        if connection.covered:
-            return None if connection.outstanding else self._covered(connection)
+        if connection.covered_reads:
+            return None if connection.outstanding else self._covered_reads(connection)
         queue = connection.queue
-        if self.routes.format != self.context.format:
-            self.routes.learn(self.context.format)
+        if self.command_index.format != self.context.format:
+            self.command_index.set_format(self.context.format)
         while queue:
             args = queue[0]
-            route = self.routes.spelled.get(args[0]) or self.routes.find(args[0])
+            info = self.command_index.by_spelling.get(args[0]) or self.command_index.find(args[0])
             error: bytes | None
-            if route is None or not route.least <= len(args) <= route.most:
-                error = self._mistake(connection, route, args)
-            elif (
-                connection.restricted and (denied := self.access.denial(connection, route, args)) is not None
-            ):
+            if info is None or not info.min_args <= len(args) <= info.max_args:
+                error = self._syntax_error(connection, info, args)
+            elif connection.restricted and (denied := self.access.denial(connection, info, args)) is not None:
                 if connection.outstanding:
                     return None
-                connection.command = route.name
+                connection.command = info.name
                 where = "toplevel" if connection.queued is None else "multi"
-                error = self.access.refuse(connection, route, args, denied, where)
+                error = self.access.reject(connection, info, args, denied, where)
                 connection.queued_error = connection.queued is not None
             elif connection.queued is not None:
-                return self._alone(connection, self.executors.multi, route)
-            elif connection.listens and connection.protocol == 2:
-                return self._alone(connection, self.executors.subscribed, route)
-            elif route.scripted:
-                return self._alone(connection, self.executors.scripts, route)
-            elif route.waits and connection.relayed == NOBODY and waits(route, args):
-                return self._alone(connection, self.executors.blocking, route)
-            elif route.kind == HERE and not self.admission.is_once(route, args):
-                if connection.relayed == NOBODY:
-                    return self._alone(connection, self.executors.local, route)
+                return self._exclusive(connection, self.executors.multi, info)
+            elif connection.subscriptions and connection.protocol == 2:
+                return self._exclusive(connection, self.executors.subscribed, info)
+            elif info.scripted:
+                return self._exclusive(connection, self.executors.scripts, info)
+            elif info.may_block and connection.proxied_group == NO_GROUP and may_block(info, args):
+                return self._exclusive(connection, self.executors.blocking, info)
+            elif info.kind == LOCAL and not self.admission.is_once(info, args):
+                if connection.proxied_group == NO_GROUP:
+                    return self._exclusive(connection, self.executors.local, info)
                 error = MALFORMED_RELAY
             else:
                 # A pipeline that spans several groups can run in all of them in parallel.
-                if len(queue) > 1 and self.directory.sole_owner is None and not connection.outstanding:
-                    run = self.executors.scatter_gather.at_once(connection)
-                    if run is not None:
-                        return run
-                served = self.directory.sole_owner or self.serving(connection, route, args)
+                if len(queue) > 1 and self.router.sole_owner is None and not connection.outstanding:
+                    request = self.executors.scatter_gather.parallel_request(connection)
+                    if request is not None:
+                        return request
+                group = self.router.sole_owner or self.owner(connection, info, args)
                 if connection.outstanding and (
-                    served.number != connection.served
-                    or connection.whole is not None
-                    or not served.can_pipeline(connection, route.kind)
+                    group.number != connection.group_id
+                    or connection.original_command is not None
+                    or not group.can_pipeline(connection, info.kind)
                 ):
                     return None  # Wait for the outstanding commands, so that replies stay in request order.
                 if (
-                    served is self.directory.several
-                    and route.first_key
+                    group is self.router.several
+                    and info.first_key
                     and self.executors.can_commit_across_shards()
                 ):
-                    return self._alone(connection, self.executors.cross_shard, route)
-                if served.admission_epoch != self.context.moment:
-                    self.admission.look(served)
-                error = served.cached_rejections[route.does]
+                    return self._exclusive(connection, self.executors.cross_shard, info)
+                if group.admission_epoch != self.context.admission_epoch:
+                    self.admission.refresh(group)
+                error = group.cached_rejections[info.admission_class]
                 # The cached rejection assumes the worst. A removal, or a CLIENT ONCE that adds nothing, may
                 # pass.
                 if error:
                     if only_removes(args):
-                        error = served.cached_rejections[REMOVES]
-                    elif route.kind == HERE and not adds_data(args):
-                        error = served.cached_rejections[LOG]
-                level = connection.level or served.level
+                        error = group.cached_rejections[REMOVES]
+                    elif info.kind == LOCAL and not adds_data(args):
+                        error = group.cached_rejections[LOG]
+                level = connection.level or group.level
                 # A proxied command is never proxied again. Its sender has to find the right replica.
-                if connection.relayed not in (NOBODY, served.key):
+                if connection.proxied_group not in (NO_GROUP, group.key):
                     error = MOVED
-                elif error is STOPPING and connection.relayed != NOBODY:
+                elif error is STOPPING and connection.proxied_group != NO_GROUP:
                     error = MOVED  # The proxying node keeps its client waiting and retries.
-                elif error is None and level not in served.guarantees.levels:
-                    error = no_such_level(served, level)
-                if error is None and served.has_locks and level != EVENTUAL and served.is_blocked(args):
+                elif error is None and level not in group.guarantees.levels:
+                    error = no_such_level(group, level)
+                if error is None and group.has_locks and level != EVENTUAL and group.is_blocked(args):
                     error = HELD
-                    self.context.hindered = True
+                    self.context.lock_contended = True
                     self.context.timers.invalidate(TimerId.TRANSACTIONS)
                 if error is None:
                     now_ns = self.context.now_ns
-                    run = CommandGroup(connection, served, route, route.kind or LOG, level, [args], now_ns)
-                    error = served.check_command(run, route, args) if served.validates_commands else None
+                    request = CommandGroup(connection, group, info, info.kind or LOG, level, [args], now_ns)
+                    error = group.check_command(request, info, args) if group.validates_commands else None
                     if error is None:
                         if len(queue) > 1:
-                            self._gather(run, served)
+                            self._extend(request, group)
                         else:
                             queue.clear()
-                            route.calls += 1
-                            run.size, connection.queue_bytes = connection.queue_bytes, 0
-                        return run
+                            info.calls += 1
+                            request.size, connection.queue_bytes = connection.queue_bytes, 0
+                        return request
             # An error must not overtake earlier replies. The command is checked again after them.
             if connection.outstanding:
                 return None
             if error is HELD:
-                self.clients.held.hold(connection)
+                self.clients.parked.park(connection)
                 return None
             queue.popleft()
             # If the command was proxied before, another node may have executed it, so a definite error would
             # be wrong.
-            unsure = connection.relayed == NOBODY and (is_proxied_write(args) or connection.was_given(args))
-            self.clients.answer(connection, INDETERMINATE if unsure else error, route)
+            uncertain = connection.proxied_group == NO_GROUP and (
+                is_proxied_write(args) or connection.may_have_executed(args)
+            )
+            self.clients.answer(connection, INDETERMINATE if uncertain else error, info)
             if error is MOVED:
-                self._refuse_rest(connection)
+                self._reject_rest(connection)
         return None
 
-    def _refuse_rest(self, connection: Connection) -> None:
+    def _reject_rest(self, connection: Connection) -> None:
         """Reject the commands behind a misrouted proxied command too, so that its sender retries them in
         order.
         """
@@ -176,17 +176,19 @@ class Dispatcher:
         for _ in range(rest):
             self.clients.answer(connection, MOVED)
 
-    def _alone(self, connection: Connection, carrier: Executor, route: CommandInfo) -> CommandGroup | None:
+    def _exclusive(
+        self, connection: Connection, executor: Executor, info: CommandInfo
+    ) -> CommandGroup | None:
         """Dequeue the first command by itself, or return None until all earlier commands are answered."""
         if connection.outstanding:
             return None
-        route.calls += 1
+        info.calls += 1
         args = connection.queue.popleft()
-        return CommandGroup(connection, carrier, route, LOG, "", [args], self.context.now_ns)
+        return CommandGroup(connection, executor, info, LOG, "", [args], self.context.now_ns)
 
     # -- batching
 
-    def _gather(self, run: CommandGroup, served: GroupHandle) -> None:
+    def _extend(self, request: CommandGroup, group: GroupHandle) -> None:
         """Dequeue the request's first command, and add the following ones that can be executed with it.
 
         Reads between two writes go through the log with them. Reads after the last write stay queued as
@@ -194,116 +196,114 @@ class Dispatcher:
         and they need no ReadIndex round. A request never exceeds one batch, which bounds the duration of a
         turn.
         """
-        connection, commands, route = run.connection, run.commands, run.route
-        queue, most = connection.queue, self.context.bounds.batch_commands
-        if served.cached_rejections[ADDS] and (run.mode != READ or self.admission.disk.troubles):
-            most = 1  # At `maxmemory` or on a full disk, a rejected write must not join an accepted command.
+        connection, commands, info = request.connection, request.commands, request.info
+        queue, limit = connection.queue, self.context.bounds.batch_commands
+        if group.cached_rejections[ADDS] and (request.mode != READ or self.admission.disk.problems):
+            limit = 1  # At `maxmemory` or on a full disk, a rejected write must not join an accepted command.
         total = len(queue)
-        alike = not (served.validates_commands or connection.restricted)
-        plain = self.directory.sole_owner and alike and route.kind != HERE and not served.has_locks
-        if plain and FEW <= total <= most and _alike(queue, route):
+        alike = not (group.validates_commands or connection.restricted)
+        plain = self.router.sole_owner and alike and info.kind != LOCAL and not group.has_locks
+        if plain and MIN_FAST_PATH_COMMANDS <= total <= limit and _all_same_command(queue, info):
             commands[:] = queue
             queue.clear()
-            route.calls += total
+            info.calls += total
         else:
             queue.popleft()
-            route.calls += 1
+            info.calls += 1
             reads = 0
-            while queue and len(commands) < most:
+            while queue and len(commands) < limit:
                 args = queue[0]
-                following = self._following(connection, served, args)
+                following = self._joinable(connection, group, args)
                 if following is None or (
-                    served.check_command(run, following, args) is not None
-                    if served.validates_commands
-                    else run.mode == READ and following.kind != READ
+                    group.check_command(request, following, args) is not None
+                    if group.validates_commands
+                    else request.mode == READ and following.kind != READ
                 ):
                     break
                 following.calls += 1
                 commands.append(queue.popleft())
                 reads = reads + 1 if following.kind == READ else 0
-            if reads and run.mode == LOG and not served.validates_commands:
-                connection.covered = reads
+            if reads and request.mode == LOG and not group.validates_commands:
+                connection.covered_reads = reads
                 queue.extendleft(reversed(commands[-reads:]))
                 del commands[-reads:]
-        run.count = len(commands)
-        count_bytes(run, total)
+        request.count = len(commands)
+        account_bytes(request, total)
 
-    def _following(
-        self, connection: Connection, served: GroupHandle, args: list[bytes]
-    ) -> CommandInfo | None:
+    def _joinable(self, connection: Connection, group: GroupHandle, args: list[bytes]) -> CommandInfo | None:
         """Return a command's metadata if it can join a request for `group`, otherwise None."""
-        route = self.admission.joining(connection, args)
-        if route is None or (served.has_locks and served.is_blocked(args)):
+        info = self.admission.batchable(connection, args)
+        if info is None or (group.has_locks and group.is_blocked(args)):
             return None
-        return route if self.directory.sole_owner or self.serving(connection, route, args) is served else None
+        return info if self.router.sole_owner or self.owner(connection, info, args) is group else None
 
-    def _covered(self, connection: Connection) -> CommandGroup | None:
+    def _covered_reads(self, connection: Connection) -> CommandGroup | None:
         """Dequeue the reads that follow a write that has now been applied on this node."""
-        count, connection.covered = connection.covered, 0
-        served = self.directory.serving(connection.served)
-        unsure = served.has_locks or connection.relayed not in (NOBODY, served.key)
-        if unsure or self.admission.refusal(served, write=False) is not None:
-            return self.admit(connection)
+        count, connection.covered_reads = connection.covered_reads, 0
+        group = self.router.serving(connection.group_id)
+        uncertain = group.has_locks or connection.proxied_group not in (NO_GROUP, group.key)
+        if uncertain or self.admission.rejection(group, write=False) is not None:
+            return self.next_request(connection)
         queue = connection.queue
         total = len(queue)
         commands = [queue.popleft() for _ in range(count)]
-        route = self.routes.by_name[b"GET"]  # Any read will do: each was checked along with the write.
-        run = CommandGroup(
-            connection, served, route, READ, APPLIED, commands, self.context.now_ns, count=count
+        info = self.command_index.by_name[b"GET"]  # Any read will do: each was checked along with the write.
+        request = CommandGroup(
+            connection, group, info, READ, APPLIED, commands, self.context.now_ns, count=count
         )
-        count_bytes(run, total)
-        return run
+        account_bytes(request, total)
+        return request
 
     # -- routing and validation
 
-    def serving(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> GroupHandle:
+    def owner(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> GroupHandle:
         """Return the group that owns a command's keys, or a pseudo-group if they span several."""
-        if route.kind == HERE:  # CLIENT ONCE is routed by the command that it wraps.
-            inner = self.routes.find(args[4])
+        if info.kind == LOCAL:  # CLIENT ONCE is routed by the command that it wraps.
+            inner = self.command_index.find(args[4])
             assert inner is not None
-            return self.directory.route_command(inner, args[4:])
-        if route.everywhere and connection.relayed != NOBODY:
-            return self.directory.owner_by_schedule_key(connection.relayed)
-        served = self.directory.route_command(route, args)
-        several = served is self.directory.several
+            return self.router.route_command(inner, args[4:])
+        if info.all_shards and connection.proxied_group != NO_GROUP:
+            return self.router.owner_by_schedule_key(connection.proxied_group)
+        group = self.router.route_command(info, args)
+        several = group is self.router.several
         # A leaderless shard replicates each key separately, so it also needs multi-key commands split.
-        if served.is_leaderless_shard and len(args) > 2:
-            several = route.first_key > 0 and not route.ranged
+        if group.is_leaderless_shard and len(args) > 2:
+            several = info.first_key > 0 and not info.ranged
         # MSET must be atomic, so it uses two-phase commit instead of scatter-gather where possible.
         if (
             several
-            and route.name == "mset"
+            and info.name == "mset"
             and self.executors.can_commit_across_shards()
-            and not served.is_leaderless_shard
+            and not group.is_leaderless_shard
         ):
-            return self.directory.several
-        return self.executors.scatter_gather if several and in_parts(route) else served
+            return self.router.several
+        return self.executors.scatter_gather if several and is_splittable(info) else group
 
-    def _mistake(self, connection: Connection, route: CommandInfo | None, args: list[bytes]) -> bytes:
+    def _syntax_error(self, connection: Connection, info: CommandInfo | None, args: list[bytes]) -> bytes:
         """Return the error for an unknown command or a wrong argument count, and fail an open transaction."""
-        if route is not None:
-            error = wrong_arity(route.command)
-        elif objection := self.routes.objection(args[0]):
-            error = resp.error(objection)
+        if info is not None:
+            error = wrong_arity(info.command)
+        elif reason := self.command_index.unsupported_reason(args[0]):
+            error = resp.error(reason)
         else:
             connection.command = "NULL"  # As in Redis, so that no real command is counted as failed.
             error = unknown_command(args)
         if connection.queued is not None:
             connection.queued_error = True
-            if route is not None and route.name == "exec":
-                connection.forget_transaction()
+            if info is not None and info.name == "exec":
+                connection.discard_transaction()
                 error = resp.error(f"EXECABORT Transaction discarded because of: {error[5:-2].decode()}")
         return error
 
 
-def waits(route: CommandInfo, args: list[bytes]) -> bool:
+def may_block(info: CommandInfo, args: list[bytes]) -> bool:
     """Return whether a blocking-capable command may block, without parsing it fully."""
-    return route.command.timeout_at != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
+    return info.command.timeout_at != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
 
 
-def _alike(queue: Collection[list[bytes]], route: CommandInfo) -> bool:
+def _all_same_command(queue: Collection[list[bytes]], info: CommandInfo) -> bool:
     """Return whether all queued commands have the same name and a valid number of arguments."""
     if len({args[0] for args in queue}) > 1:
         return False
     lengths = {len(args) for args in queue}
-    return route.least <= min(lengths) and max(lengths) <= route.most
+    return info.min_args <= min(lengths) and max(lengths) <= info.max_args

@@ -12,7 +12,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import DEFECT
+from comity.node.runtime.errors import INTERNAL_ERROR
 from comity.store import replies
 from comity.store.command import Command
 from comity.store.command_table import arity_fits, find_subcommand, unknown_subcommand, wrong_arity
@@ -30,7 +30,7 @@ class Commands:
 
     context: NodeContext
     clients: ClientManager
-    directory: KeyRouter
+    router: KeyRouter
     admission: Admission
 
 
@@ -42,28 +42,30 @@ class LocalCommands:
         self.handlers = handlers
         """The handlers by lower-case command name. A subcommand is named like `client|list`."""
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, request: CommandGroup) -> None:
         """Audit, execute and answer one local command."""
         reply = None
-        if self.clients.audit.on:
-            reply = self.clients.audit.administered(run.connection, run.route, run.commands[0])
-        reply = reply or self.reply(run.connection, run.route, run.commands[0])
+        if self.clients.audit.enabled:
+            reply = self.clients.audit.record_admin_command(
+                request.connection, request.info, request.commands[0]
+            )
+        reply = reply or self.reply(request.connection, request.info, request.commands[0])
         if reply is not None:
-            self.clients.answer(run.connection, reply)
+            self.clients.answer(request.connection, reply)
             # A local command takes no measurable time, so only a threshold of 0 logs it.
-            if self.clients.onlookers.least_ns <= 0:
-                self.clients.onlookers.took(run, 0)
+            if self.clients.monitor.threshold_ns <= 0:
+                self.clients.monitor.record_latency(request, 0)
 
-    def reply(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> bytes | None:
+    def reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
         """Run a command's handler and return its reply, or None if the handler delivers the reply itself."""
         try:
-            handler = self.handlers.get(route.name) or self._subcommand(route.command, args)
+            handler = self.handlers.get(info.name) or self._subcommand(info.command, args)
             return handler(connection, args)
         except CommandError as error:
             return replies.error(error.text)
         except Exception as error:  # noqa: BLE001 - it concerns who has sent it, and nobody else
-            self.clients.context.defect(error, command=route.name, address=connection.address)
-            return DEFECT
+            self.clients.context.report_internal_error(error, command=info.name, address=connection.address)
+            return INTERNAL_ERROR
 
     def _subcommand(self, container: Command, args: list[bytes]) -> Handler:
         """Return the handler of a subcommand, or raise `CommandError` if it is unknown or has the wrong
@@ -88,7 +90,7 @@ def always(make: Callable[[], bytes]) -> Handler:
     return reply
 
 
-def shown(data: bytes) -> str:
+def printable(data: bytes) -> str:
     """Decode at most 128 bytes of client input for use in an error message."""
     return data[:128].decode("utf-8", "surrogateescape")
 

@@ -14,20 +14,20 @@ from comity.store.commands.migration import TAKE
 from comity.store.commands.patches import PATCH
 
 
-def reject_growth(served: Replica, commands: list[list[bytes]]) -> dict[int, bytes]:
+def reject_growth(group: Replica, commands: list[list[bytes]]) -> dict[int, bytes]:
     """If the shard is full, replace each prepare request that adds data with a vote query, in place.
 
     Return the OOM vote for each replaced position, to be sent if the query aborts the transaction.
     """
-    error = served.oom_rejection()
-    if error is None or not served.has_log:
+    error = group.oom_rejection()
+    if error is None or not group.has_log:
         return {}
     votes = {}
     for position, args in enumerate(commands):
         if args[0] != two_phase.PREPARE or (prepared := two_phase.decode_prepare(args)) is None:
             continue
         name, participants, writes = prepared
-        if name in served.machine.context.txns.votes:
+        if name in group.machine.context.txns.votes:
             continue  # A retry: the shard voted before it filled up, and the coordinator needs the replies.
         if any(write[0] in (TAKE, PATCH) or adds_data(write) for write in writes):
             commands[position] = two_phase.encode_ask(name, participants)

@@ -23,14 +23,14 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import BEHIND, MOVED
-from comity.node.runtime.spans import read_mark
+from comity.node.runtime.spans import parse_traceparent
 from comity.replica import LINEARIZABLE
 from comity.store.commands.two_phase import REFUSED
 
-REMEMBERED = 4096
+DUPLICATE_WINDOW = 4096
 """The number of request IDs remembered for each peer. Peer connections do not reorder messages that far."""
 
-TOO_MUCH = (
+REPLY_TOO_LARGE = (
     b"-INDETERMINATE the command was carried out, and its answer is too large to be brought from the node "
     b"that holds the keyspace: ask that node, see KEYSPACE INFO\r\n"
 )
@@ -42,14 +42,14 @@ class ProxyServer:
 
     context: NodeContext
     clients: ClientManager
-    directory: KeyRouter
+    router: KeyRouter
     admission: Admission
     dispatch: Callable[[Connection], None]
     """Executes the commands in a connection's queue."""
-    kept_bytes: int = 0
+    buffered_bytes: int = 0
     """The total size of the replies that are buffered until their request is complete."""
     _seen: dict[int, DuplicateFilter] = field(default_factory=dict)
-    _unfed: resp.RequestParser = field(default_factory=resp.RequestParser)
+    _unused_parser: resp.RequestParser = field(default_factory=resp.RequestParser)
     """A parser that all internal connections share and never use, because creating one is expensive."""
 
     def on_relay(self, peer: int, number: int, relay: messages.Relay) -> None:
@@ -60,48 +60,48 @@ class ProxyServer:
             return
         relayed = ProxiedRequest(peer, number, relay)
         connection = self._connection(relayed)
-        served = self.directory.replicas.get(number)
+        group = self.router.replicas.get(number)
         first = relay.commands[0][0] if relay.commands else b""
-        if number in self.directory.unsupported:
-            refusal = BEHIND if relay.choosy else resp.error(self.directory.serving(number).closed_reason)
-        elif served is None or self.directory.serving(number) is not served or served.closed_reason:
+        if number in self.router.unsupported:
+            rejection = BEHIND if relay.choosy else resp.error(self.router.serving(number).closed_reason)
+        elif group is None or self.router.serving(number) is not group or group.closed_reason:
             # An explicit error saves the sender from waiting for a timeout.
-            refusal = MOVED
-        elif relay.choosy and served.lags:
-            refusal = BEHIND
+            rejection = MOVED
+        elif relay.choosy and group.lags:
+            rejection = BEHIND
         elif relay.importing:
             connection.queue.clear()
-            relayed.oom_votes = reject_growth(served, relay.commands)
-            submit(served, relay.commands, None, connection)
+            relayed.oom_votes = reject_growth(group, relay.commands)
+            submit(group, relay.commands, None, connection)
             return
         elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
             self.dispatch(connection)
             return
         else:
-            removes = bool(self.admission.disk.troubles) and only_removes(relay.commands[0])
-            refused = self.admission.refusal(served, first == b"EXEC", removes) if served.has_log else MOVED
-            if refused is None and (overfull := served.oom_rejection()) and adds_data(relay.commands[0]):
-                refused = overfull
-            if refused is None:
+            removes = bool(self.admission.disk.problems) and only_removes(relay.commands[0])
+            error = self.admission.rejection(group, first == b"EXEC", removes) if group.has_log else MOVED
+            if error is None and (oom_error := group.oom_rejection()) and adds_data(relay.commands[0]):
+                error = oom_error
+            if error is None:
                 # An encoded EXEC is a single command in the log, and WATCH is a single read.
-                route = self.admission.routes.by_name[first]
+                info = self.admission.command_index.by_name[first]
                 mode = LOG if first == b"EXEC" else READ
                 commands = [connection.queue.popleft()]
                 size = connection.queue_bytes
-                served.take(
+                group.submit(
                     CommandGroup(
-                        connection, served, route, mode, LINEARIZABLE, commands, self.context.now_ns, size
+                        connection, group, info, mode, LINEARIZABLE, commands, self.context.now_ns, size
                     )
                 )
                 return
-            refusal = refused
+            rejection = error
         connection.queue.clear()
         for _ in relay.commands:
-            self.clients.answer(connection, refusal)
+            self.clients.answer(connection, rejection)
 
     def _connection(self, relayed: ProxiedRequest) -> Connection:
         number, relay = relayed.number, relayed.relay
-        connection = Connection(-self.context.request(), "", self._unfed, self.context.now_ns)
+        connection = Connection(-self.context.next_request_id(), "", self._unused_parser, self.context.now_ns)
         connection.protocol = relay.protocol
         connection.level = relay.level
         connection.read_quorum, connection.write_quorum = relay.quorums
@@ -111,39 +111,41 @@ class ProxyServer:
             connection.rights = self.admission.access.users.get(relay.user, NO_RIGHTS)
         connection.queue = deque(relay.commands)
         connection.queue_bytes = sum([len(word) for args in relay.commands for word in args])
-        connection.relayed = number
+        connection.proxied_group = number
         connection.importing = relay.importing
-        if relay.trace and (found := read_mark(relay.trace)) is not None:
+        if relay.trace and (found := parse_traceparent(relay.trace)) is not None:
             name = relay.commands[0][0][:64].decode("latin-1").upper() if relay.commands else "nothing"
             name = name.removeprefix("COMITY.")  # Traces do not show the names of internal commands.
-            connection.trace = self.context.spans.begin(name, found[0], commands=len(relay.commands))
-        connection.answered = partial(self._answered, connection, relayed)
+            connection.trace = self.context.tracer.begin(name, found[0], commands=len(relay.commands))
+        connection.on_output = partial(self._on_output, connection, relayed)
         return connection
 
-    def _answered(self, connection: Connection, relayed: ProxiedRequest) -> None:
+    def _on_output(self, connection: Connection, relayed: ProxiedRequest) -> None:
         """Buffer new replies, replacing those over the size limits, and send them once all have arrived."""
         output, connection.output = connection.output, []
         bounds, relay, number = self.context.bounds, relayed.relay, relayed.number
         for reply in output:
-            room = min(bounds.connection_output_bytes - relayed.size, bounds.waiting_bytes - self.kept_bytes)
-            kept = reply if len(reply) <= room else TOO_MUCH
+            room = min(
+                bounds.connection_output_bytes - relayed.size, bounds.waiting_bytes - self.buffered_bytes
+            )
+            kept = reply if len(reply) <= room else REPLY_TOO_LARGE
             if reply == REFUSED:
-                kept = relayed.oom_votes.get(len(relayed.answers), kept)
+                kept = relayed.oom_votes.get(len(relayed.replies), kept)
             relayed.size += len(kept)
-            self.kept_bytes += len(kept)
-            relayed.answers.append(kept)
-        if len(relayed.answers) < len(relay.commands):
+            self.buffered_bytes += len(kept)
+            relayed.replies.append(kept)
+        if len(relayed.replies) < len(relay.commands):
             return
-        self.kept_bytes -= relayed.size
+        self.buffered_bytes -= relayed.size
         connection.end()
         if connection.trace is not None:
-            self.context.spans.end(connection.trace)
-        served = self.directory.replicas.get(number)
-        if served is not None:
+            self.context.tracer.end(connection.trace)
+        group = self.router.replicas.get(number)
+        if group is not None:
             # The session's next command may go to another replica, which must have applied at least as much.
-            served.advance_session(connection)
+            group.advance_session(connection)
         token = connection.tokens.get(number, b"")
-        answer = messages.Relayed(relay.incarnation, relay.request, relayed.answers, token)
+        answer = messages.Relayed(relay.incarnation, relay.request, relayed.replies, token)
         self.context.send(relayed.peer, number, messages.KIND_RELAYED, messages.encode(answer))
 
 
@@ -154,7 +156,7 @@ class ProxiedRequest(msgspec.Struct, eq=False):
     number: int
     """The ID of the target group."""
     relay: messages.Relay
-    answers: list[bytes] = []
+    replies: list[bytes] = []
     size: int = 0
     """The total size of the buffered replies."""
     oom_votes: dict[int, bytes] = {}
@@ -179,6 +181,6 @@ class DuplicateFilter(msgspec.Struct, eq=False):
         if relay.incarnation < self.incarnation or request <= self.floor or request in self.requests:
             return False
         self.requests[request] = None
-        if len(self.requests) > REMEMBERED:
+        if len(self.requests) > DUPLICATE_WINDOW:
             self.floor = max(self.floor, self.requests.popitem(last=False)[0])
         return True

@@ -21,10 +21,10 @@ from xxhash import xxh3_64_intdigest
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import LEVELS, NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import LEVELS, NO_GROUP, CommandGroup, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
-from comity.node.dispatch.admission import Admission, count_bytes, no_such_level
-from comity.node.dispatch.proxy_server import TOO_MUCH as TOO_LARGE
+from comity.node.dispatch.admission import Admission, account_bytes, no_such_level
+from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupGuarantees, GroupHandle
 from comity.node.groups.keyed.replica import REPLY_DROPPED
@@ -38,33 +38,35 @@ from comity.store.command_table import keys_of
 from comity.store.commands.ranges import cursor_after, range_options
 from comity.store.keyed_store import CLIENT
 
-AHEAD = 16
+LOOKAHEAD = 16
 """The number of pipelined commands that are searched for one that goes to a different group."""
-AT_ONCE = 8
+MAX_CONCURRENT_PARTS = 8
 """The limit on concurrent sub-requests of one command, each of which may have a large reply."""
 
-TOO_MUCH = b"-ERR the combined reply of all shards is too large: request fewer keys at a time\r\n"
-LATER = b""
+COMBINED_REPLY_TOO_LARGE = (
+    b"-ERR the combined reply of all shards is too large: request fewer keys at a time\r\n"
+)
+RETRY_LATER = b""
 """The placeholder for the reply to a read that will be retried."""
-NOTHING = (b"$-1\r\n", b"_\r\n")
+NULL_REPLIES = (b"$-1\r\n", b"_\r\n")
 
 
 class SubRequest(msgspec.Struct, eq=False):
     """The part of a command or pipeline that one group executes."""
 
-    served: GroupHandle
+    group: GroupHandle
     connection: Connection
     count: int
     """The number of commands in this part. A leaderless group gets one for each key."""
-    places: list[int]
+    positions: list[int]
     """The positions of this part's keys, or pipelined commands, in the original request."""
-    answers: list[bytes] = []
+    replies: list[bytes] = []
 
 
 class FanOut(msgspec.Struct, eq=False):
     """A request whose sub-requests are in progress."""
 
-    run: CommandGroup
+    request: CommandGroup
     merge: Callable[[FanOut, KeyRouter], bytes] | None
     """Combines the replies into one. None for a pipeline, in which each command keeps its own reply."""
     parts: list[SubRequest]
@@ -84,159 +86,167 @@ class ScatterGather(GroupHandle):
         self,
         context: NodeContext,
         clients: ClientManager,
-        directory: KeyRouter,
+        router: KeyRouter,
         admission: Admission,
         dispatch: Callable[[Connection], None],
     ) -> None:
-        super().__init__(context, directory.several.number, "?", directory.default.protocol)
+        super().__init__(context, router.several.number, "?", router.default.protocol)
         self.guarantees = GroupGuarantees(levels=LEVELS)
         self.clients = clients
-        self.directory = directory
+        self.router = router
         self.admission = admission
         self.dispatch = dispatch
-        self.kept_bytes = 0
+        self.buffered_bytes = 0
         """The total size of the replies that are buffered until other groups respond."""
 
-    def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
+    def check_command(self, request: CommandGroup, info: CommandInfo, args: list[bytes]) -> bytes | None:
         """Accept only the first command, so that the dispatcher never batches multi-group commands."""
-        if run.looked:
+        if request.validated:
             return OVERLOADED
-        run.looked.append((route, args, []))
+        request.validated.append((info, args, []))
         return None
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, request: CommandGroup) -> None:
         """Split a request and start its parts. A single command is not started if any group rejects
         its part.
         """
-        if run.count > 1:
-            parts = self._by_command(run)
-            self._start(FanOut(run, None, parts, deque(parts), len(parts)))
+        if request.count > 1:
+            parts = self._split_pipeline(request)
+            self._start(FanOut(request, None, parts, deque(parts), len(parts)))
             return
-        connection, route, args = run.connection, run.route, run.commands[0]
-        if route.ranged:
-            parts = self._ranges(run)
+        connection, info, args = request.connection, request.info, request.commands[0]
+        if info.ranged:
+            parts = self._split_by_range(request)
         else:
-            parts = self._by_key(run) if route.first_key else self._everywhere(run)
-        refusals = [self._refusal(connection, part.served, route) for part in parts]
+            parts = self._split_by_key(request) if info.first_key else self._split_by_shard(request)
+        refusals = [self._part_rejection(connection, part.group, info) for part in parts]
         if HELD in refusals:
-            self.clients.held.put_back(connection, args)
+            self.clients.parked.requeue_and_park(connection, args)
             return
-        if refusal := next(filter(None, refusals), None):
-            self.clients.answer(connection, refusal, route)
+        if rejection := next(filter(None, refusals), None):
+            self.clients.answer(connection, rejection, info)
             return
-        self._start(FanOut(run, MERGES[frozenset(route.command.tips)], parts, deque(parts), len(parts)))
+        self._start(FanOut(request, MERGES[frozenset(info.command.tips)], parts, deque(parts), len(parts)))
 
-    def _start(self, scatter: FanOut) -> None:
-        run = scatter.run
-        run.connection.begin(run.mode, self.number, run.count)
-        for part in scatter.parts:
-            part.connection.answered = partial(self._answered, scatter, part)
-        for _ in scatter.parts[:AT_ONCE]:
-            self._begin(scatter)
+    def _start(self, fan_out: FanOut) -> None:
+        request = fan_out.request
+        request.connection.begin(request.mode, self.number, request.count)
+        for part in fan_out.parts:
+            part.connection.on_output = partial(self._on_output, fan_out, part)
+        for _ in fan_out.parts[:MAX_CONCURRENT_PARTS]:
+            self._start_next(fan_out)
 
-    def _refusal(self, connection: Connection, served: GroupHandle, route: CommandInfo) -> bytes | None:
+    def _part_rejection(self, connection: Connection, group: GroupHandle, info: CommandInfo) -> bytes | None:
         """Return the error if a group cannot execute its part now, otherwise None."""
-        if connection.level and connection.level not in served.guarantees.levels and not served.frozen:
-            return no_such_level(served, connection.level)
-        return self.admission.refusal(served, route.kind != READ, only_removes([route.command.name]))
+        if connection.level and connection.level not in group.guarantees.levels and not group.frozen:
+            return no_such_level(group, connection.level)
+        return self.admission.rejection(group, info.kind != READ, only_removes([info.command.name]))
 
     # -- pipelines
 
-    def at_once(self, connection: Connection) -> CommandGroup | None:
+    def parallel_request(self, connection: Connection) -> CommandGroup | None:
         """Dequeue consecutive writes, or consecutive reads, that several groups can execute in parallel.
 
         Return None if the pipeline does not start with such commands.
         """
         queue = connection.queue
         commands: list[list[bytes]] = []
-        if connection.relayed != NOBODY or connection.part or connection.tracking is not None:
+        if (
+            connection.proxied_group != NO_GROUP
+            or connection.is_subrequest
+            or connection.tracking is not None
+        ):
             return None
-        route = self.admission.joining(connection, queue[0])
-        if route is None or route.kind not in (LOG, READ) or (route.kind == READ and connection.in_turn):
+        info = self.admission.batchable(connection, queue[0])
+        if info is None or info.kind not in (LOG, READ) or (info.kind == READ and connection.serial_reads):
             return None
-        first = self._group(connection, queue[0], route.kind)
-        following = (self._group(connection, args, route.kind) for args in islice(queue, 1, AHEAD))
+        first = self._parallel_group(connection, queue[0], info.kind)
+        following = (
+            self._parallel_group(connection, args, info.kind) for args in islice(queue, 1, LOOKAHEAD)
+        )
         if first is None or next((other for other in following if other is not first), None) is None:
             return None
         total = len(queue)
         while queue and len(commands) < self.context.bounds.batch_commands:
-            if self._group(connection, queue[0], route.kind) is None:
+            if self._parallel_group(connection, queue[0], info.kind) is None:
                 break
             commands.append(queue.popleft())
         now_ns = self.context.now_ns
-        run = CommandGroup(connection, self, route, route.kind, "", commands, now_ns, count=len(commands))
-        count_bytes(run, total)
-        return run
+        request = CommandGroup(connection, self, info, info.kind, "", commands, now_ns, count=len(commands))
+        account_bytes(request, total)
+        return request
 
-    def _group(self, connection: Connection, args: list[bytes], kind: int) -> GroupHandle | None:
+    def _parallel_group(self, connection: Connection, args: list[bytes], kind: int) -> GroupHandle | None:
         """Return the group of a command of `kind`, or None if the command cannot run in parallel with others.
 
         Only linearizable commands on one group qualify, because the weaker levels guarantee an order across
         keys.
         """
-        route = self.admission.joining(connection, args)
-        if route is None or not route.first_key or route.kind != kind:
+        info = self.admission.batchable(connection, args)
+        if info is None or not info.first_key or info.kind != kind:
             return None
-        served = self.directory.route_command(route, args)
-        if served.closed_reason or served.frozen or (connection.level or served.level) != LINEARIZABLE:
+        group = self.router.route_command(info, args)
+        if group.closed_reason or group.frozen or (connection.level or group.level) != LINEARIZABLE:
             return None
-        return served
+        return group
 
-    def _by_command(self, run: CommandGroup) -> list[SubRequest]:
+    def _split_pipeline(self, request: CommandGroup) -> list[SubRequest]:
         """Split a pipeline into one sub-request for each group."""
         found: dict[int, tuple[GroupHandle, list[int]]] = {}
-        for place, args in enumerate(run.commands):
-            served = self._group(run.connection, args, run.mode) or self.directory.unknown
-            found.setdefault(served.number, (served, []))[1].append(place)
+        for position, args in enumerate(request.commands):
+            group = self._parallel_group(request.connection, args, request.mode) or self.router.unknown
+            found.setdefault(group.number, (group, []))[1].append(position)
         return [
-            self._part(run, served, [run.commands[place] for place in places], places)
-            for served, places in found.values()
+            self._sub_request(
+                request, group, [request.commands[position] for position in positions], positions
+            )
+            for group, positions in found.values()
         ]
 
     # -- splitting
 
-    def _by_key(self, run: CommandGroup) -> list[SubRequest]:
+    def _split_by_key(self, request: CommandGroup) -> list[SubRequest]:
         """Split a multi-key command into one sub-request for each group that owns some of its keys."""
-        name, keys = run.commands[0][0], keys_of(run.route.command, run.commands[0])
+        name, keys = request.commands[0][0], keys_of(request.info.command, request.commands[0])
         found: dict[int, tuple[GroupHandle, list[int]]] = {}
-        for place, key in enumerate(keys):
-            served = self.directory.route_key(key)
-            found.setdefault(served.number, (served, []))[1].append(place)
+        for position, key in enumerate(keys):
+            group = self.router.route_key(key)
+            found.setdefault(group.number, (group, []))[1].append(position)
         parts = []
-        for served, places in found.values():
-            chosen = [keys[place] for place in places]
-            commands = [[name, *chosen]] if served.has_log else [[name, key] for key in chosen]
-            parts.append(self._part(run, served, commands, places))
+        for group, positions in found.values():
+            chosen = [keys[position] for position in positions]
+            commands = [[name, *chosen]] if group.has_log else [[name, key] for key in chosen]
+            parts.append(self._sub_request(request, group, commands, positions))
         return parts
 
-    def _ranges(self, run: CommandGroup) -> list[SubRequest]:
+    def _split_by_range(self, request: CommandGroup) -> list[SubRequest]:
         """Split a range command into one sub-request for each overlapping group, in the order of
         the result.
         """
-        name, start, end, *options = run.commands[0]
+        name, start, end, *options = request.commands[0]
         found = [
-            self._part(run, served, [[name, first, last, *options]], [])
-            for served, first, last in self.directory.split_range(start, end)
+            self._sub_request(request, group, [[name, first, last, *options]], [])
+            for group, first, last in self.router.split_range(start, end)
         ]
         return found[::-1] if b"REV" in [word.upper() for word in options] else found
 
-    def _everywhere(self, run: CommandGroup) -> list[SubRequest]:
+    def _split_by_shard(self, request: CommandGroup) -> list[SubRequest]:
         """Create one sub-request for each group that a keyless command covers."""
         parts = []
-        for served in self.directory.groups_covered(run.route, run.commands[0]):
-            part = self._part(run, served, [run.commands[0]], [])
-            part.connection.relayed = served.key  # This part must not be rerouted to another group.
+        for group in self.router.groups_covered(request.info, request.commands[0]):
+            part = self._sub_request(request, group, [request.commands[0]], [])
+            part.connection.proxied_group = group.key  # This part must not be rerouted to another group.
             parts.append(part)
         return parts
 
-    def _part(
-        self, run: CommandGroup, served: GroupHandle, commands: list[list[bytes]], places: list[int]
+    def _sub_request(
+        self, request: CommandGroup, group: GroupHandle, commands: list[list[bytes]], positions: list[int]
     ) -> SubRequest:
-        client = run.connection
+        client = request.connection
         connection = Connection(
-            -self.context.request(), client.address, resp.RequestParser(), self.context.now_ns
+            -self.context.next_request_id(), client.address, resp.RequestParser(), self.context.now_ns
         )
-        connection.part = True
+        connection.is_subrequest = True
         connection.trace = client.trace
         connection.protocol = client.protocol
         connection.rights, connection.restricted = client.rights, client.restricted
@@ -246,12 +256,12 @@ class ScatterGather(GroupHandle):
         connection.tokens = client.tokens  # Shared, so that each part advances the client's session.
         connection.queue = deque(commands)
         connection.queue_bytes = sum([len(word) for args in commands for word in args])
-        return SubRequest(served, connection, len(commands), places)
+        return SubRequest(group, connection, len(commands), positions)
 
-    def _begin(self, scatter: FanOut) -> None:
-        if not scatter.waiting:
+    def _start_next(self, fan_out: FanOut) -> None:
+        if not fan_out.waiting:
             return
-        connection = scatter.waiting.popleft().connection
+        connection = fan_out.waiting.popleft().connection
         if self.clients.read_bytes < READ_BYTES_PER_TURN:
             self.dispatch(connection)
         else:
@@ -259,166 +269,172 @@ class ScatterGather(GroupHandle):
 
     # -- gathering
 
-    def _answered(self, scatter: FanOut, part: SubRequest) -> None:
+    def _on_output(self, fan_out: FanOut, part: SubRequest) -> None:
         """Buffer a sub-request's new replies within the size limits, and finish once all parts are
         complete.
         """
         output, part.connection.output = part.connection.output, []
         bounds = self.context.bounds
         # Pipelined reads can be retried, so they leave half of the buffer to replies that cannot.
-        again = scatter.merge is None and scatter.run.mode == READ
-        most = READ_BYTES_PER_TURN if again else bounds.connection_output_bytes
+        retry = fan_out.merge is None and fan_out.request.mode == READ
+        limit = READ_BYTES_PER_TURN if retry else bounds.connection_output_bytes
         for reply in output:
-            room = min(most - scatter.size, bounds.waiting_bytes // (2 if again else 1) - self.kept_bytes)
-            if again and (len(reply) > room or reply == TOO_LARGE):
-                self._stop(scatter)
+            room = min(
+                limit - fan_out.size, bounds.waiting_bytes // (2 if retry else 1) - self.buffered_bytes
+            )
+            if retry and (len(reply) > room or reply == TOO_LARGE):
+                self._abandon_reads(fan_out)
                 return
-            kept = reply if len(reply) <= room else (TOO_MUCH if scatter.run.mode == READ else REPLY_DROPPED)
-            scatter.size += len(kept)
-            self.kept_bytes += len(kept)
-            part.answers.append(kept)
-        if len(part.answers) < part.count:
+            kept = (
+                reply
+                if len(reply) <= room
+                else (COMBINED_REPLY_TOO_LARGE if fan_out.request.mode == READ else REPLY_DROPPED)
+            )
+            fan_out.size += len(kept)
+            self.buffered_bytes += len(kept)
+            part.replies.append(kept)
+        if len(part.replies) < part.count:
             return
         part.connection.end()
-        scatter.missing -= 1
-        if scatter.missing:
-            self._begin(scatter)
+        fan_out.missing -= 1
+        if fan_out.missing:
+            self._start_next(fan_out)
             return
-        self.kept_bytes -= scatter.size
-        self._finish(scatter)
+        self.buffered_bytes -= fan_out.size
+        self._finish(fan_out)
 
-    def _stop(self, scatter: FanOut) -> None:
+    def _abandon_reads(self, fan_out: FanOut) -> None:
         """Abandon the unanswered reads of a pipeline whose replies are too large. They will be retried."""
-        scatter.waiting.clear()
-        for part in scatter.parts:
-            part.answers += [LATER] * (part.count - len(part.answers))
+        fan_out.waiting.clear()
+        for part in fan_out.parts:
+            part.replies += [RETRY_LATER] * (part.count - len(part.replies))
             part.connection.end()
             part.connection.queue.clear()
-        self.kept_bytes -= scatter.size
-        self._finish(scatter)
+        self.buffered_bytes -= fan_out.size
+        self._finish(fan_out)
 
-    def _finish_all(self, scatter: FanOut) -> None:
+    def _finish_pipeline(self, fan_out: FanOut) -> None:
         """Deliver a pipeline's replies up to the first abandoned read, and requeue the rest."""
-        run = scatter.run
+        request = fan_out.request
         found = {
-            place: answer
-            for part in scatter.parts
-            for place, answer in zip(part.places, part.answers, strict=True)
+            position: reply
+            for part in fan_out.parts
+            for position, reply in zip(part.positions, part.replies, strict=True)
         }
-        answers = [found[place] for place in range(run.count)]
-        if LATER in answers:
-            told = answers.index(LATER)
-            again, run.commands = run.commands[told:], run.commands[:told]
-            run.count, run.connection.in_turn = told, True
-            self.clients.hand_back(run.connection, again)
-            run.connection.covered = 0
-        if run.count:
-            self.clients.deliver([run], answers[: run.count])
+        replies = [found[position] for position in range(request.count)]
+        if RETRY_LATER in replies:
+            answered = replies.index(RETRY_LATER)
+            retry, request.commands = request.commands[answered:], request.commands[:answered]
+            request.count, request.connection.serial_reads = answered, True
+            self.clients.requeue_reads(request.connection, retry)
+            request.connection.covered_reads = 0
+        if request.count:
+            self.clients.deliver([request], replies[: request.count])
 
-    def _finish(self, scatter: FanOut) -> None:
+    def _finish(self, fan_out: FanOut) -> None:
         """Merge and deliver the replies of all sub-requests."""
-        run = scatter.run
-        if scatter.merge is None:
-            self._finish_all(scatter)
+        request = fan_out.request
+        if fan_out.merge is None:
+            self._finish_pipeline(fan_out)
             return
-        answers = [answer for part in scatter.parts for answer in part.answers]
-        if not run.route.first_key:
-            asked = [part.served for part in scatter.parts]
-            if MOVED in answers or asked != list(self.directory.groups_covered(run.route, run.commands[0])):
+        replies = [reply for part in fan_out.parts for reply in part.replies]
+        if not request.info.first_key:
+            queried = [part.group for part in fan_out.parts]
+            if MOVED in replies or queried != list(
+                self.router.groups_covered(request.info, request.commands[0])
+            ):
                 # The set of groups changed meanwhile. It is safe to repeat the whole command.
-                self.clients.return_to(run.connection, run.commands, hold=True)
+                self.clients.requeue_commands(request.connection, request.commands, hold=True)
                 return
-        error = error_of(answers, writes=run.route.kind != READ)
-        self.clients.deliver([run], [error or scatter.merge(scatter, self.directory)])
+        error = error_of(replies, writes=request.info.kind != READ)
+        self.clients.deliver([request], [error or fan_out.merge(fan_out, self.router)])
 
 
 # -- merge functions
 
 
-def _total(scatter: FanOut, directory: KeyRouter) -> bytes:
-    return resp.integer(sum([int(answer[1:-2]) for part in scatter.parts for answer in part.answers]))
+def _merge_sum(fan_out: FanOut, router: KeyRouter) -> bytes:
+    return resp.integer(sum([int(reply[1:-2]) for part in fan_out.parts for reply in part.replies]))
 
 
-def _in_order(scatter: FanOut, directory: KeyRouter) -> bytes:
+def _merge_in_key_order(fan_out: FanOut, router: KeyRouter) -> bytes:
     """Merge the replies into one array with an item for each key, in argument order."""
     found: dict[int, bytes] = {}
-    for part in scatter.parts:
-        items = [item for answer in part.answers for item in _items(answer)]
-        found.update(zip(part.places, items, strict=True))
-    return resp.array([found[place] for place in range(len(found))])
+    for part in fan_out.parts:
+        items = [item for reply in part.replies for item in _items(reply)]
+        found.update(zip(part.positions, items, strict=True))
+    return resp.array([found[position] for position in range(len(found))])
 
 
-def _first(scatter: FanOut, directory: KeyRouter) -> bytes:
-    return scatter.parts[0].answers[0]
+def _merge_first(fan_out: FanOut, router: KeyRouter) -> bytes:
+    return fan_out.parts[0].replies[0]
 
 
-def _any(scatter: FanOut, directory: KeyRouter) -> bytes:
+def _merge_any(fan_out: FanOut, router: KeyRouter) -> bytes:
     """Return one of the non-null replies, or null if there is none."""
-    found = [part.answers[0] for part in scatter.parts if part.answers[0] not in NOTHING]
-    number = -scatter.parts[0].connection.number
-    return found[number % len(found)] if found else scatter.parts[0].answers[0]
+    found = [part.replies[0] for part in fan_out.parts if part.replies[0] not in NULL_REPLIES]
+    number = -fan_out.parts[0].connection.number
+    return found[number % len(found)] if found else fan_out.parts[0].replies[0]
 
 
-def _together(scatter: FanOut, directory: KeyRouter) -> bytes:
+def _merge_key_lists(fan_out: FanOut, router: KeyRouter) -> bytes:
     """Concatenate lists of keys, leaving out the keys that have migrated away from their group."""
     count, bodies = 0, []
-    for part in scatter.parts:
-        answer = part.answers[0]
-        if part.served.number in directory.leaving:
-            answer = resp.array(
-                [item for item in _items(answer) if _has(directory, part.served, _data(item))]
-            )
-        head, _, body = answer.partition(b"\r\n")
+    for part in fan_out.parts:
+        reply = part.replies[0]
+        if part.group.number in router.leaving:
+            reply = resp.array([item for item in _items(reply) if _owns(router, part.group, _data(item))])
+        head, _, body = reply.partition(b"\r\n")
         count += int(head[1:])
         bodies.append(body)
     return b"*%d\r\n%b" % (count, b"".join(bodies))
 
 
-def _scanned(scatter: FanOut, directory: KeyRouter) -> bytes:
+def _merge_scan_pages(fan_out: FanOut, router: KeyRouter) -> bytes:
     """Merge SCAN pages. The next cursor is the lowest unfinished cursor, and keys beyond it are dropped.
 
     A cursor is a position in hash order, so every group can resume from the same one.
     """
     listed = []
-    for part in scatter.parts:
-        _, _, body = part.answers[0].partition(b"\r\n")
+    for part in fan_out.parts:
+        _, _, body = part.replies[0].partition(b"\r\n")
         end = _end(body, 0)
-        listed.append((part.served, int(_data(body[:end])), _items(body[end:])))
+        listed.append((part.group, int(_data(body[:end])), _items(body[end:])))
     cursor = min([following for _, following, _ in listed if following], default=0)
     found = [
         item
-        for served, _, items in listed
+        for group, _, items in listed
         for item in items
-        if (not cursor or _place(served, _data(item)) < cursor) and _has(directory, served, _data(item))
+        if (not cursor or _scan_position(group, _data(item)) < cursor) and _owns(router, group, _data(item))
     ]
     return resp.array([resp.bulk(b"%d" % cursor), resp.array(found)])
 
 
-def _listed(scatter: FanOut, directory: KeyRouter) -> bytes:
+def _merge_ranges(fan_out: FanOut, router: KeyRouter) -> bytes:
     """Merge ordered pages of a range, up to the limit or the first group that has more keys."""
-    limit, backwards = range_options(scatter.run.commands[0])
+    limit, backwards = range_options(fan_out.request.commands[0])
     found: list[bytes] = []
     following = b""
-    for part in scatter.parts:
-        _, _, body = part.answers[0].partition(b"\r\n")
+    for part in fan_out.parts:
+        _, _, body = part.replies[0].partition(b"\r\n")
         end = _end(body, 0)
         following, items = body[:end], _items(body[end:])
         room = limit - len(found)
         found += items[:room]
         if len(items) > room:
             following = resp.bulk(cursor_after(_data(found[-1]), backwards))
-        if following not in NOTHING:
+        if following not in NULL_REPLIES:
             break
     return resp.array([following, resp.array(found)])
 
 
-def _place(served: GroupHandle, key: bytes) -> int:
+def _scan_position(group: GroupHandle, key: bytes) -> int:
     """Return the position of a key in its group's scan order."""
-    return xxh3_64_intdigest(key if served.has_log else CLIENT + key)
+    return xxh3_64_intdigest(key if group.has_log else CLIENT + key)
 
 
-def _has(directory: KeyRouter, served: GroupHandle, key: bytes) -> bool:
-    return directory.route_key(key).number == served.number
+def _owns(router: KeyRouter, group: GroupHandle, key: bytes) -> bool:
+    return router.route_key(key).number == group.number
 
 
 def _end(data: bytes, start: int) -> int:
@@ -432,29 +448,29 @@ def _data(item: bytes) -> bytes:
     return item[item.index(b"\r\n") + 2 : -2]
 
 
-def _items(answer: bytes) -> list[bytes]:
+def _items(reply: bytes) -> list[bytes]:
     """Split a RESP array of bulk strings into its encoded items."""
-    found, at = [], answer.index(b"\r\n") + 2
-    while at < len(answer):
-        end = _end(answer, at)
-        found.append(answer[at:end])
+    found, at = [], reply.index(b"\r\n") + 2
+    while at < len(reply):
+        end = _end(reply, at)
+        found.append(reply[at:end])
         at = end
     return found
 
 
 MERGES: dict[frozenset[str], Callable[[FanOut, KeyRouter], bytes]] = {
-    frozenset({BY_KEY, SUM}): _total,
-    frozenset({BY_KEY}): _in_order,
-    frozenset({EACH_SHARD, SUM}): _total,
-    frozenset({EACH_SHARD, ALL_SUCCEED}): _first,
-    frozenset({EACH_SHARD, "nondeterministic_output"}): _any,
-    frozenset({EACH_SHARD, "nondeterministic_output_order"}): _together,
-    frozenset({"request_policy:special", "nondeterministic_output"}): _scanned,
-    frozenset({RANGED}): _listed,
+    frozenset({BY_KEY, SUM}): _merge_sum,
+    frozenset({BY_KEY}): _merge_in_key_order,
+    frozenset({EACH_SHARD, SUM}): _merge_sum,
+    frozenset({EACH_SHARD, ALL_SUCCEED}): _merge_first,
+    frozenset({EACH_SHARD, "nondeterministic_output"}): _merge_any,
+    frozenset({EACH_SHARD, "nondeterministic_output_order"}): _merge_key_lists,
+    frozenset({"request_policy:special", "nondeterministic_output"}): _merge_scan_pages,
+    frozenset({RANGED}): _merge_ranges,
 }
 """The merge function for each set of command tips. Other commands, such as atomic ones, cannot be split."""
 
 
-def in_parts(route: CommandInfo) -> bool:
+def is_splittable(info: CommandInfo) -> bool:
     """Return whether a command can be split into independent parts for several groups."""
-    return frozenset(route.command.tips) in MERGES
+    return frozenset(info.command.tips) in MERGES

@@ -20,7 +20,7 @@ from comity.node.runtime.context import NodeContext
 from comity.store.change_feed import EXPIRED
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
 
-MANY = 1000
+MAX_EVICTIONS = 1000
 """If more keys than this must be evicted at once, all caches are flushed instead."""
 CHANNEL = b"__redis__:invalidate"
 """The Pub/Sub channel on which a RESP2 connection receives redirected invalidations."""
@@ -32,7 +32,7 @@ class TrackingTable:
 
     context: NodeContext
     clients: ClientManager
-    directory: KeyRouter
+    router: KeyRouter
     readers: OrderedDict[bytes, dict[int, Tracking]] = field(default_factory=OrderedDict)
     """The clients that read each key since it last changed. Some may have turned tracking off since."""
     tracked: dict[int, Connection] = field(default_factory=dict)
@@ -43,33 +43,33 @@ class TrackingTable:
     """The log entry that `_own` refers to."""
 
     def __post_init__(self) -> None:
-        self.context.settings.watch(self._bound)
+        self.context.settings.watch(self._enforce_limit)
 
     # -- turning tracking on and off
 
-    def follow(self, connection: Connection, tracking: Tracking) -> None:
+    def enable(self, connection: Connection, tracking: Tracking) -> None:
         """Turn tracking on for a connection, or update its options."""
         if connection.tracking is None:
             connection.tracking = tracking
         else:  # Update in place, because `readers` refers to the existing object.
             for name in tracking.__struct_fields__:
                 setattr(connection.tracking, name, getattr(tracking, name))
-        connection.partings.add(self.part)
+        connection.close_callbacks.add(self.disable)
         self.tracked[connection.number] = connection
-        self.context.changes.listen(self._changed, wanted=True)
+        self.context.changes.listen(self._on_change, wanted=True)
 
-    def part(self, connection: Connection) -> None:
+    def disable(self, connection: Connection) -> None:
         """Turn tracking off for a connection."""
         if self.tracked.pop(connection.number, None) is None:
             return
         connection.tracking = None
         if not self.tracked:
             self.readers.clear()
-            self.context.changes.listen(self._changed, wanted=False)
+            self.context.changes.listen(self._on_change, wanted=False)
 
     # -- recording reads
 
-    def answered(self, connection: Connection, commands: Sequence[list[bytes]], writes: int = 0) -> None:
+    def on_reply(self, connection: Connection, commands: Sequence[list[bytes]], writes: int = 0) -> None:
         """Record the keys read by a tracking client's answered commands, of which `writes` may have
         written.
         """
@@ -80,47 +80,50 @@ class TrackingTable:
             self._own[connection.number] = self._own.get(connection.number, 0) + writes
         if tracking is None:
             return
-        said, tracking.said = tracking.said, None  # CLIENT CACHING applies to the first command only.
-        if tracking.reading:
-            keys, tracking.reading = tracking.reading, set()
-            self._read(connection, tracking, keys, said)
+        caching, tracking.caching = (
+            tracking.caching,
+            None,
+        )  # CLIENT CACHING applies to the first command only.
+        if tracking.script_reads:
+            keys, tracking.script_reads = tracking.script_reads, set()
+            self._track(connection, tracking, keys, caching)
         for args in commands:
-            self._read(connection, tracking, keys_read(args), said)
-            said = None
+            self._track(connection, tracking, keys_read(args), caching)
+            caching = None
 
-    def _read(
-        self, connection: Connection, tracking: Tracking, keys: Collection[bytes], said: bool | None
+    def _track(
+        self, connection: Connection, tracking: Tracking, keys: Collection[bytes], caching: bool | None
     ) -> None:
         """Track the keys that a client has read. `caching` is its CLIENT CACHING choice, if it made one."""
         if not keys:
             return
-        seen = self.directory.serving(connection.served).observes_changes
-        if not seen:
-            self._tell(tracking, list(keys))
-        elif not tracking.prefixes and (tracking.only != "optin" if said is None else said):
+        observed = self.router.serving(connection.group_id).observes_changes
+        if not observed:
+            self._invalidate(tracking, list(keys))
+        elif not tracking.prefixes and (tracking.mode != "optin" if caching is None else caching):
             for key in keys:
                 self.readers.setdefault(key, {})[connection.number] = tracking
-            if len(self.readers) > self._most:
-                self._bound()
+            if len(self.readers) > self._max_keys:
+                self._enforce_limit()
 
-    def _bound(self) -> None:
+    def _enforce_limit(self) -> None:
         """Evict and invalidate the oldest keys until the table fits `tracking-table-max-keys`."""
-        self._most = self.context.settings.number("tracking-table-max-keys") or 1 << 62
-        if len(self.readers) > self._most + MANY:
-            self._void()
-        while len(self.readers) > self._most:
+        self._max_keys = self.context.settings.number("tracking-table-max-keys") or 1 << 62
+        if len(self.readers) > self._max_keys + MAX_EVICTIONS:
+            self._invalidate_all()
+        while len(self.readers) > self._max_keys:
             key, readers = self.readers.popitem(last=False)
             for tracking in readers.values():
-                self._tell(tracking, [key])
+                self._invalidate(tracking, [key])
 
     # -- invalidation
 
-    def _changed(self) -> None:
+    def _on_change(self) -> None:
         """Send the invalidations for an applied log entry, or flush all caches if changes were missed."""
         changes = self.context.changes
         own = self._own if changes.entry == self._entry else {}
         if changes.emptied:
-            self._void()
+            self._invalidate_all()
             return
         # NOLOOP can skip a client only if every command of the entry was its own.
         alone = {number for number, count in own.items() if count == changes.commands}
@@ -131,25 +134,27 @@ class TrackingTable:
                 if tracking.noloop and number in alone and key not in expired:
                     self.readers.setdefault(key, {})[number] = tracking
                 else:
-                    self._tell(tracking, [key])
+                    self._invalidate(tracking, [key])
         for tracking in self._all():
-            told = expired if tracking.noloop and tracking.number in alone else keys
+            changed = expired if tracking.noloop and tracking.number in alone else keys
             for prefix in tracking.prefixes:
-                if found := [key for key in told if key.startswith(prefix) and self._may_know(tracking, key)]:
-                    self._tell(tracking, found)
+                if found := [
+                    key for key in changed if key.startswith(prefix) and self._may_see(tracking, key)
+                ]:
+                    self._invalidate(tracking, found)
 
-    def _may_know(self, tracking: Tracking, key: bytes) -> bool:
+    def _may_see(self, tracking: Tracking, key: bytes) -> bool:
         """Return whether a BCAST client's ACL allows it to see a key."""
         connection = self.tracked[tracking.number]
         return not connection.restricted or (
             connection.rights is not None and connection.rights.allows_key(key)
         )
 
-    def _void(self) -> None:
+    def _invalidate_all(self) -> None:
         """Invalidate every client's whole cache."""
         self.readers.clear()
         for tracking in self._all():
-            self._tell(tracking, None)
+            self._invalidate(tracking, None)
 
     def prefixes(self) -> set[bytes]:
         """Return the BCAST prefixes of all clients."""
@@ -158,7 +163,7 @@ class TrackingTable:
     def _all(self) -> list[Tracking]:
         return [each.tracking for each in self.tracked.values() if each.tracking is not None]
 
-    def _tell(self, tracking: Tracking, keys: list[bytes] | None) -> None:
+    def _invalidate(self, tracking: Tracking, keys: list[bytes] | None) -> None:
         """Send an invalidation for `keys`, or for all keys if it is None."""
         connection = self.tracked.get(tracking.number)
         if connection is None or connection.tracking is not tracking or keys == []:
@@ -166,16 +171,16 @@ class TrackingTable:
         target = self.clients.connections.get(tracking.redirect or tracking.number)
         if target is None or target.closing:
             if tracking.redirect:
-                tracking.broken = True
+                tracking.redirect_broken = True
                 if connection.protocol == 3:
                     parts = [resp.bulk(b"tracking-redir-broken"), resp.integer(tracking.redirect)]
-                    self.clients.tell(connection, resp.push(parts))
+                    self.clients.push(connection, resp.push(parts))
             return
         names = resp.null(target.protocol) if keys is None else resp.array([resp.bulk(key) for key in keys])
         if target.protocol == 3:
-            self.clients.tell(target, resp.push([resp.bulk(b"invalidate"), names]))
-        elif target.listens and target is not connection:
-            self.clients.tell(target, resp.array([resp.bulk(b"message"), resp.bulk(CHANNEL), names]))
+            self.clients.push(target, resp.push([resp.bulk(b"invalidate"), names]))
+        elif target.subscriptions and target is not connection:
+            self.clients.push(target, resp.array([resp.bulk(b"message"), resp.bulk(CHANNEL), names]))
 
 
 def keys_read(args: list[bytes]) -> list[bytes]:

@@ -47,7 +47,7 @@ class WriteBarrier:
         self._holder, self._next_ns = holder, now_ns + MIN_INTERVAL_NS
         self.timer.set(now_ns + MAX_HOLD_NS)
         self._before = {log.number: (_end_of(log), log.is_leader) for log in self._logs()}
-        self.context.barred = {}
+        self.context.at_barrier = {}
         return True
 
     def release(self, holder: object) -> dict[int, LogPosition]:
@@ -68,8 +68,8 @@ class WriteBarrier:
 
     def wake(self) -> None:
         """Lift the barrier, on release or on timeout."""
-        self.context.stirred.update(self.context.barred or {})
-        self.context.barred = None
+        self.context.dirty.update(self.context.at_barrier or {})
+        self.context.at_barrier = None
         self.timer.set(NEVER)
 
 

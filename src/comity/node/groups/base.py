@@ -143,7 +143,7 @@ class GroupHandle:
     # -- execution
 
     @abc.abstractmethod
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, run: CommandGroup) -> None:
         """Execute a batch of commands from one connection, and deliver the replies in order."""
 
     def key_size(self, key: bytes) -> int:
@@ -170,7 +170,7 @@ class MigratingGroup(GroupHandle):
 
     frozen = True
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, run: CommandGroup) -> None:
         """Fail an assertion: the dispatcher parks every command before it gets here."""
         raise AssertionError("a command was admitted whose keys nobody has")
 
@@ -178,7 +178,7 @@ class MigratingGroup(GroupHandle):
 class UnavailableGroup(GroupHandle):
     """The placeholder for commands that no group can execute. They fail with `closed_reason`."""
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, run: CommandGroup) -> None:
         """Fail an assertion: the dispatcher rejects every command before it gets here."""
         raise AssertionError(f"a command was admitted to a keyspace that is closed: {self.closed_reason}")
 

@@ -134,9 +134,9 @@ class StorageJobs:
             self._back_off(refused)
             return
         if self._write_error:
-            self.context.note("state engine writes again")
+            self.context.log_event("state engine writes again")
             self._write_error, self.disk_full, self._retry_ns = "", False, RETRY_NS
-            self.disk.caught_up()
+            self.disk.on_engine_recovered()
         work.then()
         self.consider()
 
@@ -146,13 +146,13 @@ class StorageJobs:
 
     def _fail(self, error: str) -> None:
         self.context.fail(f"the storage engine failed: {error}")
-        self.context.note("state engine failed", error=error)
+        self.context.log_event("state engine failed", error=error)
 
     def _back_off(self, error: EngineError) -> None:
         """Delay the failed job, and with it the whole queue, with exponential backoff."""
         self.context.metrics.state_failures += 1
         if not self._write_error:
-            self.context.note("state engine cannot write, and is tried until it can", error=str(error))
+            self.context.log_event("state engine cannot write, and is tried until it can", error=str(error))
         self._write_error = error.what
         self.disk_full = error.full
         self._retry_at_ns = self.context.now_ns + self._retry_ns
@@ -214,7 +214,7 @@ class StorageJobs:
         Unwritten data takes memory, and a restart replays the part of the WAL that has not been synced to the
         engine.
         """
-        waits = self.journal.waiting_bytes > self.context.bounds.unwritten_bytes
+        waits = self.journal.queued_bytes > self.context.bounds.unwritten_bytes
         return waits or self.full or self.unsynced_bytes > self.context.bounds.log_bytes
 
     @property
@@ -241,7 +241,7 @@ class StorageJobs:
                 or self._dirty_bytes() >= bounds.unflushed_bytes
                 or self.unsynced_bytes >= bounds.log_bytes
             ):
-                self.disk.fell_behind(self._write_error)
+                self.disk.on_engine_stalled(self._write_error)
             return
         if not (self._applied or late):
             return
@@ -312,7 +312,7 @@ class StorageJobs:
             self.applied()  # More may have been applied during the flush.
             for group, job in flushes:
                 group.machine.end_flush(job)
-                self.context.stirred[group.key] = None  # It may have waited for this to apply more.
+                self.context.dirty[group.key] = None  # It may have waited for this to apply more.
             if sync:
                 self._journal_at_sync = logged
                 self._waiting.extend(erasures)
@@ -372,7 +372,7 @@ class StorageJobs:
 
         def then() -> None:
             group.core.snapshot_chunk(self.context.now_ns, request, found[0])
-            self.context.stirred[group.key] = None
+            self.context.dirty[group.key] = None
 
         hurried = request.pressing or not request.cursor or group.core.members.votes(request.peer)
         (self._waiting if hurried else self._low_priority).append(_Work("snapshot-read", run, then))
@@ -417,14 +417,14 @@ class StorageJobs:
 
         def then() -> None:
             if refusals:
-                self.context.note("snapshot refused", group=group.name, reason=refusals[0])
+                self.context.log_event("snapshot refused", group=group.name, reason=refusals[0])
                 group.installing = False
                 group.core.snapshot_refused(self.context.now_ns)
             elif last:
                 group.on_snapshot_installed(chunk.index, self.context.now_ns, request.replaces)
             else:
                 group.core.snapshot_staged(self.context.now_ns)
-            self.context.stirred[group.key] = None
+            self.context.dirty[group.key] = None
 
         self.add("snapshot-install" if last else "snapshot-stage", run, then)
 

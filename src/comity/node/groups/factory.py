@@ -101,7 +101,7 @@ class ReplicaFactory:
         )
         own = context.node, context.incarnation
         machine = ByzantineStateMachine(number, self.engine, self.limits, own, context.changes)
-        recovered = Recovered(records=self.journal.recovered(number), applied=machine.applied)
+        recovered = Recovered(records=self.journal.take_recovered(number), applied=machine.applied)
         protocol = self.protocols["byzantine"]
         assert isinstance(protocol, Protocol)
         core = protocol.build(surroundings, first.options, recovered)
@@ -132,7 +132,7 @@ class ReplicaFactory:
         self.directory.add_replica(group)
         self.on_replica_created(group)
         group.core.start(self.context.now_ns)
-        self.context.stirred[group.key] = None
+        self.context.dirty[group.key] = None
         return group
 
     def serve_locally(self, group: Replica) -> None:
@@ -159,7 +159,7 @@ class ReplicaFactory:
             )
             directory.remotes[number] = remote
             if replica is not None and replica.has_log:
-                self.clients.left(number, replica)
+                self.clients.on_replica_retired(number, replica)
         directory.by_name[keyspace.name.encode()] = remote
         remote.apply_view(keyspace.view)
         remote.preferred_leader = (keyspace.view if remote.uses_views else keyspace).nodes[0]
@@ -174,7 +174,7 @@ class ReplicaFactory:
                 self.context, self.clients, self.peers, keyspace
             )
             directory.unsupported[number] = lacking.reason
-            self.context.note("keyspace failed to start", reason=lacking.reason)
+            self.context.log_event("keyspace failed to start", reason=lacking.reason)
             self._pin_wal()
         directory.remotes[number].level = keyspace.level
         self.serve_by_proxy(keyspace)
@@ -199,7 +199,7 @@ class ReplicaFactory:
                     del directory.by_name[group.name.encode()]
                 group.fail_pending()
         if replica is not None:
-            self.context.tails.drop(number)
+            self.context.backup_buffer.drop(number)
             self.jobs.erase(replica.machine.erase, partial(self.journal.forget, number))
         elif directory.unsupported.pop(number, None):
             self._pin_wal()
@@ -210,7 +210,7 @@ class ReplicaFactory:
     ) -> None:
         """Update the router's key ownership, and invalidate what depended on the previous owners."""
         if self.directory.set_owners(places, rest, ready, missing):
-            self.clients.uncover()
+            self.clients.reset_covered_reads()
             self.context.changes.invalidate_all()
 
     # -- stored data
@@ -236,7 +236,7 @@ class ReplicaFactory:
                 left.add(place)
             place += 1
         for number in sorted(left - self.directory.unsupported.keys()):
-            self.context.note("leftover of a keyspace removed", number=number)
+            self.context.log_event("leftover of a keyspace removed", number=number)
             self.jobs.erase(KeyedStore(number, self.engine).erase, partial(self.journal.forget, number))
 
     # -- construction
@@ -256,7 +256,7 @@ class ReplicaFactory:
         machine = StateMachine(number, engine, self.limits, answers_for, context.changes, ordered)
         machine.format_1_until = self.journal.format_1_until(number)
         recovered = Recovered(
-            records=() if dormant else self.journal.recovered(number),
+            records=() if dormant else self.journal.take_recovered(number),
             applied=machine.applied,
             applied_term=machine.applied_term,
             members=machine.members,
@@ -274,7 +274,7 @@ class ReplicaFactory:
         space: str,
     ) -> KeyedReplica:
         machine = KeyedStore(number, self.engine, self.limits)
-        machine.restore((record.index, record.data) for record in self.journal.recovered(number))
+        machine.restore((record.index, record.data) for record in self.journal.take_recovered(number))
         semantics = Semantics(protocol.semantics)
         settings = msgspec.convert(options, protocol.options)
         core = protocol.build(surroundings, settings, machine, semantics.meaning)
@@ -291,7 +291,7 @@ class ReplicaFactory:
             return SeededRng(self.seed, f"{context.node}/{context.incarnation}/{name}/{label}")
 
         def note(event: str, **fields: object) -> None:
-            context.note(event, group=name, **fields)
+            context.log_event(event, group=name, **fields)
 
         return CoreContext(
             node=context.node,

@@ -55,11 +55,11 @@ class InflightRequest(msgspec.Struct, eq=False):
 
         A rejection covers only the last attempt. An earlier attempt may have been executed.
         """
-        if not self.retried or len(replies) != len(self.run.looked):
+        if not self.retried or len(replies) != len(self.run.validated):
             return replies
         return [
             INDETERMINATE if route.kind != READ and reply.startswith(NOT_DONE) and reply != MOVED else reply
-            for (route, _, _), reply in zip(self.run.looked, replies, strict=True)
+            for (route, _, _), reply in zip(self.run.validated, replies, strict=True)
         ]
 
 
@@ -68,7 +68,7 @@ class ProxyRequestIds:
 
     def __init__(self, context: NodeContext) -> None:
         self.context = context
-        self._secret = context.draw(8).hex().encode()
+        self._secret = context.random_bytes(8).hex().encode()
         self._free: list[tuple[int, int]] = []
         """The unused client IDs, each with its last sequence number."""
         self._made = 0
@@ -76,7 +76,7 @@ class ProxyRequestIds:
     def build_request(self, run: CommandGroup, target: int, logged: bool) -> InflightRequest:
         """Build the request for a batch. Its writes are wrapped in CLIENT ONCE if the group has a log."""
         kinds = [
-            route.kind for route, _, _ in run.looked if UNWRAPPABLE_FLAGS.isdisjoint(route.command.flags)
+            route.kind for route, _, _ in run.validated if UNWRAPPABLE_FLAGS.isdisjoint(route.command.flags)
         ]
         if len(kinds) != len(run.commands) or run.connection.importing:
             return InflightRequest(run, target, run.commands, retryable=run.commands[0][0] in IDEMPOTENT)
@@ -111,7 +111,7 @@ class ProxyRequestIds:
         if replies == [OK]:
             self._free += asked.client_ids
             return True
-        looked = zip(asked.run.looked, replies, strict=False)
+        looked = zip(asked.run.validated, replies, strict=False)
         answers = [reply for (route, _, _), reply in looked if route.kind == LOG]
         for (name, used), reply in zip(asked.client_ids, answers, strict=False):
             # Reuse IDs where possible: each abandoned one takes up space in the log's shared table of

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from comity.formats import resp
-from comity.node.clients.command_info import HERE, LOG, READ, CommandInfo
+from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.context import NodeContext
@@ -30,7 +30,7 @@ def are_known(commands: list[list[bytes]]) -> bool:
     """Return whether the list is not empty, and each command is one that groups execute, with valid arity."""
     routes = [ROUTES.get(args[0]) for args in commands]
     return bool(routes) and all(
-        route is not None and route.kind != HERE and route.least <= len(args) <= route.most
+        route is not None and route.kind != LOCAL and route.min_args <= len(args) <= route.max_args
         for route, args in zip(routes, commands, strict=True)
     )
 
@@ -45,7 +45,7 @@ def new_session(context: NodeContext, protocol: int = 2, trace: ActiveSpan | Non
 
     The session collects the tokens of its commands. `protocol` is the RESP version of the replies.
     """
-    session = Connection(-context.request(), "", _UNUSED_PARSER, context.now_ns)
+    session = Connection(-context.next_request_id(), "", _UNUSED_PARSER, context.now_ns)
     session.importing, session.protocol, session.trace = True, protocol, trace
     return session
 
@@ -70,14 +70,14 @@ def submit(
         for args in commands:
             error = group.check_command(run, ROUTES[args[0]], args)
             if error is OVERLOADED and run.commands:
-                group.take(run)  # This batch is full.
+                group.submit(run)  # This batch is full.
                 run = CommandGroup(session, group, route, LOG, group.level, [], now_ns, size, 0, done)
                 error = group.check_command(run, ROUTES[args[0]], args)
             if error is not None:
                 return error
             run.commands.append(args)
             run.count = len(run.commands)
-    group.take(run)
+    group.submit(run)
     return b""
 
 
@@ -102,5 +102,5 @@ def submit_one_batch(group: GroupHandle, writes: list[list[bytes]], done: OnRepl
         run.commands.append(args)
     run.count = accepted = len(run.commands)
     if accepted:
-        group.take(run)
+        group.submit(run)
     return accepted

@@ -113,7 +113,7 @@ class LocalReplica(ActiveGroup):
     def apply_view(self, view: View) -> None:
         """Pass a view from the metadata group to the core."""
         self.core.view(self.context.now_ns, view)
-        self.context.stirred[self.key] = None
+        self.context.dirty[self.key] = None
 
     @property
     @abc.abstractmethod

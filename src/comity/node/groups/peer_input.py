@@ -60,7 +60,7 @@ class PeerInput:
                     group = self.directory.by_schedule_key(key)
                     accepted = group is not None and group.on_message(peer, kind, body)
             except msgspec.DecodeError as error:
-                context.note("peer message refused", peer=peer, number=number, error=str(error))
+                context.log_event("peer message refused", peer=peer, number=number, error=str(error))
                 accepted = False
             if not accepted:
                 context.metrics.peer_messages_refused += 1

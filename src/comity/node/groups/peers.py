@@ -128,7 +128,7 @@ class Peers:
         if peer not in self.up:
             self.up.add(peer)
             self.since_ns[peer] = self.context.now_ns
-            self.context.note("peer linked", peer=peer)
+            self.context.log_event("peer linked", peer=peer)
             self._count_voters()
         for group in self.directory.replicas.values():
             group.on_link_up(peer)
@@ -266,7 +266,9 @@ class Peers:
         if peer in self.up:
             self.up.discard(peer)
             self.context.metrics.peers_lost += 1
-            self.context.note("peer lost", peer=peer, address=self.links.get(peer, ""), process_gone=refused)
+            self.context.log_event(
+                "peer lost", peer=peer, address=self.links.get(peer, ""), process_gone=refused
+            )
             self._count_voters()
         for group in self.directory.active_groups():
             group.on_peer_lost(peer, refused)
@@ -284,10 +286,10 @@ class Peers:
             return
         self.quorum = quorum
         if quorum:
-            self.context.note("quorum reached", voters=list(voters), missing=missing)
+            self.context.log_event("quorum reached", voters=list(voters), missing=missing)
         else:
             self.context.metrics.quorums_lost += 1
-            self.context.note("quorum lost", voters=list(voters), missing=missing)
+            self.context.log_event("quorum lost", voters=list(voters), missing=missing)
 
     def members_changed(self) -> None:
         """Recompute the peers to connect to, after the membership of a group may have changed."""
@@ -335,7 +337,7 @@ class Peers:
             try:
                 accepted = self.on_core_message(peer, number, body)
             except msgspec.DecodeError as error:
-                self.context.note("peer message refused", peer=peer, number=number, error=str(error))
+                self.context.log_event("peer message refused", peer=peer, number=number, error=str(error))
                 accepted = False
             if not accepted:
                 self.context.metrics.peer_messages_refused += 1
@@ -360,7 +362,7 @@ class Peers:
             group.core.receive(self.context.now_ns, peer, message)
         except Contradiction as error:
             self.contradicted = str(error)
-            self.context.note("peer message refused", peer=peer, group=group.name, error=error.what)
+            self.context.log_event("peer message refused", peer=peer, group=group.name, error=error.what)
             self.context.fail(
                 f"node {peer} contradicts entries that this node has committed in keyspace "
                 f"{group.keyspace_name} ({error.what}). The other members may have lost their "
@@ -375,7 +377,7 @@ class Peers:
     def _notify_removed(self, peer: NodeId) -> None:
         """Tell a node that it was removed. If it missed its removal, it would otherwise campaign forever."""
         stranger = messages.NotAMember(self.directory.default.machine.applied)
-        self.context.send(peer, 0, messages.KIND_STRANGER, messages.encode(stranger))
+        self.context.send(peer, 0, messages.KIND_NOT_A_MEMBER, messages.encode(stranger))
 
     def on_not_a_member(self, peer: NodeId, number: int, message: messages.NotAMember) -> None:
         """Handle a member's report that this node has been removed from the cluster."""
@@ -383,7 +385,7 @@ class Peers:
         index = message.index
         if peer in self.members and not default.core.leader and index > default.machine.applied:
             if not self.removed:
-                self.context.note("this node was removed from the cluster", said_by=peer)
+                self.context.log_event("this node was removed from the cluster", said_by=peer)
             self._removed_by = index
 
     # -- queries

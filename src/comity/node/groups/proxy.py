@@ -12,7 +12,7 @@ from typing import Any
 
 from comity.keyspaces.options import AnyProtocol
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import NOBODY, CommandGroup
+from comity.node.clients.connection import NO_GROUP, CommandGroup
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import MAX_BATCH_COMMANDS, REMOTE, STALE, RemoteGroup
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
@@ -77,25 +77,28 @@ class GroupProxy(RemoteGroup):
         validation.
         """
         size = sum(map(len, args))
-        if run.makes and (
-            run.makes + size > self.context.bounds.frame_bytes or len(run.commands) >= MAX_BATCH_COMMANDS
+        if run.output_bytes and (
+            run.output_bytes + size > self.context.bounds.frame_bytes
+            or len(run.commands) >= MAX_BATCH_COMMANDS
         ):
             return OVERLOADED
-        run.makes += size
-        run.looked.append((route, args, []))
+        run.output_bytes += size
+        run.validated.append((route, args, []))
         if route.kind != READ:
             run.mode = LOG
         return None
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, run: CommandGroup) -> None:
         """Send a batch of commands to a replica."""
         connection = run.connection
-        connection.arrived()
+        connection.settle_retired_replica()
         connection.begin(LOG, self.number, run.count)
         run.size = sum([len(word) for args in run.commands for word in args])
         self.waiting_bytes += run.size
         asked = self.request_ids.build_request(run, 0, self.has_log)
-        asked.retried = bool(connection.given) and any(map(connection.was_given, run.commands))
+        asked.retried = bool(connection.maybe_executed) and any(
+            map(connection.may_have_executed, run.commands)
+        )
         self._send(asked)
         self.admission_epoch = STALE  # This request may fill the queue, so make admission check again.
 
@@ -107,12 +110,14 @@ class GroupProxy(RemoteGroup):
             level = SESSION  # A read after WATCH must not be older than the watched version, on any replica.
         able = self._candidates()
         asked.target, asked.may_decline = self._target(able, run, level), len(able) > 1
-        request = context.request()
+        request = context.next_request_id()
         self.requests[request] = asked
         trace = ""
         if run.trace is not None:
-            asked.trace = context.spans.begin("proxy", run.trace.mark, keyspace=self.name, to=asked.target)
-            trace = asked.trace.mark.write()
+            asked.trace = context.tracer.begin(
+                "proxy", run.trace.context, keyspace=self.name, to=asked.target
+            )
+            trace = asked.trace.context.traceparent()
         relay = messages.Relay(
             context.incarnation,
             request,
@@ -127,7 +132,7 @@ class GroupProxy(RemoteGroup):
             trace,
         )
         context.send(asked.target, self.number, messages.KIND_RELAY, messages.encode(relay))
-        context.stirred[self.key] = None
+        context.dirty[self.key] = None
 
     def on_peer_lost(self, peer: int, gone: bool) -> None:
         """Retry the requests to a lost peer if that is safe. Otherwise fail them if its process has
@@ -148,7 +153,7 @@ class GroupProxy(RemoteGroup):
         """Stop tracking a request, end its span, and return it."""
         asked = self.requests.pop(request)
         if asked.trace is not None:
-            self.context.spans.end(asked.trace, failed)
+            self.context.tracer.end(asked.trace, failed)
             asked.trace = None
         return asked
 
@@ -212,8 +217,8 @@ class GroupProxy(RemoteGroup):
             done = replies.index(MOVED)
             commands = asked.commands if asked.retried else run.commands
             if asked.retried:
-                run.connection.returned_by_others(commands[done:])
-            self.clients.return_to(run.connection, commands[done:], hold=True)
+                run.connection.mark_maybe_executed(commands[done:])
+            self.clients.requeue_commands(run.connection, commands[done:], hold=True)
             run.count, replies = done, replies[:done]
         if replies:
             self.clients.deliver([run], replies)
@@ -243,7 +248,7 @@ class GroupProxy(RemoteGroup):
 
     def retire(self) -> None:
         for asked in self.requests.values():
-            asked.run.connection.served = NOBODY
+            asked.run.connection.group_id = NO_GROUP
 
     def fail_pending(self) -> None:
         for request in list(self.requests):

@@ -154,7 +154,7 @@ class KeyRouter:
         """Return the group that owns all keys of a command, or a placeholder if there is no such group."""
         if self.sole_owner is not None:
             return self.sole_owner
-        if route.only_first:
+        if route.single_key:
             # OBJECT HELP has no key, unlike the other subcommands of OBJECT.
             return (
                 self.route_key(args[route.first_key])
@@ -164,7 +164,7 @@ class KeyRouter:
         if not route.first_key:
             return (
                 self.common_group(self.groups_covered(route, args))
-                if route.everywhere
+                if route.all_shards
                 else self.default_owner.shard_for(b"")
             )
         if route.ranged:
@@ -190,7 +190,7 @@ class KeyRouter:
         """Route a command inside a transaction, where a command on all keys covers only the `default`
         keyspace.
         """
-        if route.everywhere and (route.name not in LISTING or keyspace_of(args) is None):
+        if route.all_shards and (route.name not in LISTING or keyspace_of(args) is None):
             return self.common_group(self.default_owner.groups)
         return self.route_command(route, args)
 

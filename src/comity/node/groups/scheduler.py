@@ -30,11 +30,11 @@ class GroupScheduler:
 
     def on_input(self, group: Replica) -> None:
         """Include a group in the next turn if a peer's message or a disk write has given its core work."""
-        if group.key in self.context.stirred:
+        if group.key in self.context.dirty:
             return
         core = group.core
         if core.busy or (group.machine.full if group.keyed else group.core.leader != group.leader):
-            self.context.stirred[group.key] = None
+            self.context.dirty[group.key] = None
         elif core.deadline_ns < group.scheduled_ns:
             self.schedule(group)
 
@@ -49,6 +49,6 @@ class GroupScheduler:
             group.scheduled_ns = NEVER
             if group.deadline_ns() <= now_ns:
                 group.wake(now_ns)
-                self.context.stirred[key] = None
+                self.context.dirty[key] = None
             else:
                 self.schedule(group)

@@ -45,6 +45,6 @@ class ShardedKeyspace(GroupHandle):
     def groups(self) -> Sequence[GroupHandle]:
         return list(self._by_number.values())
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, run: CommandGroup) -> None:
         """Fail an assertion: the router resolves every command to a shard."""
         raise AssertionError(f"a command was admitted to keyspace {self.name}, not to one of its shards")

@@ -108,7 +108,7 @@ class Reclaimer:
         self.timer.set(NEVER)
         if jobs.context.stopping:
             return
-        full = bool(jobs.disk.troubles)
+        full = bool(jobs.disk.problems)
         written, self._written = jobs.journal.bytes_written - self._written, jobs.journal.bytes_written
         if not self._passes and jobs.journal.size > WAL_BYTES + (0 if full else ROTATION_INTERVALS * written):
             self._passes = PASSES
@@ -125,7 +125,7 @@ class Reclaimer:
 
     @property
     def _interval_ns(self) -> int:
-        return SHORT_INTERVAL_NS if self._passes or self.jobs.disk.troubles else INTERVAL_NS
+        return SHORT_INTERVAL_NS if self._passes or self.jobs.disk.problems else INTERVAL_NS
 
     # -- the WAL
 
@@ -155,7 +155,7 @@ class Reclaimer:
         core, context = group.core, self.jobs.context
         if isinstance(core, LoggedCore) and not group.installing and core.log.size_bytes > most:
             core.compact_unneeded(context.now_ns, group.machine.durable)
-            context.stirred[group.key] = None
+            context.dirty[group.key] = None
 
     # -- the tables
 
@@ -204,10 +204,10 @@ class Reclaimer:
             if step.start < end:
                 self._ranges.setdefault(end, step.start)  # A newer request covers the whole range.
             if step.error:
-                context.note("compaction failed and will be retried", error=step.error)
+                context.log_event("compaction failed and will be retried", error=step.error)
                 self._retry_ns = context.now_ns + RETRY_NS
                 self.timer.advance(self._retry_ns)
-            elif not self._ranges and not self.jobs.disk.troubles:
+            elif not self._ranges and not self.jobs.disk.problems:
                 rest_ns = min(REST_FACTOR * (context.now_ns - began_ns), MOST_REST_NS)
                 self._retry_ns = context.now_ns + rest_ns
             self._compact(tables)

@@ -14,20 +14,20 @@ from comity.node.runtime.messages import GroupStatus, NodeStatus
 from comity.node.runtime.metrics import BUCKETS_NS
 
 SLOW_NS = 100_000_000
-LEAST_SLOW = 3
+MIN_SLOW_FSYNCS = 3
 """Slow WAL fsyncs required between two evaluations. One or two may be just a brief disk stall."""
-DISK_PART = 10
+DISK_FREE_DIVISOR = 10
 CERTIFICATE_S = 14 * 86_400
-CLOCKS_MS = 2_000
+MAX_CLOCK_SKEW_MS = 2_000
 FULL = 0.8
 BUSY = 0.8
 HOT = 0.5
 HOT_KEY = 0.25
 RESENT_PER_S = 0.2
 DAY_S = 86_400
-MOST_DIGITS = 15
+MAX_DIGITS = 15
 BACKUP_S = 30
-OLD_S = 3600
+VERDICT_MAX_AGE_S = 3600
 """Consistency probe verdicts older than this are ignored."""
 
 
@@ -39,9 +39,9 @@ class AlertInput(NamedTuple):
     """
 
     members: Sequence[int]
-    sights: Mapping[int, NodeStatus]
-    before: Mapping[int, NodeStatus]
-    passed_s: Mapping[int, float]
+    statuses: Mapping[int, NodeStatus]
+    previous: Mapping[int, NodeStatus]
+    elapsed_s: Mapping[int, float]
     wall_s: float
     ahead_ms: Mapping[int, int]
     names: Mapping[int, str]
@@ -50,7 +50,7 @@ class AlertInput(NamedTuple):
     """By keyspace, a sentence for each setting that has no effect there."""
 
 
-Found = dict[str, str]
+Findings = dict[str, str]
 """The firing alerts of one rule: a description of the problem for each subject, such as `node 3`."""
 
 
@@ -64,28 +64,28 @@ class Rule(NamedTuple):
     summary: str
     remedy: str
     expression: str
-    find: Callable[[AlertInput], Found]
-    patience_s: int = 15
+    find: Callable[[AlertInput], Findings]
+    pending_s: int = 15
 
 
-def node_away(picture: AlertInput) -> Found:
+def unreachable_nodes(cluster: AlertInput) -> Findings:
     """Find members that have not reported a status."""
-    return {f"node {node}": "unreachable" for node in picture.members if node not in picture.sights}
+    return {f"node {node}": "unreachable" for node in cluster.members if node not in cluster.statuses}
 
 
-def not_ready(picture: AlertInput) -> Found:
+def not_ready(cluster: AlertInput) -> Findings:
     """Find nodes that are reachable but not ready."""
-    return {f"node {node}": sight.health for node, sight in picture.sights.items() if not sight.ready}
+    return {f"node {node}": status.health for node, status in cluster.statuses.items() if not status.ready}
 
 
-def unserved(picture: AlertInput) -> Found:
+def unavailable_groups(cluster: AlertInput) -> Findings:
     """Find groups that are unavailable on every replica."""
-    groups: dict[int, list[GroupStatus]] = {number: [] for number in picture.names}
-    for sight in picture.sights.values():
-        for group in sight.groups:
+    groups: dict[int, list[GroupStatus]] = {number: [] for number in cluster.names}
+    for status in cluster.statuses.values():
+        for group in status.groups:
             groups.setdefault(group.number, []).append(group)
     return {
-        f"keyspace {picture.names.get(number, number)}": known[0].trouble
+        f"keyspace {cluster.names.get(number, number)}": known[0].trouble
         if known
         else "all of its replicas are unreachable"
         for number, known in groups.items()
@@ -93,151 +93,154 @@ def unserved(picture: AlertInput) -> Found:
     }
 
 
-def slow_disk(picture: AlertInput) -> Found:
+def slow_disk(cluster: AlertInput) -> Findings:
     """Find nodes on which more than 1% of recent WAL fsyncs were slow."""
     found = {}
-    for node, sight in picture.sights.items():
-        last = picture.before.get(node)
-        if last is None or last.incarnation != sight.incarnation:
+    for node, status in cluster.statuses.items():
+        last = cluster.previous.get(node)
+        if last is None or last.incarnation != status.incarnation:
             continue
-        counts = [now - then for now, then in zip(sight.sync[1:], last.sync[1:], strict=True)]
+        counts = [now - then for now, then in zip(status.sync[1:], last.sync[1:], strict=True)]
         slow = sum(counts[sum(edge <= SLOW_NS for edge in BUCKETS_NS) :])
-        if slow >= LEAST_SLOW and 100 * slow > sum(counts):
+        if slow >= MIN_SLOW_FSYNCS and 100 * slow > sum(counts):
             text = f"{slow} of {sum(counts)} WAL fsyncs took over {SLOW_NS // 1_000_000} ms"
             found[f"node {node}"] = text
     return found
 
 
-def disk_full_soon(picture: AlertInput) -> Found:
+def disk_full_soon(cluster: AlertInput) -> Findings:
     """Find nodes with less than 10% of their disk free."""
     return {
-        f"node {node}": f"{sight.disk_free_bytes >> 20:,} MiB of {sight.disk_bytes >> 20:,} MiB free"
-        for node, sight in picture.sights.items()
-        if DISK_PART * sight.disk_free_bytes < sight.disk_bytes
+        f"node {node}": f"{status.disk_free_bytes >> 20:,} MiB of {status.disk_bytes >> 20:,} MiB free"
+        for node, status in cluster.statuses.items()
+        if DISK_FREE_DIVISOR * status.disk_free_bytes < status.disk_bytes
     }
 
 
-def certificate_ends(picture: AlertInput) -> Found:
+def certificate_expiring(cluster: AlertInput) -> Findings:
     """Find nodes whose TLS certificate has expired or expires soon."""
     found = {}
-    for node, sight in picture.sights.items():
-        left_s = sight.certificate_ends_s - picture.wall_s
-        if sight.certificate_ends_s and left_s < CERTIFICATE_S:
+    for node, status in cluster.statuses.items():
+        left_s = status.certificate_ends_s - cluster.wall_s
+        if status.certificate_ends_s and left_s < CERTIFICATE_S:
             ended = "has expired" if left_s <= 0 else f"expires in {int(left_s // DAY_S)} days"
             found[f"node {node}"] = f"its certificate {ended}"
     return found
 
 
-def promise_broken(picture: AlertInput) -> Found:
+def guarantee_violated(cluster: AlertInput) -> Findings:
     """Find keyspaces in which the consistency probe recently observed a violation."""
     return {
         f"keyspace {verdict.keyspace}": f"is not {verdict.level}; the history is in {verdict.history}"
-        for sight in picture.sights.values()
-        for verdict in sight.verdicts
-        if not verdict.holds and picture.wall_s - verdict.at_s < OLD_S
+        for status in cluster.statuses.values()
+        for verdict in status.verdicts
+        if not verdict.holds and cluster.wall_s - verdict.at_s < VERDICT_MAX_AGE_S
     }
 
 
-def clocks_differ(picture: AlertInput) -> Found:
+def clock_skew(cluster: AlertInput) -> Findings:
     """Find nodes with too much clock skew, which affects key expiry and leases."""
     return {
         f"node {node}": f"its clock is {abs(ahead) / 1000:.1f} s {'ahead' if ahead > 0 else 'behind'}"
-        for node, ahead in picture.ahead_ms.items()
-        if abs(ahead) > CLOCKS_MS
+        for node, ahead in cluster.ahead_ms.items()
+        if abs(ahead) > MAX_CLOCK_SKEW_MS
     }
 
 
-def setting_ineffective(picture: AlertInput) -> Found:
+def setting_ineffective(cluster: AlertInput) -> Findings:
     """Find keyspaces with a setting that has no effect in their replication mode."""
-    return {f"keyspace {name}": "; ".join(texts) for name, texts in picture.ineffective_settings.items()}
+    return {f"keyspace {name}": "; ".join(texts) for name, texts in cluster.ineffective_settings.items()}
 
 
-def log_time_ahead(picture: AlertInput) -> Found:
+def log_time_ahead(cluster: AlertInput) -> Findings:
     """Find the logs whose time is ahead of the clocks, so that their keys do not expire."""
     return {
-        f"keyspace {picture.names.get(group.number, group.number)}": (
+        f"keyspace {cluster.names.get(group.number, group.number)}": (
             f"its log clock is {group.ahead_ms // 1000:,} s ahead of the node clocks, so its keys do "
             "not expire"
         )
-        for sight in picture.sights.values()
-        for group in sight.groups
+        for status in cluster.statuses.values()
+        for group in status.groups
         if group.ahead_ms
     }
 
 
-def queue_full_soon(picture: AlertInput) -> Found:
+def queue_full_soon(cluster: AlertInput) -> Findings:
     """Find groups whose command queue is nearly full on some node."""
     return {
-        f"keyspace {picture.names.get(group.number, group.number)}": (
+        f"keyspace {cluster.names.get(group.number, group.number)}": (
             f"{group.waiting:,} commands are queued on node {node}"
         )
-        for node, sight in picture.sights.items()
-        for group in sight.groups
-        if group.waiting > FULL * picture.commands_waiting
+        for node, status in cluster.statuses.items()
+        for group in status.groups
+        if group.waiting > FULL * cluster.commands_waiting
     }
 
 
-def messages_lost(picture: AlertInput) -> Found:
+def messages_lost(cluster: AlertInput) -> Findings:
     """Find nodes that frequently resend batches after a timeout."""
     found = {}
-    for node, sight in picture.sights.items():
-        last = picture.before.get(node)
-        passed_s = picture.passed_s.get(node, 0.0)
-        if last is not None and last.incarnation == sight.incarnation and passed_s > 0:
-            rate = (sight.resent - last.resent) / passed_s
+    for node, status in cluster.statuses.items():
+        last = cluster.previous.get(node)
+        elapsed_s = cluster.elapsed_s.get(node, 0.0)
+        if last is not None and last.incarnation == status.incarnation and elapsed_s > 0:
+            rate = (status.resent - last.resent) / elapsed_s
             if rate > RESENT_PER_S:
                 found[f"node {node}"] = f"{60 * rate:.0f} batches per minute timed out and were resent"
     return found
 
 
-def busy(last: NodeStatus, sight: NodeStatus, passed_s: float) -> bool:
+def is_cpu_saturated(last: NodeStatus, status: NodeStatus, elapsed_s: float) -> bool:
     """Return whether a node spent most of the interval running or waiting for a CPU."""
-    worked_ns = sight.spent_ns - last.spent_ns + sight.lacked_ns - last.lacked_ns
-    return last.incarnation == sight.incarnation and passed_s > 0 and worked_ns / 1e9 / passed_s > BUSY
+    worked_ns = status.spent_ns - last.spent_ns + status.lacked_ns - last.lacked_ns
+    return last.incarnation == status.incarnation and elapsed_s > 0 and worked_ns / 1e9 / elapsed_s > BUSY
 
 
-def hot_key(picture: AlertInput) -> Found:
+def hot_key(cluster: AlertInput) -> Findings:
     """Find CPU-saturated nodes on which one key receives a large share of the commands."""
     return {
         f"node {node}": f"CPU is saturated, and {key.share:.0%} of commands access one key"
-        for node, sight in picture.sights.items()
-        if node in picture.before and busy(picture.before[node], sight, picture.passed_s[node])
-        for key in sight.keys
+        for node, status in cluster.statuses.items()
+        if node in cluster.previous
+        and is_cpu_saturated(cluster.previous[node], status, cluster.elapsed_s[node])
+        for key in status.keys
         if key.share > HOT_KEY
     }
 
 
-def hot_shard(picture: AlertInput) -> Found:
+def hot_shard(cluster: AlertInput) -> Findings:
     """Find groups that receive most of the commands on a CPU-saturated node."""
     found = {}
-    for node, sight in picture.sights.items():
-        last = picture.before.get(node)
-        if last is None or not busy(last, sight, picture.passed_s[node]):
+    for node, status in cluster.statuses.items():
+        last = cluster.previous.get(node)
+        if last is None or not is_cpu_saturated(last, status, cluster.elapsed_s[node]):
             continue
         known = {group.number: group.commands for group in last.groups}
         new = Counter(
-            {group.number: max(0, group.commands - known.get(group.number, 0)) for group in sight.groups}
+            {group.number: max(0, group.commands - known.get(group.number, 0)) for group in status.groups}
         )
-        ((number, most),) = new.most_common(1) or ((0, 0),)
-        if len(new) > 1 and most > HOT * new.total() > 0:
-            name = picture.names.get(number, number)
+        ((number, count),) = new.most_common(1) or ((0, 0),)
+        if len(new) > 1 and count > HOT * new.total() > 0:
+            name = cluster.names.get(number, number)
             found[f"keyspace {name}"] = (
-                f"receives {most / new.total():.0%} of the commands on node {node}, whose CPU is saturated"
+                f"receives {count / new.total():.0%} of the commands on node {node}, whose CPU is saturated"
             )
     return found
 
 
-def backup_old(picture: AlertInput) -> Found:
+def backup_old(cluster: AlertInput) -> Findings:
     """Report if the newest recovery point that any node knows of is too old."""
-    told = [(sight.backup.age_ms, sight.backup.trouble) for sight in picture.sights.values() if sight.backup]
-    age_ms, trouble = min(told, default=(0, ""))
+    backups = [
+        (status.backup.age_ms, status.backup.trouble) for status in cluster.statuses.values() if status.backup
+    ]
+    age_ms, trouble = min(backups, default=(0, ""))
     text = f"no complete recovery point in the last {age_ms // 1000} s: {trouble or 'the target is slow'}"
     return {"cluster": text} if age_ms > 1000 * BACKUP_S else {}
 
 
-def backup_refuted(picture: AlertInput) -> Found:
+def backup_unverified(cluster: AlertInput) -> Findings:
     """Report if the last test restore of the backup failed."""
-    reason = max((sight.backup.refuted for sight in picture.sights.values() if sight.backup), default="")
+    reason = max((status.backup.refuted for status in cluster.statuses.values() if status.backup), default="")
     return {"cluster": reason} if reason else {}
 
 
@@ -251,7 +254,7 @@ RULES = (
         "Check that its process is running, and read its log. Keyspaces stay available while they have "
         "a quorum. If the node is permanently lost, [replace it](../operating/replacing-a-node.md).",
         "up{job='comity'} == 0",
-        node_away,
+        unreachable_nodes,
     ),
     Rule(
         "node-not-ready",
@@ -266,7 +269,7 @@ RULES = (
         "A keyspace or one of its shards is unavailable on every node.",
         "Usually too many replicas are down. Find their nodes with `comity shards` and restart them.",
         "max by (keyspace) (comity_served) == 0",
-        unserved,
+        unavailable_groups,
     ),
     Rule(
         "slow-disk",
@@ -292,7 +295,7 @@ RULES = (
         "expired certificate.",
         "Run `comity certs renew`. Nodes reload [certificates](../operating/tls.md) without a restart.",
         "comity_certificate_ends_seconds - time() < 14 * 86400",
-        certificate_ends,
+        certificate_expiring,
         0,
     ),
     Rule(
@@ -301,7 +304,7 @@ RULES = (
         "Keep the history file and inspect it with `comity check --html`. Please report it: the cause "
         "is a bug in comity, or a faulty disk or memory.",
         "min by (keyspace) (comity_promise_holds) == 0",
-        promise_broken,
+        guarantee_violated,
         0,
     ),
     Rule(
@@ -310,7 +313,7 @@ RULES = (
         "of the majority until its clock is correct.",
         "Check that `chronyd` or `systemd-timesyncd` is running on the node.",
         "abs(comity_time_seconds - scalar(quantile(0.5, comity_time_seconds))) > 2",
-        clocks_differ,
+        clock_skew,
         30,
     ),
     Rule(
@@ -379,13 +382,13 @@ RULES = (
         "Run `comity backup verify` for details. The backup takes new snapshots automatically, so "
         "later recovery points do not depend on the damaged data.",
         "max(comity_backup_unverified) > 0",
-        backup_refuted,
+        backup_unverified,
         0,
     ),
 )
 
 
-def silences(text: str) -> dict[str, int]:
+def parse_silences(text: str) -> dict[str, int]:
     """Parse silenced alerts, such as `slow-disk node-away@1798125000`, into names and end times.
 
     End times are Unix seconds, or 0 for no end. Invalid words are skipped, because a node of another version
@@ -395,7 +398,7 @@ def silences(text: str) -> dict[str, int]:
     found = {}
     for word in text.split():
         name, at, until_s = word.partition("@")
-        timed = until_s.isdecimal() and len(until_s) < MOST_DIGITS
+        timed = until_s.isdecimal() and len(until_s) < MAX_DIGITS
         if name in names and (timed or not at):
             found[name] = int(until_s or 0)
     return found

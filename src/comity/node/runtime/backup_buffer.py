@@ -24,7 +24,7 @@ class Tail:
     entries: deque[Committed] = field(default_factory=deque)
     size: int = 0
 
-    def after(self, position: Position, last: int, most_bytes: int) -> list[Committed] | None:
+    def after(self, position: Position, last: int, max_bytes: int) -> list[Committed] | None:
         """Return about `max_bytes` of the entries after `position`, up to index `last`.
 
         Return None if `position` was already trimmed, or has a different term in this log.
@@ -36,10 +36,10 @@ class Tail:
             return None
         found = []
         for entry in islice(self.entries, known, None):
-            if entry.index > last or most_bytes <= 0:
+            if entry.index > last or max_bytes <= 0:
                 break
             found.append(entry)
-            most_bytes -= len(entry.payload) + ENTRY_BYTES
+            max_bytes -= len(entry.payload) + ENTRY_BYTES
         return found
 
 
@@ -49,34 +49,34 @@ class BackupBuffer:
     On overflow the largest tail is dropped, and the backup has to take a new snapshot of that group.
     """
 
-    def __init__(self, most_bytes: int) -> None:
-        self.wanted = False
-        self.of: dict[int, Tail] = {}
-        self._room = most_bytes
+    def __init__(self, max_bytes: int) -> None:
+        self.enabled = False
+        self.tails: dict[int, Tail] = {}
+        self._free_bytes = max_bytes
 
-    def keep(self, group: int, term_before: int, entry: Committed) -> None:
+    def append(self, group: int, term_before: int, entry: Committed) -> None:
         """Append an applied entry. `term_before` is the term of its predecessor."""
-        tail = self.of.get(group)
+        tail = self.tails.get(group)
         if tail is None:
-            tail = self.of[group] = Tail((term_before, entry.index - 1))
+            tail = self.tails[group] = Tail((term_before, entry.index - 1))
         size = len(entry.payload) + ENTRY_BYTES
         tail.entries.append(entry)
         tail.size += size
-        self._room -= size
-        if self._room < 0:
-            self.drop(max(self.of, key=lambda other: self.of[other].size))
+        self._free_bytes -= size
+        if self._free_bytes < 0:
+            self.drop(max(self.tails, key=lambda other: self.tails[other].size))
 
     def trim(self, group: int, index: int) -> None:
         """Discard a group's entries up to and including `index`."""
-        tail = self.of.get(group)
+        tail = self.tails.get(group)
         while tail is not None and tail.entries and tail.entries[0].index <= index:
             entry = tail.entries.popleft()
             size = len(entry.payload) + ENTRY_BYTES
             tail.base = entry.term, entry.index
             tail.size -= size
-            self._room += size
+            self._free_bytes += size
 
     def drop(self, group: int) -> None:
         """Discard all entries of a group."""
-        if (tail := self.of.pop(group, None)) is not None:
-            self._room += tail.size
+        if (tail := self.tails.pop(group, None)) is not None:
+            self._free_bytes += tail.size

@@ -9,9 +9,9 @@ import msgspec
 from comity.replica import Committed
 from comity.store.batches import Natural
 
-OF, RUN = "comity-backup-of", "comity-backup-run"
+CLUSTER_ID_SETTING, SESSION_ID_SETTING = "comity-backup-of", "comity-backup-run"
 """The names of the settings that hold the cluster's ID in its backups, and the ID of the running backup."""
-MOST_KEYS = 1000
+MAX_KEYS = 1000
 
 Position = tuple[Natural, Natural]
 """(term, index) of an entry."""
@@ -154,7 +154,7 @@ class ScanKeys(Request, frozen=True, tag="Walk"):
     position: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
 
-Walked = tuple[list[tuple[bytes, bytes]], bytes | None]
+KeyPage = tuple[list[tuple[bytes, bytes]], bytes | None]
 
 
 class Read(Request, frozen=True, tag="Read"):
@@ -164,7 +164,7 @@ class Read(Request, frozen=True, tag="Read"):
     """
 
     group: int
-    keys: Annotated[list[bytes], msgspec.Meta(max_length=MOST_KEYS)]
+    keys: Annotated[list[bytes], msgspec.Meta(max_length=MAX_KEYS)]
 
 
 Values = dict[bytes, list[list[bytes]]]

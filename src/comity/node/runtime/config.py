@@ -144,7 +144,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
             raise ConfigError(
                 "keyspaces must include 'default', which holds the keys that belong to no other keyspace"
             )
-        names += [wish.name for wish in self.wanted]
+        names += [spec.name for spec in self.wanted]
         if len(set(names)) != len(names):
             raise ConfigError(f"duplicate keyspace name in: {', '.join(sorted(names))}")
         for name in names:

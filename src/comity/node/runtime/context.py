@@ -27,7 +27,7 @@ class NodeContext:
     """The shared state and services of one node. Components receive this instead of the host."""
 
     def __init__(
-        self, config: HostConfig, incarnation: int, format_version: int, note: Callable[..., None]
+        self, config: HostConfig, incarnation: int, format_version: int, log_event: Callable[..., None]
     ) -> None:
         self.node = config.node
         self.incarnation = incarnation
@@ -41,11 +41,11 @@ class NodeContext:
         self.timers = TimerQueue()
         self.settings = DynamicConfig()
         """The settings that can change at run time."""
-        self.spikes = LatencyMonitor(self.settings)
+        self.latency = LatencyMonitor(self.settings)
         self.changes = ChangeFeed()
         """The key changes made by applied log entries, recorded only while there is a listener."""
-        self.events = EventRecorder(config.node, self, note)
-        self.note = self.events.note
+        self.events = EventRecorder(config.node, self, log_event)
+        self.log_event = self.events.record
         """Logs an event, given its name and keyword fields."""
         self.now_ns = 0
         """Monotonic nanoseconds, constant during a turn. `Host.set_time` sets both clocks."""
@@ -54,9 +54,9 @@ class NodeContext:
         self.clock_correction_ms = 0
         self.clock_unchecked = False
         """True while a new process waits for its peers' clocks. It writes no timestamp meanwhile."""
-        self.began_ns = 0
+        self.started_ns = 0
         """The value of `now_ns` when this node started."""
-        self.moment = 0
+        self.admission_epoch = 0
         """The version of cached admission decisions. Incremented on every turn, and by anything else that
         changes which commands are rejected.
         """
@@ -67,35 +67,35 @@ class NodeContext:
         self.fatal: str | None = None
         """Why this node must stop at once. The I/O driver checks it after every turn."""
         self.stopping = False
-        self.refusing = False
+        self.drained = False
         """Whether shutdown has finished draining clients, so that new commands are rejected."""
-        self.stirred: dict[int, None] = {}
+        self.dirty: dict[int, None] = {}
         """The schedule keys of the groups that have work in this turn, as an ordered set."""
-        self.barred: dict[int, None] | None = None
+        self.at_barrier: dict[int, None] | None = None
         """The groups that wait at the backup's write barrier; None while there is no barrier."""
-        self.tails = BackupBuffer(config.bounds.backup_bytes)
+        self.backup_buffer = BackupBuffer(config.bounds.backup_bytes)
         self.undecided: dict[int, None] = {}
         """Groups led by this node that have voted on a transaction and are overdue for its outcome."""
-        self.hindered = False
+        self.lock_contended = False
         """Whether a client of this node has run into a key locked by a transaction."""
-        self.unlocked = False
+        self.locks_released = False
         """Whether a local group has released locks since the waiting commands were last retried."""
         self.frames: dict[NodeId, list[Envelope]] = {}
         """Messages that leave for each peer at the end of this turn."""
-        self.leisure = CatchUpThrottle()
-        self.making_bytes = 0
+        self.catch_up_throttle = CatchUpThrottle()
+        self.keyed_output_bytes = 0
         """The bytes of values and replies that commands on leaderless groups are producing now."""
         self._requests = 0
-        self.begun: list[tuple[int, Callable[[], object]]] = []
+        self.offloaded: list[tuple[int, Callable[[], object]]] = []
         """The (task ID, function) pairs that this turn hands to the thread pool."""
-        self.tasks: dict[int, Callable[[], None]] = {}
+        self.task_callbacks: dict[int, Callable[[], None]] = {}
         """The completion callback of each unfinished thread pool task, by task ID."""
         self._tasks = 0
-        self.errands: list[EngineCall] = []
+        self.engine_calls: list[EngineCall] = []
         """The calls to external backends that this turn hands to the I/O driver."""
         self._entropy = config.entropy or b"%d %d" % (config.node, incarnation)
-        self._drawn = 0
-        self.spans = Tracer(config.node, self, b"spans" + self._entropy)
+        self._random_counter = 0
+        self.tracer = Tracer(config.node, self, b"spans" + self._entropy)
         """The spans of traced requests."""
 
     @property
@@ -107,29 +107,29 @@ class NodeContext:
         """Stop this node, because continuing could lose or corrupt data."""
         self.fatal = reason
 
-    def defect(self, error: Exception, **fields: object) -> None:
+    def report_internal_error(self, error: Exception, **fields: object) -> None:
         """Log and count an internal error in a command.
 
         The node keeps running. Otherwise a client that retries the command on each node would crash them all.
         """
         self.metrics.defects += 1
-        self.note("a command failed by a defect of comity: please report this", exc_info=error, **fields)
+        self.log_event("a command failed by a defect of comity: please report this", exc_info=error, **fields)
 
-    def request(self) -> int:
+    def next_request_id(self) -> int:
         """Return a request ID that is unique within this incarnation."""
         self._requests += 1
         return self._requests
 
-    def work(self, work: Callable[[], object], then: Callable[[], None]) -> None:
+    def offload(self, work: Callable[[], object], then: Callable[[], None]) -> None:
         """Run `work` in another thread, then call `then` on the event loop, even if `work` raised.
 
         `work` must not touch the node's state.
         """
         self._tasks += 1
-        self.tasks[self._tasks] = then
-        self.begun.append((self._tasks, work))
+        self.task_callbacks[self._tasks] = then
+        self.offloaded.append((self._tasks, work))
 
-    def errand(
+    def call_engine(
         self,
         url: str,
         call: Callable[[Engine], Result],
@@ -138,14 +138,14 @@ class NodeContext:
     ) -> None:
         """Have the I/O driver run `call` on the external backend at `url`, then call `done` or `failed`."""
         # One queue holds calls with different result types. The signature has matched `done` to `call`.
-        self.errands.append(EngineCall(url, call, cast("Callable[[object], None]", done), failed))
+        self.engine_calls.append(EngineCall(url, call, cast("Callable[[object], None]", done), failed))
 
-    def draw(self, size: int) -> bytes:
+    def random_bytes(self, size: int) -> bytes:
         """Return `size` pseudorandom bytes. They are unpredictable only if `HostConfig.entropy` is set."""
         found = b""
         while len(found) < size:
-            self._drawn += 1
-            found += blake2b(b"%d" % self._drawn, key=self._entropy[:64]).digest()
+            self._random_counter += 1
+            found += blake2b(b"%d" % self._random_counter, key=self._entropy[:64]).digest()
         return found[:size]
 
     def send(self, peer: NodeId, group: int, kind: int, body: bytes | memoryview) -> None:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from comity.formats.versions import WITH_ELEMENTS, WITH_REVISIONS
-from comity.node.runtime.alert_rules import RULES, silences
+from comity.node.runtime.alert_rules import RULES, parse_silences
 from comity.security.redaction import redact_url
 from comity.store.commands import encodings
 
@@ -34,11 +34,11 @@ class Setting(NamedTuple):
     """The definition of a setting. `parse` returns a value in canonical form, or raises `SettingError`."""
 
     default: str
-    read: Callable[[str], str]
+    parse: Callable[[str], str]
     summary: str
-    of_keyspace: bool = False
+    per_keyspace: bool = False
     """Whether each keyspace can have its own value."""
-    of_node: bool = False
+    per_node: bool = False
     """Whether a node can override it. False if all nodes must agree, or a leader acts for all."""
     recorded: bool = True
     """Whether changes appear in the history and can be undone. False for state that tools store here."""
@@ -46,16 +46,16 @@ class Setting(NamedTuple):
     """The cluster format version that introduced the setting. It cannot be set before."""
 
 
-def number(least: int = 0, most: int = 1 << 62) -> Callable[[str], str]:
+def number(minimum: int = 0, maximum: int = 1 << 62) -> Callable[[str], str]:
     """Return a parser for integers in an inclusive range."""
 
     def read(text: str) -> str:
         try:
-            found = int(text) if len(text) < 20 else most + 1
+            found = int(text) if len(text) < 20 else maximum + 1
         except ValueError:
             raise SettingError("argument couldn't be parsed into an integer") from None
-        if not least <= found <= most:
-            raise SettingError(f"argument must be between {least} and {most} inclusive")
+        if not minimum <= found <= maximum:
+            raise SettingError(f"argument must be between {minimum} and {maximum} inclusive")
         return str(found)
 
     return read
@@ -107,7 +107,7 @@ def networks(text: str) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
         raise SettingError(f"argument must be addresses or networks, such as 10.0.0.0/8: {error}") from None
 
 
-def where_to_tell(text: str) -> str:
+def alert_destinations(text: str) -> str:
     """Validate a list of webhook and SMTP URLs for alerts."""
     for address in text.split():
         parts = urlsplit(address)
@@ -130,7 +130,7 @@ def collector(text: str) -> str:
 def alerts(text: str) -> str:
     """Validate a list of alert names, each with an optional end time."""
     for word in text.split():
-        if not silences(word):
+        if not parse_silences(word):
             names = ", ".join(rule.name for rule in RULES)
             raise SettingError(f"{word!r} is neither an alert nor ALERT@UNIX_SECONDS; valid alerts: {names}")
     return text
@@ -147,10 +147,10 @@ SETTINGS = {
         memory,
         "Approximate size limit of a keyspace in bytes; 0 means no limit. Without a keyspace "
         "prefix, it applies to `default`.",
-        of_keyspace=True,
+        per_keyspace=True,
     ),
     "maxmemory-policy": Setting(
-        "noeviction", one_of(*POLICIES), "Eviction policy when `maxmemory` is reached.", of_keyspace=True
+        "noeviction", one_of(*POLICIES), "Eviction policy when `maxmemory` is reached.", per_keyspace=True
     ),
     "notify-keyspace-events": Setting(
         "", events, "Event classes that are published as keyspace notifications."
@@ -160,12 +160,12 @@ SETTINGS = {
         number(-1),
         "Slow log threshold in microseconds, from a command's arrival to its reply; -1 "
         "disables the slow log.",
-        of_node=True,
+        per_node=True,
     ),
     "slowlog-max-len": Setting(
-        "128", number(0, 100_000), "Maximum number of slow log entries.", of_node=True
+        "128", number(0, 100_000), "Maximum number of slow log entries.", per_node=True
     ),
-    "acllog-max-len": Setting("128", number(0, 100_000), "Maximum number of ACL LOG entries.", of_node=True),
+    "acllog-max-len": Setting("128", number(0, 100_000), "Maximum number of ACL LOG entries.", per_node=True),
     "comity-balance": Setting(
         "yes",
         one_of("yes", "no"),
@@ -178,7 +178,7 @@ SETTINGS = {
     ),
     "comity-alert-to": Setting(
         "",
-        where_to_tell,
+        alert_destinations,
         "Alert destinations: a webhook (`https://...`, JSON by POST) or email "
         "(`smtp://server:port/name@example.org`).",
     ),
@@ -205,70 +205,70 @@ SETTINGS = {
         "1000",
         number(0, 1 << 31),
         "Trace one in N commands. With 0, only slow, failed and explicitly traced commands are traced.",
-        of_node=True,
+        per_node=True,
     ),
     "comity-traces-to": Setting(
         "",
         collector,
         "OpenTelemetry collector that receives spans by OTLP over HTTP, such as `http://collector:4318`.",
-        of_node=True,
+        per_node=True,
     ),
     "comity-allow": Setting(
         "",
         addresses,
         "IP addresses and networks allowed to use the Redis and admin ports; empty allows all.",
-        of_node=True,
+        per_node=True,
     ),
     "comity-connections-per-address": Setting(
-        "0", number(), "Maximum client connections per remote address; 0 means no limit.", of_node=True
+        "0", number(), "Maximum client connections per remote address; 0 means no limit.", per_node=True
     ),
     "comity-requests-per-user": Setting(
         "0",
         number(),
         "Rate limit per user and node, in requests per second; 0 means no limit.",
-        of_node=True,
+        per_node=True,
     ),
     "comity-bytes-per-user": Setting(
-        "0", number(), "Rate limit per user and node, in bytes per second; 0 means no limit.", of_node=True
+        "0", number(), "Rate limit per user and node, in bytes per second; 0 means no limit.", per_node=True
     ),
     "comity-login-seconds": Setting(
         "30",
         number(1, 86_400),
         "Seconds that a client has to authenticate before it is disconnected.",
-        of_node=True,
+        per_node=True,
     ),
     "comity-audit-commands": Setting(
         "",
         anything,
         "Additional commands or categories to record in the audit log, such as `get @write=orders:*`.",
-        of_node=True,
+        per_node=True,
     ),
     "comity-audit-failure": Setting(
         "go-on",
         one_of("go-on", "refuse"),
         "Behavior when the audit log cannot be written: `go-on` keeps serving, `refuse` rejects commands.",
-        of_node=True,
+        per_node=True,
     ),
     "latency-monitor-threshold": Setting(
         "0",
         number(),
         "Threshold in milliseconds for recording LATENCY events; 0 disables the monitor.",
-        of_node=True,
+        per_node=True,
     ),
     "timeout": Setting(
-        "0", number(0, 1 << 31), "Idle timeout for clients in seconds; 0 disables it.", of_node=True
+        "0", number(0, 1 << 31), "Idle timeout for clients in seconds; 0 disables it.", per_node=True
     ),
     "comity-script-milliseconds": Setting(
         "500",
         number(1, 60_000),
         "Time limit of a script in milliseconds. A running script blocks its node.",
-        of_node=True,
+        per_node=True,
     ),
     "tracking-table-max-keys": Setting(
         "1000000",
         number(),
         "Maximum number of keys tracked for client-side caching; 0 means no limit.",
-        of_node=True,
+        per_node=True,
     ),
     **{
         name.decode(): Setting(
@@ -287,7 +287,7 @@ class DynamicConfig:
     """The current values of the run-time settings on one node."""
 
     def __init__(self) -> None:
-        self.given: Mapping[str, str] = {}
+        self.overrides: Mapping[str, str] = {}
         """The explicitly set values. All other settings have their default."""
         self._watchers: list[Callable[[], None]] = []
 
@@ -296,11 +296,11 @@ class DynamicConfig:
         self._watchers.append(changed)
         changed()
 
-    def adopt(self, given: Mapping[str, str]) -> bool:
+    def update(self, given: Mapping[str, str]) -> bool:
         """Replace the explicitly set values. If they differ, notify the watchers and return True."""
-        if given == self.given:
+        if given == self.overrides:
             return False
-        self.given = given
+        self.overrides = given
         for changed in self._watchers:
             changed()
         return True
@@ -308,7 +308,7 @@ class DynamicConfig:
     def text(self, name: str, keyspace: str = "") -> str:
         """Return the value of a setting."""
         full = f"{keyspace}:{name}" if keyspace else name
-        return self.given.get(full, SETTINGS[name].default)
+        return self.overrides.get(full, SETTINGS[name].default)
 
     def number(self, name: str, keyspace: str = "") -> int:
         """Return the value of an integer setting."""
@@ -320,13 +320,13 @@ def setting_of(name: str) -> Setting:
     return SETTINGS[name.rpartition(":")[2]]
 
 
-def read_setting(name: str, text: str | None) -> tuple[str, str | None]:
+def parse_setting(name: str, text: str | None) -> tuple[str, str | None]:
     """Return a setting's name and value in canonical form, or raise `SettingError`. None stays None."""
     keyspace, colon, plain = name.rpartition(":")
     plain = plain.lower().replace("ziplist", "listpack")
     setting = SETTINGS.get(plain)
-    if setting is None or (colon and not setting.of_keyspace):
+    if setting is None or (colon and not setting.per_keyspace):
         raise SettingError("")
     if text and len(text) > VALUE_BYTES:
         raise SettingError(f"a value has at most {VALUE_BYTES} characters")
-    return keyspace + colon + plain, None if text is None else setting.read(text)
+    return keyspace + colon + plain, None if text is None else setting.parse(text)

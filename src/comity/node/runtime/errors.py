@@ -9,8 +9,8 @@ NO_QUORUM = b"-CLUSTERDOWN no quorum: nothing was done; try again, or see comity
 INDETERMINATE = (
     b"-INDETERMINATE no answer within the deadline; the command may have been or may yet be carried out\r\n"
 )
-NOT_KEPT = b"-INDETERMINATE the command was carried out once, but its answer is no longer kept\r\n"
-PARTLY = (
+REPLY_NOT_STORED = b"-INDETERMINATE the command was carried out once, but its answer is no longer kept\r\n"
+PARTLY_EXECUTED = (
     b"-INDETERMINATE the command was executed on some keys; on the others it failed or is still pending\r\n"
 )
 OVERLOADED = b"-TRYAGAIN too many commands are waiting on this node: nothing was done; try again later\r\n"
@@ -22,11 +22,11 @@ BEHIND = b"-TRYAGAIN this node has much to catch up with: nothing was done; ask 
 """Sent only to a proxying node, which then tries another replica."""
 HELD = b"-TRYAGAIN these keys are on their way to another group: nothing was done; try again\r\n"
 """An internal signal: the client's command is parked and retried instead of failing."""
-WAITED = (
+PARK_TIMEOUT = (
     b"-TRYAGAIN timed out waiting for keys that are migrating or locked by a transaction: nothing "
     b"was done; try again\r\n"
 )
-DEFECT = b"-ERR internal error: nothing was done; see this node's log, and please report the bug\r\n"
+INTERNAL_ERROR = b"-ERR internal error: nothing was done; see this node's log, and please report the bug\r\n"
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"
 TOO_OLD = resp.error(f"ERR this {REQUIRES_FINALIZE}")
 """The reply to a command that needs a newer cluster format than the current one."""

@@ -6,7 +6,7 @@ from collections import deque
 
 from comity.node.runtime.dynamic_config import DynamicConfig
 
-KEPT = 160
+MAX_SAMPLES = 160
 """The samples kept for each event, as in Redis."""
 NEVER_NS = 1 << 62
 COMMAND = "command"
@@ -22,18 +22,18 @@ class LatencyMonitor:
         self.events: dict[str, deque[tuple[int, int]]] = {}
         """The (Unix seconds, milliseconds) samples of each event, oldest first."""
         self.worst: dict[str, int] = {}
-        self.least_ns = NEVER_NS
+        self.threshold_ns = NEVER_NS
         settings.watch(self._configure)
 
     def _configure(self) -> None:
-        self.least_ns = self.settings.number("latency-monitor-threshold") * 1_000_000 or NEVER_NS
+        self.threshold_ns = self.settings.number("latency-monitor-threshold") * 1_000_000 or NEVER_NS
 
-    def note(self, event: str, took_ns: int, wall_ms: int) -> None:
+    def record(self, event: str, took_ns: int, wall_ms: int) -> None:
         """Record a latency sample if it reaches the threshold."""
-        if took_ns < self.least_ns:
+        if took_ns < self.threshold_ns:
             return
         second, took_ms = wall_ms // 1000, took_ns // 1_000_000
-        series = self.events.setdefault(event, deque(maxlen=KEPT))
+        series = self.events.setdefault(event, deque(maxlen=MAX_SAMPLES))
         if series and series[-1][0] == second:
             took_ms = max(took_ms, series.pop()[1])
         series.append((second, took_ms))

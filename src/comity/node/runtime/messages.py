@@ -16,7 +16,7 @@ KIND_CORE = 0
 """A message of the group's replication protocol, opaque to this layer."""
 KIND_FORWARD = 1
 """Batches of client commands for the leader to propose: a `Forward`."""
-KIND_DECLINE = 2
+KIND_NOT_LEADER = 2
 """The rejection of a `Forward`: a `NotLeader`."""
 KIND_RELAY = 4
 """Client commands proxied to a node that has a replica of their group: a `Relay`."""
@@ -32,21 +32,21 @@ KIND_PUBLICATION = 8
 """A Pub/Sub message: a `Publication`."""
 KIND_AUDIT = 10
 """The head of the sender's audit log: an `AuditHead`."""
-KIND_LEAVING_ASKED = 11
+KIND_DIRTY_KEYS_REQUEST = 11
 """A request for the keys to migrate out of a leaderless replica: a `DirtyKeysRequest`."""
-KIND_LEAVING_TOLD = 12
+KIND_DIRTY_KEYS_RESPONSE = 12
 """The response to a `DirtyKeysRequest`: a `DirtyKeysResponse`."""
 KIND_TIME = 13
 """The sender's hybrid logical time, which orders logged events across nodes: an `EventTime`."""
-KIND_LOOK = 14
+KIND_STATUS_REQUEST = 14
 """A request for the receiver's status: a `StatusRequest`."""
-KIND_SIGHT = 15
+KIND_STATUS = 15
 """The response to a `StatusRequest`: a `NodeStatus`."""
 KIND_TRACED = 16
 """The trace context of a log entry in the same frame: a `Traced`."""
-KIND_SPANS_ASKED = 17
+KIND_SPANS_REQUEST = 17
 """A request for the receiver's spans of one trace: a `SpansRequest`."""
-KIND_SPANS_TOLD = 18
+KIND_SPANS_RESPONSE = 18
 """The response to a `SpansRequest`: a `SpansResponse`."""
 KIND_SYSTEM_CLOCK_REQUEST = 24
 """Asks for the receiver's clock: a `SystemClockRequest`. Sent only to nodes that read format 8."""
@@ -60,7 +60,7 @@ KIND_CLOCK_REQUEST = 32
 """A request for the time of a leaderless replica. The body is empty."""
 KIND_CLOCK_REPLY = 33
 """The response to a request for a leaderless replica's time: a `ClockReply`."""
-KIND_STRANGER = 6
+KIND_NOT_A_MEMBER = 6
 """A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields
 BUCKETS_NS = (*(50_000 << power for power in range(12)), 500_000_000, 1_000_000_000, 5_000_000_000)
 """Upper edges of the latency buckets, nanoseconds; one more bucket holds what is slower."""
 
-MOST_GROUPS = 10_000
+MAX_GROUPS = 10_000
 
 
 class Histogram:
@@ -86,8 +86,8 @@ class Metrics:
 
     def counters(self) -> list[tuple[str, str, int]]:
         """Return the name, help text and value of every counter."""
-        told = [(each.name, each.metadata.get("text")) for each in fields(self)]
-        return [(name, text, getattr(self, name)) for name, text in told if text]
+        described = [(each.name, each.metadata.get("text")) for each in fields(self)]
+        return [(name, text, getattr(self, name)) for name, text in described if text]
 
     def observe(self, command: str, latency_ns: int, times: int = 1) -> None:
         """Record the latency of `times` commands."""
@@ -100,12 +100,12 @@ class Metrics:
             found = self.latency[command] = Histogram()
         return found
 
-    def of_group(self, number: int) -> Histogram:
+    def group_histogram(self, number: int) -> Histogram:
         """Return the latency histogram of a group. Creating one may evict the oldest."""
         found = self.groups.get(number)
         if found is None:
             found = self.groups[number] = Histogram()
-            if len(self.groups) > MOST_GROUPS:
+            if len(self.groups) > MAX_GROUPS:
                 del self.groups[next(iter(self.groups))]
         return found
 

@@ -13,16 +13,16 @@ import msgspec
 
 from comity.node.runtime.messages import Span
 
-KEPT = 4096
+MAX_FINISHED = 4096
 """The capacity of the buffer of finished spans, and of the export queue."""
-MOST_OPEN, LONGEST_NS = 1000, 600_000_000_000
+MAX_OPEN, MAX_OPEN_NS = 1000, 600_000_000_000
 """The limits on the number and age of open spans. Beyond them the oldest is ended as lost, which happens, for
 example, when its group was dropped.
 """
-MOST_LINKS = 32
-AT_ONCE = 128
+MAX_LINKS = 32
+CONVERT_BATCH = 128
 LOST = "span did not finish"
-_WRITTEN = re.compile(
+_TRACEPARENT = re.compile(
     r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
 )
 _TRACE = re.compile("[0-9a-f]{32}")
@@ -34,21 +34,21 @@ class SpanContext(msgspec.Struct, frozen=True, gc=False):
     trace: str
     span: str
 
-    def write(self) -> str:
+    def traceparent(self) -> str:
         """Return the `traceparent` header, see https://www.w3.org/TR/trace-context/."""
         return f"00-{self.trace}-{self.span}-01"
 
 
-def read_mark(text: str) -> tuple[SpanContext, bool] | None:
+def parse_traceparent(text: str) -> tuple[SpanContext, bool] | None:
     """Parse a `traceparent` header into its context and its sampled flag. Return None if it is invalid."""
-    found = _WRITTEN.fullmatch(text)
+    found = _TRACEPARENT.fullmatch(text)
     if found is None:
         return None
     trace, span, flags, rest = found.groups()
     return (SpanContext(trace, span), flags[1] in "13579bdf") if rest is None or text[:2] != "00" else None
 
 
-def is_trace(name: str) -> bool:
+def is_trace_id(name: str) -> bool:
     """Return whether `name` is a well-formed trace ID."""
     return _TRACE.fullmatch(name) is not None
 
@@ -59,7 +59,7 @@ class ActiveSpan(msgspec.Struct, eq=False, gc=False):
     The span of a client request ends when `Connection.commands` reaches `until`.
     """
 
-    mark: SpanContext
+    context: SpanContext
     parent: str
     name: str
     began_ns: int
@@ -78,7 +78,7 @@ class Clocks(Protocol):
     wall_ms: int
 
 
-def _names(seed: bytes) -> Iterator[list[str]]:
+def _random_ids(seed: bytes) -> Iterator[list[str]]:
     """Yield batches of pseudorandom 8-byte IDs in hexadecimal."""
     draws = shake_128(seed)
     while True:
@@ -94,7 +94,7 @@ class Tracer:
         self.open: dict[str, ActiveSpan] = {}
         """The open spans by ID, oldest first. While it is empty, callers can skip all tracing."""
         self._ended: list[ActiveSpan] = []
-        self._kept: deque[Span] = deque(maxlen=KEPT)
+        self._finished: deque[Span] = deque(maxlen=MAX_FINISHED)
         self._unsent: deque[Span] | None = None
         self.dropped = 0
         """The number of spans dropped because the export queue was full."""
@@ -103,10 +103,10 @@ class Tracer:
         self.writing: list[tuple[SpanContext, str, int]] = []
         """The spans that end when the WAL write in flight is durable, in the form of `unwritten`."""
         self._count = 0
-        self._requests: deque[tuple[int, Span]] = deque(maxlen=KEPT)
+        self._requests: deque[tuple[int, Span]] = deque(maxlen=MAX_FINISHED)
         """The spans of client requests with their sequence numbers, so that listing them needs no scan."""
         self._clocks = clocks
-        self._name = chain.from_iterable(_names(seed)).__next__
+        self._next_id = chain.from_iterable(_random_ids(seed)).__next__
         self._ahead_ns = 0
         """The estimated offset of Unix time from the monotonic clock."""
 
@@ -114,127 +114,127 @@ class Tracer:
         self, name: str, parent: SpanContext | None = None, began_ns: int | None = None, **fields: str | int
     ) -> ActiveSpan:
         """Open a span, starting a new trace if there is no `parent`. `began_ns` defaults to now."""
-        now_ns, draw = self._clocks.now_ns, self._name
-        trace, above = (draw() + draw(), "") if parent is None else (parent.trace, parent.span)
-        own = draw()
+        now_ns, next_id = self._clocks.now_ns, self._next_id
+        trace, parent_id = (next_id() + next_id(), "") if parent is None else (parent.trace, parent.span)
+        own = next_id()
         found = ActiveSpan(
-            SpanContext(trace, own), above, name, now_ns if began_ns is None else began_ns, fields
+            SpanContext(trace, own), parent_id, name, now_ns if began_ns is None else began_ns, fields
         )
         for oldest in self.open.values():
-            if now_ns - oldest.began_ns > LONGEST_NS or len(self.open) >= MOST_OPEN:
+            if now_ns - oldest.began_ns > MAX_OPEN_NS or len(self.open) >= MAX_OPEN:
                 self.end(oldest, LOST)
             break
         self.open[own] = found
         return found
 
-    def join(
+    def begin_shared(
         self, name: str, requests: Sequence[SpanContext], began_ns: int | None = None, **fields: str | int
     ) -> ActiveSpan:
         """Open a span shared by several requests, as a child of the first with links to the others."""
         found = self.begin(name, requests[0], began_ns, **fields)
         if len(requests) > 1:
-            found.links = list(requests[1 : MOST_LINKS + 1])
+            found.links = list(requests[1 : MAX_LINKS + 1])
         return found
 
-    def end(self, step: ActiveSpan, failed: str = "") -> None:
+    def end(self, active: ActiveSpan, failed: str = "") -> None:
         """End a span, with an error message if it failed. Do nothing if it has already ended."""
-        mark = step.mark
-        if self.open.pop(mark.span, None) is None:
+        span_context = active.context
+        if self.open.pop(span_context.span, None) is None:
             return
-        step.ended_ns, step.ended_ms = self._clocks.now_ns, self._clocks.wall_ms
-        step.failed = failed or step.failed
-        self._ended.append(step)
-        if len(self._ended) >= AT_ONCE:
-            self._keep()
+        active.ended_ns, active.ended_ms = self._clocks.now_ns, self._clocks.wall_ms
+        active.failed = failed or active.failed
+        self._ended.append(active)
+        if len(self._ended) >= CONVERT_BATCH:
+            self._convert_ended()
 
-    def note(self, name: str, parent: SpanContext, began_ns: int, **fields: str | int) -> None:
+    def record(self, name: str, parent: SpanContext, began_ns: int, **fields: str | int) -> None:
         """Record a span that started at `began_ns` and ends now."""
-        clocks, mark = self._clocks, SpanContext(parent.trace, self._name())
+        clocks, span_context = self._clocks, SpanContext(parent.trace, self._next_id())
         self._ended.append(
-            ActiveSpan(mark, parent.span, name, began_ns, fields, clocks.now_ns, clocks.wall_ms)
+            ActiveSpan(span_context, parent.span, name, began_ns, fields, clocks.now_ns, clocks.wall_ms)
         )
-        if len(self._ended) >= AT_ONCE:
-            self._keep()
+        if len(self._ended) >= CONVERT_BATCH:
+            self._convert_ended()
 
-    def _keep(self) -> None:
+    def _convert_ended(self) -> None:
         """Convert the ended spans to `Span` messages. Doing this in batches keeps the code warm in
         the cache.
         """
         ended, self._ended = self._ended, []
-        for step in ended:
-            ahead_ns = step.ended_ms * 1_000_000 - step.ended_ns
+        for active in ended:
+            ahead_ns = active.ended_ms * 1_000_000 - active.ended_ns
             if not 0 <= self._ahead_ns - ahead_ns < 2_000_000:
                 # Unix time is truncated to milliseconds, so the largest offset seen is the most accurate.
                 self._ahead_ns = ahead_ns
             span = Span(
-                step.mark.trace,
-                step.mark.span,
-                step.parent,
+                active.context.trace,
+                active.context.span,
+                active.parent,
                 self.node,
-                step.name,
-                (step.began_ns + self._ahead_ns) // 1000,
-                max(0, step.ended_ns - step.began_ns) // 1000,
-                step.fields,
-                [link.write() for link in step.links] if step.links else [],
-                step.failed,
+                active.name,
+                (active.began_ns + self._ahead_ns) // 1000,
+                max(0, active.ended_ns - active.began_ns) // 1000,
+                active.fields,
+                [link.traceparent() for link in active.links] if active.links else [],
+                active.failed,
             )
-            self._kept.append(span)
+            self._finished.append(span)
             self._count += 1
-            if "client" in step.fields:
+            if "client" in active.fields:
                 self._requests.append((self._count, span))
             if self._unsent is not None:
-                self.dropped += len(self._unsent) == KEPT
+                self.dropped += len(self._unsent) == MAX_FINISHED
                 self._unsent.append(span)
 
     @property
-    def kept(self) -> deque[Span]:
+    def finished(self) -> deque[Span]:
         """The most recent finished spans, oldest first."""
-        self._keep()
-        return self._kept
+        self._convert_ended()
+        return self._finished
 
     @property
     def unsent(self) -> deque[Span] | None:
         """The spans that wait for export to a collector; None if export is off."""
-        self._keep()
+        self._convert_ended()
         return self._unsent
 
-    def of(self, trace: str) -> list[Span]:
+    def spans_of(self, trace: str) -> list[Span]:
         """Return the finished spans of one trace that are still in the buffer."""
-        return [span for span in self.kept if span.trace == trace]
+        return [span for span in self.finished if span.trace == trace]
 
     def export(self, *, wanted: bool) -> None:
         """Turn the export queue on or off."""
         if wanted != (self.unsent is not None):
-            self._unsent = deque(maxlen=KEPT) if wanted else None
+            self._unsent = deque(maxlen=MAX_FINISHED) if wanted else None
 
-    def take(self) -> list[Span]:
+    def drain(self) -> list[Span]:
         """Remove and return the spans that wait for export."""
         spans = list(self.unsent or ())
         if self.unsent:
             self.unsent.clear()
         return spans
 
-    def newest(self, most: int) -> Iterable[Span]:
+    def newest(self, limit: int) -> Iterable[Span]:
         """Return the spans of the latest client requests, newest first."""
-        self._keep()
-        oldest = self._count - len(self._kept)
-        return [span for number, span in islice(reversed(self._requests), most) if number > oldest]
+        self._convert_ended()
+        oldest = self._count - len(self._finished)
+        return [span for number, span in islice(reversed(self._requests), limit) if number > oldest]
 
     # -- WAL writes
 
-    def write(self, parent: SpanContext, keyspace: str) -> None:
+    def trace_wal_write(self, parent: SpanContext, keyspace: str) -> None:
         """Start a span for a traced record that goes into the next WAL write."""
-        if len(self.unwritten) < MOST_OPEN:
+        if len(self.unwritten) < MAX_OPEN:
             self.unwritten.append((parent, keyspace, self._clocks.now_ns))
 
-    def write_begins(self, due: bool) -> None:
+    def on_wal_write_started(self, due: bool) -> None:
         """Attach the waiting spans to the WAL write that starts now, or drop them if `due` is false."""
         if due:
             self.writing += self.unwritten
         self.unwritten = []
 
-    def written(self) -> None:
+    def on_wal_written(self) -> None:
         """End the spans of the WAL write that has become durable."""
         done, self.writing = self.writing, []
         for parent, keyspace, began_ns in done:
-            self.note("WAL write", parent, began_ns, keyspace=keyspace)
+            self.record("WAL write", parent, began_ns, keyspace=keyspace)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-REST = 5
+PAUSE_FACTOR = 5
 """The pause after a turn of work, as a multiple of that turn's duration."""
-LONGEST_NS = 20_000_000
+MAX_TURN_NS = 20_000_000
 """The cap on the measured duration of a turn. Anything longer is assumed to be idle time."""
 
 
@@ -18,17 +18,17 @@ class CatchUpThrottle:
     def __init__(self) -> None:
         self.until_ns = 0
         """The end of the current pause."""
-        self._taken_ns = 0
+        self._acquired_ns = 0
 
-    def take(self, now_ns: int) -> bool:
+    def try_acquire(self, now_ns: int) -> bool:
         """Return whether the caller may work in this turn."""
-        if self._taken_ns == now_ns:
+        if self._acquired_ns == now_ns:
             return False
         # Time is constant within a turn, so the previous turn's duration is known only now.
-        if self._taken_ns:
-            self.until_ns = now_ns + REST * min(now_ns - self._taken_ns, LONGEST_NS)
-            self._taken_ns = 0
+        if self._acquired_ns:
+            self.until_ns = now_ns + PAUSE_FACTOR * min(now_ns - self._acquired_ns, MAX_TURN_NS)
+            self._acquired_ns = 0
         if now_ns < self.until_ns:
             return False
-        self._taken_ns = now_ns
+        self._acquired_ns = now_ns
         return True

@@ -14,7 +14,7 @@ Envelope = tuple[int, int, bytes | memoryview]
 
 
 @dataclass(slots=True, frozen=True)
-class JournalWrite:
+class WalWrite:
     """A request to append `data` to a WAL segment, sync it, and call `Host.on_wal_written(sequence)`.
 
     At most one is outstanding. If `creates` is true, the segment is new and its directory entry must be
@@ -59,7 +59,7 @@ class Turn:
 
     # The (peer, envelopes) of each frame to send. A frame for a disconnected peer may be dropped.
     frames: list[tuple[int, list[Envelope]]] = field(default_factory=list)
-    journal: JournalWrite | None = None
+    wal_write: WalWrite | None = None
     # The (connection, bytes) to send, in order for each connection.
     replies: list[tuple[int, bytes]] = field(default_factory=list)
     # The connections to close once their replies are flushed.
@@ -69,8 +69,8 @@ class Turn:
     jobs: list[Job] = field(default_factory=list)
     # The (task ID, function) pairs to run off the loop in any order. Report each with `Host.on_task_done`,
     # even if it raised.
-    work: list[tuple[int, Callable[[], object]]] = field(default_factory=list)
-    errands: Sequence[EngineCall] = ()
+    tasks: list[tuple[int, Callable[[], object]]] = field(default_factory=list)
+    engine_calls: Sequence[EngineCall] = ()
     # The lines to append to the audit log. Report the result with `AuditTrail.on_written`.
     audit: list[Line] = field(default_factory=list)
     # If not None, the complete set of peers to stay connected to, as node ID -> host:port.

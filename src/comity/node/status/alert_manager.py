@@ -15,7 +15,7 @@ from functools import partial
 from comity.formats import resp
 from comity.keyspaces.catalogue import Alert, with_alerts
 from comity.node.control.metadata_group import MetadataGroup
-from comity.node.runtime.alert_rules import RULES, AlertInput, silences
+from comity.node.runtime.alert_rules import RULES, AlertInput, parse_silences
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeStatus
@@ -123,7 +123,7 @@ class AlertManager:
         Only one change is in flight at a time. The next evaluation picks up whatever is left.
         """
         known = self.metadata.catalogue.alerts
-        hold_ns = {rule.name: rule.patience_s * SECOND_NS for rule in RULES}
+        hold_ns = {rule.name: rule.pending_s * SECOND_NS for rule in RULES}
         raised = {
             name: Alert(self.context.wall_ms, text)
             for name, text in self._firing.items()
@@ -164,9 +164,9 @@ class AlertManager:
         pairs = {node: samples for node, samples in self._samples.items() if len(samples) > 1}
         return AlertInput(
             members=self.metadata.members.everyone(),
-            sights={node: status for node, (_, status) in fresh.items()},
-            before={node: samples[0] for node, samples in pairs.items()},
-            passed_s={node: (samples[1].at_ms - samples[0].at_ms) / 1000 for node, samples in pairs.items()},
+            statuses={node: status for node, (_, status) in fresh.items()},
+            previous={node: samples[0] for node, samples in pairs.items()},
+            elapsed_s={node: (samples[1].at_ms - samples[0].at_ms) / 1000 for node, samples in pairs.items()},
             wall_s=self.context.wall_ms / 1000,
             ahead_ms={
                 node: status.at_ms - self.context.wall_ms + (now_ns - at_ns) // MILLISECOND_NS
@@ -178,7 +178,7 @@ class AlertManager:
         )
 
     def _evaluate_rules(self, rule_input: AlertInput) -> dict[str, str]:
-        off = silences(self.context.settings.text("comity-alerts-off"))
+        off = parse_silences(self.context.settings.text("comity-alerts-off"))
         silenced = {name for name, until_s in off.items() if not until_s or rule_input.wall_s < until_s}
         found: dict[str, str] = {}
         for rule in RULES:
@@ -187,7 +187,7 @@ class AlertManager:
             try:
                 found |= {f"{rule.name} {subject}": text for subject, text in rule.find(rule_input).items()}
             except Exception as error:  # noqa: BLE001  # A faulty rule must not stop the node.
-                self.context.defect(error, rule=rule.name)
+                self.context.report_internal_error(error, rule=rule.name)
         return found
 
     def _evaluate_soon(self) -> None:
@@ -196,7 +196,7 @@ class AlertManager:
     def _notify(self, name: str, alert: Alert) -> None:
         """Send the notification for an alert in the catalogue, and remember whether it was delivered."""
         self._notifying.add(name)
-        self.context.note("alert", alert=name, text=alert.text)
+        self.context.log_event("alert", alert=name, text=alert.text)
 
         def on_sent(notified: bool) -> None:
             self._notifying.discard(name)

@@ -23,11 +23,11 @@ from comity.node.groups.local import Replica
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
-from comity.node.runtime.alert_rules import RULES, silences
+from comity.node.runtime.alert_rules import RULES, parse_silences
 from comity.node.runtime.backup_messages import Progress
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.event_log import KEPT
+from comity.node.runtime.event_log import EVENT_BUFFER_SIZE
 from comity.node.runtime.messages import Event, GroupStatus, NodeStatus, SlowCommand, StatusRequest, Verdict
 from comity.node.runtime.metrics import BUCKETS_NS, Histogram
 from comity.node.status.ineffective_settings import ineffective_settings
@@ -80,7 +80,7 @@ class ClusterStatus:
     """The latest result that the consistency probe (`comity watch`) reported for each keyspace."""
     _peer_statuses: dict[int, tuple[int, NodeStatus]] = field(default_factory=dict)
     """The arrival time and content of each peer's latest status."""
-    _events: deque[Event] = field(default_factory=lambda: deque(maxlen=2 * KEPT))
+    _events: deque[Event] = field(default_factory=lambda: deque(maxlen=2 * EVENT_BUFFER_SIZE))
     """The recent events of all nodes, in order of arrival."""
     _event_count: int = 0
     """The number of events collected since this node started. Clients use it as a cursor."""
@@ -99,7 +99,7 @@ class ClusterStatus:
             version=self.version,
             incarnation=context.incarnation,
             at_ms=context.system_ms,
-            uptime_s=(context.now_ns - context.began_ns) // 1_000_000_000,
+            uptime_s=(context.now_ns - context.started_ns) // 1_000_000_000,
             ready=ready,
             health=health,
             clients=len(self.clients.connections),
@@ -113,13 +113,13 @@ class ClusterStatus:
             events=tuple(context.events.since(since)[-MAX_EVENTS:]),
             verdicts=tuple(self.verdicts.values()),
             backup=self.backup(),
-            keys=tuple(self.clients.traced.keys.told()),
-            requests=tuple(context.spans.newest(MAX_TRACED_REQUESTS)),
+            keys=tuple(self.clients.sampler.keys.report()),
+            requests=tuple(context.tracer.newest(MAX_TRACED_REQUESTS)),
             **msgspec.structs.asdict(resources),
         )
 
     def _slow_commands(self) -> Iterable[SlowCommand]:
-        for slow in list(self.clients.onlookers.slow)[:MAX_SLOW_COMMANDS]:
+        for slow in list(self.clients.monitor.slow)[:MAX_SLOW_COMMANDS]:
             words = b" ".join(slow.words).decode("utf-8", "backslashreplace")
             yield SlowCommand(slow.wall_s, slow.took_us, words[:MAX_COMMAND_CHARS], slow.address)
 
@@ -133,7 +133,7 @@ class ClusterStatus:
             before = self.verdicts.get(verdict.keyspace)
             self.verdicts[verdict.keyspace] = verdict
             if not verdict.holds and (before is None or before.holds):
-                self.context.note(
+                self.context.log_event(
                     "promise broken",
                     keyspace=verdict.keyspace,
                     promised=verdict.level,
@@ -149,12 +149,12 @@ class ClusterStatus:
             if now_ns - self._polled_ns.get(peer, -POLL_INTERVAL_NS) >= POLL_INTERVAL_NS:
                 self._polled_ns[peer] = now_ns
                 request = StatusRequest(self._newest_event.get(peer, 0))
-                self.context.send(peer, 0, messages.KIND_LOOK, messages.encode(request))
+                self.context.send(peer, 0, messages.KIND_STATUS_REQUEST, messages.encode(request))
 
     def on_status_request(self, peer: int, number: int, request: StatusRequest) -> None:
         """Send this node's status to the peer that requested it."""
         status = self.local_status(request.since)
-        self.context.send(peer, 0, messages.KIND_SIGHT, messages.encode(status))
+        self.context.send(peer, 0, messages.KIND_STATUS, messages.encode(status))
 
     def on_status(self, peer: int, number: int, status: NodeStatus) -> None:
         """Validate and cache a peer's status."""
@@ -221,7 +221,7 @@ class ClusterStatus:
             "remedies": REMEDIES,
             "silences": {
                 name: until_s
-                for name, until_s in silences(self.context.settings.text("comity-alerts-off")).items()
+                for name, until_s in parse_silences(self.context.settings.text("comity-alerts-off")).items()
                 if not until_s or until_s > self.context.wall_ms // 1000
             },
             "decisions": [{"at_ms": at_ms, "reason": reason} for at_ms, reason in catalogue.decisions],

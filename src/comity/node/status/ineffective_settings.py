@@ -20,9 +20,9 @@ def ineffective_settings(
 ) -> dict[str, list[str]]:
     """Return for each affected keyspace one sentence per setting that has no effect on it."""
     found: dict[str, list[str]] = {}
-    if not settings.given:
+    if not settings.overrides:
         return found
-    if any(f"{DEFAULT}:{name}" in settings.given for name in ("maxmemory", "maxmemory-policy")):
+    if any(f"{DEFAULT}:{name}" in settings.overrides for name in ("maxmemory", "maxmemory-policy")):
         found[DEFAULT] = ["settings with the prefix `default:` have no effect: set them without a prefix"]
     for group in router.chartered.values():
         if settings.number("maxmemory", group.name):
@@ -64,5 +64,5 @@ def _without_log(settings: DynamicConfig, name: str, protocol: AnyProtocol, *, h
             yield f"{name}:maxmemory has no effect with {policy}: {mode} supports only the allkeys policies"
     if settings.text("notify-keyspace-events"):
         yield f"notify-keyspace-events has no effect: {mode} keyspaces send no keyspace notifications"
-    if hashed and "comity-shard-bytes" in settings.given and settings.number("comity-shard-bytes"):
+    if hashed and "comity-shard-bytes" in settings.overrides and settings.number("comity-shard-bytes"):
         yield f"comity-shard-bytes has no effect: {mode} shards are not split by size"

@@ -64,8 +64,8 @@ class LocalStatus:
             return "this node serves only signed requests for Byzantine keyspaces"
         if self.peers.removed:
             return "this node is not a member of the cluster: it was removed, or is still being added"
-        if self.audit.trouble:
-            return f"the audit log cannot be written: {self.audit.trouble}"
+        if self.audit.write_error:
+            return f"the audit log cannot be written: {self.audit.write_error}"
         for group in self.router.replicas.values():
             reason = group.health() if group.number not in self.router.remotes else ""
             if reason:
@@ -87,7 +87,7 @@ class LocalStatus:
             "cluster": config.cluster,
             "version": config.version,
             "incarnation": context.incarnation,
-            "uptime_s": (context.now_ns - context.began_ns) // 1_000_000_000,
+            "uptime_s": (context.now_ns - context.started_ns) // 1_000_000_000,
             "format": context.format,
             "newest_format": config.formats.newest,
             "ready": healthy,

@@ -34,22 +34,25 @@ class TraceCollector:
             del self._remote_spans[next(iter(self._remote_spans))]
         request = messages.encode(SpansRequest(trace_id))
         for peer in self.connected_peers:
-            self.context.send(peer, 0, messages.KIND_SPANS_ASKED, request)
+            self.context.send(peer, 0, messages.KIND_SPANS_REQUEST, request)
 
     def trace(self, trace_id: str) -> list[dict[str, Any]]:
         """Return the spans of a trace that are known so far, ordered by start time, as
         JSON-compatible data.
         """
         response = self._remote_spans.get(trace_id, {})
-        spans = [*self.context.spans.of(trace_id), *(span for each in response.values() for span in each)]
+        spans = [
+            *self.context.tracer.spans_of(trace_id),
+            *(span for each in response.values() for span in each),
+        ]
         found: list[dict[str, Any]] = msgspec.to_builtins(sorted(spans, key=lambda span: span.began_us))
         return found
 
     def on_request(self, peer: int, number: int, request: SpansRequest) -> None:
         """Send the local spans of a trace to the peer that requested them."""
         trace_id = request.trace
-        response = SpansResponse(trace_id, self.context.spans.of(trace_id)[-MAX_SPANS:])
-        self.context.send(peer, 0, messages.KIND_SPANS_TOLD, messages.encode(response))
+        response = SpansResponse(trace_id, self.context.tracer.spans_of(trace_id)[-MAX_SPANS:])
+        self.context.send(peer, 0, messages.KIND_SPANS_RESPONSE, messages.encode(response))
 
     def on_response(self, peer: int, number: int, response: SpansResponse) -> None:
         """Cache the spans that a peer returned, unless the trace has been evicted."""

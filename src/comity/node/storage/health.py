@@ -22,10 +22,10 @@ from comity.node.storage.wal import WriteAheadLog
 MISCONF = (
     b"-MISCONF this node cannot write to its disk (%b): nothing was done; free some space and try again\r\n"
 )
-FSYNCS_REMEMBERED = 32
+FSYNC_SAMPLES = 32
 FSYNC_FRESH_NS = 5_000_000_000
 
-LOG, STATE, ROOM = "log", "state", "room"
+LOG, STATE, SPACE = "log", "state", "room"
 
 
 @dataclass(eq=False)
@@ -33,35 +33,35 @@ class DiskHealth:
     """The degraded conditions and the WAL fsync latency of one node's disk."""
 
     context: NodeContext
-    journal: WriteAheadLog
-    hand_over: Callable[[], None]
-    troubles: dict[str, str] = field(default_factory=dict)
+    wal: WriteAheadLog
+    transfer_leaderships: Callable[[], None]
+    problems: dict[str, str] = field(default_factory=dict)
     """The reason for each current degraded condition. Empty while the disk is healthy."""
-    fsyncs_ns: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=FSYNCS_REMEMBERED))
+    fsyncs_ns: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=FSYNC_SAMPLES))
     """The (end time, duration) of the most recent WAL writes."""
     _writing_since_ns: int = 0
 
     @property
-    def stuck(self) -> str:
+    def wal_blocked_reason(self) -> str:
         """The reason why nothing can be written to the WAL now, or an empty string."""
-        return self.troubles.get(LOG) or self.troubles.get(STATE, "")
+        return self.problems.get(LOG) or self.problems.get(STATE, "")
 
     @property
-    def behind(self) -> str:
+    def engine_stalled_reason(self) -> str:
         """The reason why the WAL waits for the storage engine, or an empty string."""
-        return self.troubles.get(STATE, "")
+        return self.problems.get(STATE, "")
 
     @property
     def reason(self) -> str:
         """The reason why client writes are rejected, or an empty string."""
-        return self.stuck or self.troubles.get(ROOM, "")
+        return self.wal_blocked_reason or self.problems.get(SPACE, "")
 
-    def refusal(self, write: bool, keyed: bool) -> bytes | None:
+    def rejection(self, write: bool, keyed: bool) -> bytes | None:
         """Return the error for a command that the disk's condition rules out, or None.
 
         Reads of a leaderless (`keyed`) group may write to the WAL too, but the reserve is enough for that.
         """
-        reason = self.reason if write else self.stuck if keyed else ""
+        reason = self.reason if write else self.wal_blocked_reason if keyed else ""
         if not reason:
             return None
         return MISCONF % reason.replace("\r", " ").replace("\n", " ").encode("utf-8", "replace")
@@ -76,57 +76,57 @@ class DiskHealth:
         # A node that the others avoid writes little, so old samples would keep it looking slow.
         fsyncs = sorted(took for ended_ns, took in self.fsyncs_ns if now - ended_ns < FSYNC_FRESH_NS)
         usual = fsyncs[len(fsyncs) * 9 // 10] if fsyncs else 0
-        waits = self.journal.flying or STATE in self.troubles
+        waits = self.wal.write_in_flight or STATE in self.problems
         return max(usual, now - self._writing_since_ns) if waits else usual
 
-    def writing(self) -> None:
+    def on_wal_write_started(self) -> None:
         """Record that a WAL write starts now."""
         self._writing_since_ns = self.context.now_ns
 
-    def written(self) -> None:
+    def on_wal_written(self) -> None:
         """Record the latency of a completed WAL write, and clear an earlier WAL failure."""
         now = self.context.now_ns
         took_ns = now - self._writing_since_ns
         self.fsyncs_ns.append((now, took_ns))
-        self.context.spikes.note(DISK, took_ns, self.context.wall_ms)
-        if self.troubles:
-            self._over(LOG)
+        self.context.latency.record(DISK, took_ns, self.context.wall_ms)
+        if self.problems:
+            self._clear_problem(LOG)
 
-    def failed(self, reason: str) -> None:
+    def on_wal_failed(self, reason: str) -> None:
         """Record a failed WAL write and transfer all leaderships."""
         # A leader could keep committing on its followers' disks, while unwritten records pile up in memory.
-        self._trouble(LOG, reason)
-        self.hand_over()
+        self._set_problem(LOG, reason)
+        self.transfer_leaderships()
 
-    def fell_behind(self, reason: str) -> None:
+    def on_engine_stalled(self, reason: str) -> None:
         """Record that the storage engine cannot write and the WAL is as far ahead of it as allowed."""
-        if self._trouble(STATE, reason):
-            self.hand_over()
+        if self._set_problem(STATE, reason):
+            self.transfer_leaderships()
 
-    def caught_up(self) -> None:
+    def on_engine_recovered(self) -> None:
         """Record that the storage engine can write again."""
-        self._over(STATE)
+        self._clear_problem(STATE)
 
-    def ran_low(self, reason: str) -> None:
+    def on_space_low(self, reason: str) -> None:
         """Record that the disk is full and the reserve is in use."""
-        if self._trouble(ROOM, reason):
-            self.context.note("disk full, reserve in use", reason=reason)
-            self.hand_over()
+        if self._set_problem(SPACE, reason):
+            self.context.log_event("disk full, reserve in use", reason=reason)
+            self.transfer_leaderships()
 
-    def has_room(self) -> bool:
+    def on_space_restored(self) -> bool:
         """Record that the disk reserve is restored. Return whether it had been in use."""
-        was_low = self._over(ROOM)
+        was_low = self._clear_problem(SPACE)
         if was_low:
-            self.context.note("disk has room again")
+            self.context.log_event("disk has room again")
         return was_low
 
-    def _trouble(self, what: str, reason: str) -> bool:
+    def _set_problem(self, what: str, reason: str) -> bool:
         """Enter a degraded condition, and return whether it is new."""
-        news = what not in self.troubles
-        self.troubles[what] = reason
-        self.context.moment += 1
-        return news
+        is_new = what not in self.problems
+        self.problems[what] = reason
+        self.context.admission_epoch += 1
+        return is_new
 
-    def _over(self, what: str) -> bool:
-        self.context.moment += 1
-        return self.troubles.pop(what, None) is not None
+    def _clear_problem(self, what: str) -> bool:
+        self.context.admission_epoch += 1
+        return self.problems.pop(what, None) is not None

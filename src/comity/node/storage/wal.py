@@ -18,7 +18,7 @@ import msgspec
 from comity.formats import wal
 from comity.formats.errors import TruncatedLog
 from comity.formats.versions import FIRST
-from comity.node.runtime.turn import Envelope, JournalWrite
+from comity.node.runtime.turn import Envelope, WalWrite
 from comity.replica import Record
 from comity.store.engines.encrypted import RowCipher
 
@@ -57,7 +57,7 @@ class _Segment(msgspec.Struct, eq=False):
     unnumbered: bool = False
     """Whether its `Boot` names no format, see `WriteAheadLog.unnumbered`."""
 
-    def note(self, group: int, index: int) -> None:
+    def record_index(self, group: int, index: int) -> None:
         if index > self.highest.get(group, 0):
             self.highest[group] = index
 
@@ -75,7 +75,7 @@ class Written(msgspec.Struct, frozen=True):
     """The result of a durable write: each group's total of durable records, and the messages now sendable."""
 
     counts: dict[int, int]
-    freed: list[tuple[int, Envelope]]
+    released: list[tuple[int, Envelope]]
 
 
 class WriteAheadLog:
@@ -107,8 +107,8 @@ class WriteAheadLog:
         self._current: _Segment | None = None
         self._next_sequence = 1
         self._open = _Batch()
-        self._flying: _Batch | None = None
-        self._flying_sequence = 0
+        self._inflight: _Batch | None = None
+        self._inflight_sequence = 0
         self._totals: dict[int, int] = {}
         self._forgotten: dict[int, None] = {}
         self._opening = False
@@ -122,39 +122,39 @@ class WriteAheadLog:
         `durable` is the sequence number of a frame known to have been synced, or 0. A crash cannot lose such
         a frame, so a log that ends before it has been damaged.
         """
-        journal = cls()
-        journal.cipher = cipher
+        log = cls()
+        log.cipher = cipher
         ordered = sorted(segments)
         expected: int | None = None
         for position, (name, data) in enumerate(ordered):
             last = position == len(ordered) - 1
             scan = wal.scan(name, data, expected, last, cipher.decrypt if cipher is not None else None)
             if scan.torn_bytes or not scan.frames:
-                journal.truncations.append((name, scan.valid_bytes if scan.frames else 0))
+                log.truncations.append((name, scan.valid_bytes if scan.frames else 0))
             if not scan.frames:
                 continue
             segment = _Segment(name)
             segment.size = scan.valid_bytes
             for frame in scan.frames:
                 expected = frame.sequence + 1
-                journal.frames_recovered += 1
+                log.frames_recovered += 1
                 for group, index, record in frame.records:
-                    segment.note(group, index)
-                    journal._restore(segment, group, index, record)
-            journal._segments.append(segment)
-            journal._next_sequence = expected if expected is not None else 1
-        if not journal._segments and ordered:
+                    segment.record_index(group, index)
+                    log._restore(segment, group, index, record)
+            log._segments.append(segment)
+            log._next_sequence = expected if expected is not None else 1
+        if not log._segments and ordered:
             # Every segment is torn. Do not go back to sequence numbers that may have been used.
-            journal._next_sequence = max(wal.first_sequence(name) for name, _ in ordered)
-        journal.unnumbered = journal.format == FIRST and any(each.unnumbered for each in journal._segments)
-        end = journal._next_sequence - 1
+            log._next_sequence = max(wal.first_sequence(name) for name, _ in ordered)
+        log.unnumbered = log.format == FIRST and any(each.unnumbered for each in log._segments)
+        end = log._next_sequence - 1
         if end < durable:
-            name = journal._segments[-1].name if journal._segments else wal.segment_name(1)
-            size = journal._segments[-1].size if journal._segments else 0
+            name = log._segments[-1].name if log._segments else wal.segment_name(1)
+            size = log._segments[-1].size if log._segments else 0
             raise TruncatedLog(
                 name, size, f"it ends with frame {end}, but frames up to {durable} were durable"
             )
-        return journal
+        return log
 
     def _restore(self, segment: _Segment, group: int, index: int, record: bytes) -> None:
         if group == HOST_GROUP:
@@ -166,7 +166,7 @@ class WriteAheadLog:
         else:
             self._recovered.setdefault(group, []).append(Record(index, record))
 
-    def recovered(self, group: int) -> Sequence[Record]:
+    def take_recovered(self, group: int) -> Sequence[Record]:
         """Return the recovered records of a group, oldest first. A second call returns nothing."""
         return self._recovered.pop(group, ())
 
@@ -238,12 +238,12 @@ class WriteAheadLog:
         self._totals[group] = total
         batch.counts[group] = total
 
-    def gate(self, peer: int, envelope: Envelope) -> bool:
+    def hold_until_durable(self, peer: int, envelope: Envelope) -> bool:
         """Hold a message until all records queued so far are durable. Return False if it can be sent now."""
         if self._open.records:
             self._open.gated.append((peer, envelope))
-        elif self._flying is not None:
-            self._flying.gated.append((peer, envelope))
+        elif self._inflight is not None:
+            self._inflight.gated.append((peer, envelope))
         else:
             return False
         return True
@@ -251,35 +251,35 @@ class WriteAheadLog:
     @property
     def idle(self) -> bool:
         """Whether no records are queued and no write is in flight."""
-        return self._flying is None and not self._open.records
+        return self._inflight is None and not self._open.records
 
     @property
-    def flying(self) -> bool:
+    def write_in_flight(self) -> bool:
         """Whether a write is in flight."""
-        return self._flying is not None
+        return self._inflight is not None
 
     @property
-    def waiting_bytes(self) -> int:
+    def queued_bytes(self) -> int:
         """The size of the records queued for the next write."""
         return self._open.size
 
     @property
-    def due(self) -> bool:
+    def write_due(self) -> bool:
         """Whether there is something to write and no write is in flight."""
-        return self._flying is None and bool(self._open.records or self._opening)
+        return self._inflight is None and bool(self._open.records or self._opening)
 
     def write(
         self,
         segment_bytes: int,
         checkpoint: Callable[[], Sequence[tuple[int, Record]]],
         compacted: Callable[[int], int],
-    ) -> JournalWrite | None:
+    ) -> WalWrite | None:
         """Start and return the next write, or return None if none is due.
 
         When a new segment is opened, `checkpoint` supplies the checkpoint records of all groups, and
         `compacted` the compaction index of each group.
         """
-        if not self.due:
+        if not self.write_due:
             return None
         self._opening = False
         batch, self._open = self._open, _Batch()
@@ -305,21 +305,21 @@ class WriteAheadLog:
             self._segments.append(current)
         for group, index, _ in records:
             if group not in self._forgotten:
-                current.note(group, index)
+                current.record_index(group, index)
         data = wal.encode_frame(sequence, records, self.cipher.encrypt if self.cipher is not None else None)
         current.size += len(data)
         self.bytes_written += len(data)
         self.frames_written += 1
-        self._flying = batch
-        self._flying_sequence = sequence
-        return JournalWrite(sequence, current.name, data, creates, removes)
+        self._inflight = batch
+        self._inflight_sequence = sequence
+        return WalWrite(sequence, current.name, data, creates, removes)
 
-    def written(self, sequence: int) -> Written | None:
+    def on_written(self, sequence: int) -> Written | None:
         """Complete the write in flight. Return None if `sequence` is not that write."""
-        batch = self._flying
-        if batch is None or sequence != self._flying_sequence:
+        batch = self._inflight
+        if batch is None or sequence != self._inflight_sequence:
             return None
-        self._flying = None
+        self._inflight = None
         return Written(batch.counts, batch.gated)
 
     def _removable(self, compacted: Callable[[int], int]) -> tuple[str, ...]:

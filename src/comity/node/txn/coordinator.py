@@ -18,7 +18,7 @@ import msgspec
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_TRANSACTIONS
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, CommandGroup, Connection
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import only_remove
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
@@ -99,7 +99,7 @@ class TxnCoordinator(Commands):
 
     def _lock_tables(self) -> list[TxnTable]:
         """Return the lock tables of the local replicas that currently have locked keys."""
-        replicas = self.directory.replicas.values()
+        replicas = self.router.replicas.values()
         return [group.machine.context.txns for group in replicas if group.has_log and group.has_locks]
 
     # -- client requests
@@ -116,12 +116,12 @@ class TxnCoordinator(Commands):
             if (oom_error := group.oom_rejection()) is not None:
                 return oom_error
         for group in groups:
-            if (rejection := self.admission.refusal(group, write=True, removes=removes)) is not None:
+            if (rejection := self.admission.rejection(group, write=True, removes=removes)) is not None:
                 return rejection
             name = group.keyspace_name.encode(), group.protocol.name.encode()
             if not group.has_log:
                 return LEADERLESS_UNSUPPORTED % name
-            if group in self.directory.chartered.values():
+            if group in self.router.chartered.values():
                 return BYZANTINE_UNSUPPORTED % name
             if group.guarantees.may_lose_writes:
                 return LOSSY_UNSUPPORTED % name
@@ -170,7 +170,7 @@ class TxnCoordinator(Commands):
         for group, watch in watches:
             groups[group.number] = group
             parts.setdefault(group.number, TxnParticipant()).watches.append(watch)
-        removes = bool(self.admission.disk.troubles) and all(
+        removes = bool(self.admission.disk.problems) and all(
             only_remove(part.commands) for part in parts.values()
         )
         rejection = self.rejection(groups.values(), groups.values() if adds else (), removes)
@@ -189,7 +189,7 @@ class TxnCoordinator(Commands):
         )
         request.finish = partial(self._on_finished, request)
         self._pending_bytes += size
-        connection.begin(LOG, NOBODY)
+        connection.begin(LOG, NO_GROUP)
         unbatched = bool(once or watches)
         (begin or self.begin)(
             Txn(
@@ -280,9 +280,9 @@ class TxnCoordinator(Commands):
             batch = self._undecided[name] = self._holding_locks[name] = TxnBatch(txns, keys)
             traces = [trace for txn in txns if (trace := txn.request.trace) is not None]
             if traces:
-                parents = [trace.mark for trace in traces]
-                self.context.spans.note("lock wait", parents[0], txns[0].request.arrived_ns)
-                batch.trace = self.context.spans.join("transaction", parents, groups=len(parts))
+                parents = [trace.context for trace in traces]
+                self.context.tracer.record("lock wait", parents[0], txns[0].request.arrived_ns)
+                batch.trace = self.context.tracer.begin_shared("transaction", parents, groups=len(parts))
 
     # -- two-phase commit
 
@@ -291,7 +291,7 @@ class TxnCoordinator(Commands):
         core, wait_queue = self.core, self._wait_queue
         self.context.timers.invalidate(TimerId.TRANSACTIONS)
         while self.has_pending_work:
-            self.has_pending_work = self.context.unlocked = False
+            self.has_pending_work = self.context.locks_released = False
             for queued in wait_queue.pop_ready(self.context.now_ns):
                 queued.begin()
             if self._ready:
@@ -325,8 +325,8 @@ class TxnCoordinator(Commands):
             protocol = 2 if batch is None else batch.txns[0].request.connection.protocol
             by_participant.setdefault((request.participant, protocol), []).append(request)
         for (participant, protocol), requests_for_group in by_participant.items():
-            group = self.directory.serving(participant)
-            if group is self.directory.unknown and self.was_deleted(participant):
+            group = self.router.serving(participant)
+            if group is self.router.unknown and self.was_deleted(participant):
                 self._answer_for_deleted_group(requests_for_group)
                 continue
             part: deque[Request] = deque()
@@ -375,21 +375,21 @@ class TxnCoordinator(Commands):
     ) -> None:
         trace = self._begin_span(pending, group)
         connection = new_session(self.context, protocol, trace)
-        if group is self.directory.unknown or submit(
+        if group is self.router.unknown or submit(
             group, commands, partial(self._on_replies, pending, group, connection), connection
         ):
             for request in pending:
                 self.core.on_failure(self.context.now_ns, request.name, request.participant)
             if trace is not None:
-                self.context.spans.end(trace, "unavailable")
+                self.context.tracer.end(trace, "unavailable")
 
     def _begin_span(self, requests: Iterable[Request], group: GroupHandle) -> ActiveSpan | None:
         """Start a span for a batch of requests to one group, if any of their transactions is traced."""
         for request in requests:
             batch = self._holding_locks.get(request.name)
             if batch is not None and batch.trace is not None:
-                return self.context.spans.begin(
-                    request.step.name.lower(), batch.trace.mark, keyspace=group.name
+                return self.context.tracer.begin(
+                    request.step.name.lower(), batch.trace.context, keyspace=group.name
                 )
         return None
 
@@ -401,7 +401,7 @@ class TxnCoordinator(Commands):
         for reply in replies:
             self._on_reply(pending.popleft(), reply, connection.tokens)
         if connection.trace is not None and not pending:
-            self.context.spans.end(connection.trace)
+            self.context.tracer.end(connection.trace)
         self._schedule()
 
     def _on_reply(self, request: Request, reply: bytes, tokens: dict[int, bytes]) -> None:
@@ -439,7 +439,7 @@ class TxnCoordinator(Commands):
         if batch is not None and participant in batch.keys:
             keys = batch.keys.pop(participant)
             self._wait_queue.release(keys)
-            group = self.directory.replicas.get(participant)
+            group = self.router.replicas.get(participant)
             if (
                 group is not None
                 and group.has_log
@@ -457,7 +457,7 @@ class TxnCoordinator(Commands):
         if batch is None:
             return
         if batch.trace is not None:
-            self.context.spans.end(batch.trace, "" if decided.committed else "aborted")
+            self.context.tracer.end(batch.trace, "" if decided.committed else "aborted")
         txns = [txn for txn in batch.txns if not txn.request.done]
         if decided.committed:
             self.clients.deliver([txn.request for txn in txns], [txn.final_reply() for txn in txns])
@@ -488,13 +488,13 @@ class TxnCoordinator(Commands):
         else:
             txn.tries += 1
             # With local replicas of all groups, the wait queue sees the locks, so a short backoff is enough.
-            has_remote_group = any(number not in self.directory.replicas for number in txn.parts)
+            has_remote_group = any(number not in self.router.replicas for number in txn.parts)
             max_backoff_ns = (
                 min(RETRY_BACKOFF_NS << min(txn.tries, 8), MAX_RETRY_BACKOFF_NS)
                 if has_remote_group
                 else RETRY_BACKOFF_NS
             )
-            jitter = int.from_bytes(self.context.draw(2), "big")
+            jitter = int.from_bytes(self.context.random_bytes(2), "big")
             after_ns = now_ns + (max_backoff_ns * jitter >> 16)
             self.begin(msgspec.structs.replace(txn, reserved_keys=()), after_ns, again=True)
 
@@ -502,13 +502,13 @@ class TxnCoordinator(Commands):
 
     def recover(self, number: int) -> None:
         """Resolve the overdue prepared transactions and stored outcomes of a group that this node leads."""
-        group = self.directory.replicas.get(number)
+        group = self.router.replicas.get(number)
         if group is None or not group.has_log:
             return
         lock_table, now_ms = group.machine.context.txns, self.context.wall_ms
         for name, vote in list(lock_table.votes.items()):
             if now_ms - vote.tried_ms >= RECOVERY_DELAY_MS and name not in self.core.transactions:
-                self.context.note("transaction left undecided", transaction=list(name), group=group.name)
+                self.context.log_event("transaction left undecided", transaction=list(name), group=group.name)
                 self.core.resolve(name, vote.participants)
         for name, outcome in list(lock_table.outcomes.items()):
             if now_ms - outcome.at_ms >= OUTCOME_RESEND_MS:
@@ -521,8 +521,8 @@ class TxnCoordinator(Commands):
         context, wait_queue = self.context, self._wait_queue
         if (
             context.undecided
-            or (context.hindered and self._outcomes)
-            or (context.unlocked and wait_queue.waiting)
+            or (context.lock_contended and self._outcomes)
+            or (context.locks_released and wait_queue.waiting)
         ):
             self.context.timers.invalidate(TimerId.TRANSACTIONS)  # The result changes with the time.
             return context.now_ns
@@ -539,9 +539,9 @@ class TxnCoordinator(Commands):
         if now_ns >= self._timeout_check_ns:
             self._timeout_check_ns = NEVER
             self._time_out(now_ns - self.context.bounds.request_deadline_ns)
-        if (now_ns >= self._send_outcomes_ns or self.context.hindered) and self._outcomes:
+        if (now_ns >= self._send_outcomes_ns or self.context.lock_contended) and self._outcomes:
             self._send(self._drain_outcomes())
-        self.context.hindered = False
+        self.context.lock_contended = False
         self.core.on_timer(now_ns)
         if self._undecided or self._wait_queue.waiting or self.core.requests:
             self._schedule()
@@ -558,4 +558,4 @@ class TxnCoordinator(Commands):
             if len(late) == len(batch.txns):
                 self._undecided.pop(name, None)
                 if batch.trace is not None:
-                    self.context.spans.end(batch.trace, "timed out")
+                    self.context.tracer.end(batch.trace, "timed out")

@@ -18,7 +18,7 @@ import msgspec
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import NO_GROUP, CommandGroup, Connection
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
@@ -92,19 +92,19 @@ class CrossShardExecutor(Commands):
         """Whether the cluster format version supports cross-shard transactions."""
         return self.coordinator.is_enabled
 
-    def take(self, request: CommandGroup) -> None:
+    def submit(self, request: CommandGroup) -> None:
         """Execute a single command whose keys are in several groups."""
-        connection, info, args = request.connection, request.route, request.commands[0]
-        requeue = partial(self.clients.return_to, connection, [args], hold=True)
+        connection, info, args = request.connection, request.info, request.commands[0]
+        requeue = partial(self.clients.requeue_commands, connection, [args], hold=True)
         if info.name != "mset" or len(args) % 2 == 0:
             if connection.tracking is not None:
-                connection.tracking.reading.update(keys_read(args))
+                connection.tracking.script_reads.update(keys_read(args))
             self.begin(
                 connection, info, keys_of(info.command, args), lambda overlay: overlay.do(args), requeue
             )
             return
         sets = [
-            (self.directory.route_key(args[at]), [b"SET", args[at], args[at + 1]])
+            (self.router.route_key(args[at]), [b"SET", args[at], args[at + 1]])
             for at in range(1, len(args), 2)
         ]
         rejection = self.coordinator.execute(connection, info, sets, (), _reply_ok, requeue, adds=True)
@@ -115,7 +115,7 @@ class CrossShardExecutor(Commands):
         """Start a WATCH of keys in several groups. Return an error, or None if the reply comes later."""
         parts: dict[int, tuple[GroupHandle, list[bytes]]] = {}
         for key in dict.fromkeys(keys):
-            group = self.directory.route_key(key)
+            group = self.router.route_key(key)
             parts.setdefault(group.number, (group, []))[1].append(key)
         rejection = self.coordinator.rejection([group for group, _ in parts.values()])
         if rejection is HELD:
@@ -124,8 +124,8 @@ class CrossShardExecutor(Commands):
             return None
         if rejection is not None:
             return rejection
-        connection.begin(LOG, NOBODY)
-        info = self.admission.routes.by_name[b"WATCH"]
+        connection.begin(LOG, NO_GROUP)
+        info = self.admission.command_index.by_name[b"WATCH"]
         request = CommandGroup(connection, self, info, LOG, LINEARIZABLE, [], self.context.now_ns)
         pending = set(parts)
 
@@ -166,7 +166,7 @@ class CrossShardExecutor(Commands):
 
         `requeue` puts the command back in the client's queue if a key is migrating.
         """
-        connection.begin(LOG, NOBODY)
+        connection.begin(LOG, NO_GROUP)
         request = CommandGroup(connection, self, info, LOG, LINEARIZABLE, [], self.context.now_ns)
         self._start(CrossShardRequest(request, list(dict.fromkeys(keys)), execute, requeue, tuple(watches)))
 
@@ -185,7 +185,7 @@ class CrossShardExecutor(Commands):
     def _fetch(self, state: CrossShardRequest, keys: Iterable[bytes]) -> None:
         parts: dict[int, tuple[GroupHandle, list[bytes]]] = {}
         for key in keys:
-            group = self.directory.route_key(key)
+            group = self.router.route_key(key)
             parts.setdefault(group.number, (group, []))[1].append(key)
         if self._reject_if_unavailable(state, [group for group, _ in parts.values()]):
             self._release(state)
@@ -286,7 +286,7 @@ class CrossShardExecutor(Commands):
         groups: dict[int, GroupHandle] = {}
         growing: list[GroupHandle] = []
         for key, read, commands in outcome:
-            group = self.directory.route_key(key)
+            group = self.router.route_key(key)
             groups[group.number] = group
             part = parts.setdefault(group.number, TxnParticipant())
             part.watches.append(read)

@@ -41,7 +41,7 @@ class FunctionLibraries:
         try:
             return Library(name, code, self.lua.load(code, known=True))
         except ScriptError as error:  # It did load on the node that received it.
-            self.context.note("library cannot be loaded", library=name, reason=str(error))
+            self.context.log_event("library cannot be loaded", library=name, reason=str(error))
             return Library(name, code, {})
 
     def find(self, name: bytes) -> Program | None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 import msgspec
 
 from comity.node.clients.connection import CommandGroup
-from comity.node.runtime.errors import NOT_KEPT
+from comity.node.runtime.errors import REPLY_NOT_STORED
 from comity.node.runtime.spans import ActiveSpan
 from comity.store.batches import PLAIN_SET
 from comity.store.lock_checks import key_accesses
@@ -68,7 +68,7 @@ class Txn(msgspec.Struct, eq=False):
     def final_reply(self) -> bytes:
         """Return the reply to the client of a committed transaction."""
         known = all(part.answered or not part.reply_positions for part in self.parts.values())
-        return self.combine_replies(self.replies) if known else NOT_KEPT
+        return self.combine_replies(self.replies) if known else REPLY_NOT_STORED
 
     def batch_key(self) -> Hashable:
         """Return a key that is equal for transactions that may share a batch, or None to run unbatched."""

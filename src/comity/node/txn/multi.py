@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from comity.formats import resp
-from comity.node.clients.command_info import ADDS, HERE, LOG, READ, CommandInfo
+from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.dispatch.admission import check_once, is_once
 from comity.node.dispatch.local import Commands, Handler
@@ -83,16 +83,18 @@ class MultiExec(Commands):
             "unwatch": _unwatch,
         }
 
-    def take(self, request: CommandGroup) -> None:
+    def submit(self, request: CommandGroup) -> None:
         """Handle a command that arrives after MULTI: queue it, reject it, or end the transaction."""
-        connection, info, args = request.connection, request.route, request.commands[0]
+        connection, info, args = request.connection, request.info, request.commands[0]
         if info.name == "exec":
             reply = self._execute(connection, info)
         elif is_once(args) and len(args) == 5 and args[4].upper() == b"EXEC" and info.name == "client":
-            reply = check_once(self.admission.routes, [*args[:4], b"GET", b"key"])
-            reply = reply or self._execute(connection, self.admission.routes.by_name[b"EXEC"], once=args[2:4])
+            reply = check_once(self.admission.command_index, [*args[:4], b"GET", b"key"])
+            reply = reply or self._execute(
+                connection, self.admission.command_index.by_name[b"EXEC"], once=args[2:4]
+            )
         elif info.name == "discard":
-            connection.forget_transaction()
+            connection.discard_transaction()
             reply = resp.OK
         elif info.name == "multi":
             reply = resp.error("ERR MULTI calls can not be nested")
@@ -100,7 +102,7 @@ class MultiExec(Commands):
             reply = resp.error("ERR WATCH inside MULTI is not allowed")
         elif "skips_multi" in info.command.flags:
             reply = self.run_local(connection, info, args)
-        elif info.kind == HERE and "in_multi" not in info.command.flags:
+        elif info.kind == LOCAL and "in_multi" not in info.command.flags:
             connection.queued_error = True
             reply = resp.error("ERR Command not allowed inside a transaction")
         else:
@@ -111,8 +113,8 @@ class MultiExec(Commands):
     def _queue(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
         queued, bounds = connection.queued, self.context.bounds
         assert queued is not None
-        if info.does == ADDS and (
-            rejection := self.directory.route_in_transaction(info, args).oom_rejection()
+        if info.admission_class == ADDS and (
+            rejection := self.router.route_in_transaction(info, args).oom_rejection()
         ):
             connection.queued_error = True
             return rejection
@@ -122,7 +124,7 @@ class MultiExec(Commands):
         connection.queue_bytes = max(0, connection.queue_bytes - size)
         if len(queued) >= bounds.transaction_commands or connection.queued_bytes > bounds.transaction_bytes:
             error = self._too_large()
-        elif before >> 16 != connection.queued_bytes >> 16 and self.clients.holds_too_much(connection):
+        elif before >> 16 != connection.queued_bytes >> 16 and self.clients.exceeds_input_limit(connection):
             error = OVERLOADED
         else:
             queued.append((info, args))
@@ -143,29 +145,29 @@ class MultiExec(Commands):
         """
         commands, watches = connection.queued or [], connection.watches.copy()
         failed = connection.queued_error
-        connection.forget_transaction()
+        connection.discard_transaction()
         if failed:
             return ABORTED
         if not commands and not watches:
             return resp.array([])
         group = self._owning_group(commands, watches)
         requeue = partial(self._requeue_exec, connection, commands, watches, once)
-        if (once or group is self.directory.several) and self.coordinator.is_enabled:
+        if (once or group is self.router.several) and self.coordinator.is_enabled:
             return self._execute_cross_shard(connection, info, commands, watches, requeue, b"\0".join(once))
         if once:
             return TOO_OLD
-        removes = bool(self.admission.disk.troubles) and only_remove(args for _, args in commands)
+        removes = bool(self.admission.disk.problems) and only_remove(args for _, args in commands)
         if (rejection := self._rejection(group, write=True, removes=removes)) is HELD:
             connection.outstanding += 1
             requeue()
             return None
         if rejection is not None:
             return rejection
-        if any(number != self.directory.route_key(key).number for number, key in watches):
+        if any(number != self.router.route_key(key).number for number, key in watches):
             # A watched key has migrated, so its versions are not comparable.
             return resp.null_array(connection.protocol)
         if (
-            any(info.does == ADDS for info, _ in commands)
+            any(info.admission_class == ADDS for info, _ in commands)
             and (rejection := group.oom_rejection()) is not None
         ):
             return b"-EXECABORT Transaction discarded because of: " + rejection[1:]
@@ -192,16 +194,16 @@ class MultiExec(Commands):
         once: bytes,
     ) -> bytes | None:
         """Handle an EXEC that spans groups, sending each command to the group that owns its keys."""
-        router = self.directory
+        router = self.router
         if any(number != router.route_key(key).number for number, key in watches):
             return resp.null_array(connection.protocol)
         resolved = self._resolve_local_commands(connection, commands)
         if resolved is None:
             return self._too_large()
-        if any(queued.everywhere for queued, _ in commands):
+        if any(queued.all_shards for queued, _ in commands):
             return ALL_KEYS
         if connection.tracking is not None:
-            connection.tracking.reading.update(key for _, args in commands for key in keys_read(args))
+            connection.tracking.script_reads.update(key for _, args in commands for key in keys_read(args))
         watched: list[Read] = [(key, *version) for (_, key), version in watches.items()]
         parts: list[tuple[GroupHandle, list[bytes]] | bytes] = []
         for (queued, _), command in zip(commands, resolved, strict=True):
@@ -231,9 +233,9 @@ class MultiExec(Commands):
         routed_watches = [(router.route_key(watch[0]), watch) for watch in watched]
         if not routed_watches and all(isinstance(part, bytes) for part in parts):
             return resp.array([part for part in parts if isinstance(part, bytes)])
-        reads = not once and all(queued.kind in (READ, HERE) for queued, _ in commands)
+        reads = not once and all(queued.kind in (READ, LOCAL) for queued, _ in commands)
         begin = self.read_only.begin if reads else self.coordinator.begin
-        adds = any(queued.does == ADDS for queued, _ in commands)
+        adds = any(queued.admission_class == ADDS for queued, _ in commands)
         return self.coordinator.execute(
             connection, info, parts, routed_watches, resp.array, requeue, adds, begin, once
         )
@@ -250,7 +252,7 @@ class MultiExec(Commands):
         """
         connection.queued, connection.watches = commands, watches
         args = [b"CLIENT", b"ONCE", *once, b"EXEC"] if once else [b"EXEC"]
-        self.clients.return_to(connection, [args], hold=True)
+        self.clients.requeue_commands(connection, [args], hold=True)
 
     def _on_exec_reply(
         self, connection: Connection, commands: Queued, requeue: Callable[[], None], replies: list[bytes]
@@ -260,17 +262,17 @@ class MultiExec(Commands):
             requeue()
             return None
         if connection.tracking is not None:
-            connection.tracking.reading.update(key for _, args in commands for key in keys_read(args))
+            connection.tracking.script_reads.update(key for _, args in commands for key in keys_read(args))
         return replies
 
     def _watch(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle WATCH: record the keys' versions with a linearizable read."""
         keys, bounds = args[1:], self.context.bounds
-        group = self.directory.common_group([self.directory.route_key(key) for key in keys])
-        several = group is self.directory.several and self.coordinator.is_enabled
+        group = self.router.common_group([self.router.route_key(key) for key in keys])
+        several = group is self.router.several and self.coordinator.is_enabled
         rejection = None if several else self._rejection(group, write=False)
         if rejection is HELD:
-            self.clients.held.put_back(connection, args)
+            self.clients.parked.requeue_and_park(connection, args)
             return None
         if rejection is not None:
             return rejection
@@ -279,11 +281,16 @@ class MultiExec(Commands):
         if sum(map(len, keys)) + connection.queued_bytes > bounds.transaction_bytes:
             return resp.error(f"ERR watched keys are too large: at most {bounds.transaction_bytes} bytes")
         if several:
-            requeue = partial(self.clients.return_to, connection, [args], hold=True)
+            requeue = partial(self.clients.requeue_commands, connection, [args], hold=True)
             return self.cross_shard.watch(connection, keys, requeue)
         finish = partial(self._on_watch_reply, connection, group.number, keys)
         self._submit(
-            connection, group, self.admission.routes.by_name[b"WATCH"], READ, [b"WATCH", *keys], finish
+            connection,
+            group,
+            self.admission.command_index.by_name[b"WATCH"],
+            READ,
+            [b"WATCH", *keys],
+            finish,
         )
         return None
 
@@ -301,10 +308,10 @@ class MultiExec(Commands):
             connection, group, info, mode, LINEARIZABLE, [command], self.context.now_ns, size
         )
         request.finish = finish
-        group.take(request)
+        group.submit(request)
 
     def _rejection(self, group: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
-        rejection = self.admission.refusal(group, write, removes)
+        rejection = self.admission.rejection(group, write, removes)
         return (
             rejection
             if rejection is not None or group.has_log
@@ -324,9 +331,9 @@ class MultiExec(Commands):
         for info, args in commands:
             if connection.restricted and (denied := access.denial(connection, info, args)) is not None:
                 # The ACL changed since queueing.
-                resolved.append(access.refuse(connection, info, args, denied, "multi"))
+                resolved.append(access.reject(connection, info, args, denied, "multi"))
                 continue
-            if info.kind != HERE or self.admission.is_once(info, args):
+            if info.kind != LOCAL or self.admission.is_once(info, args):
                 resolved.append(args)
                 continue
             reply = self.run_local(connection, info, args) or UNSUPPORTED_IN_MULTI % args[0]
@@ -342,13 +349,13 @@ class MultiExec(Commands):
         """Return the group that owns all keys of the transaction, or the router's marker for
         several groups.
         """
-        return self.directory.common_group(
+        return self.router.common_group(
             [
-                *(self.directory.route_key(key) for _, key in watches),
+                *(self.router.route_key(key) for _, key in watches),
                 *(
-                    self.directory.route_in_transaction(info, args)
+                    self.router.route_in_transaction(info, args)
                     for info, args in commands
-                    if info.kind != HERE
+                    if info.kind != LOCAL
                 ),
             ]
         )
@@ -358,7 +365,7 @@ class MultiExec(Commands):
     ) -> list[bytes] | None:
         """Record the versions that WATCH read and reply OK, or pass on the error, or requeue the WATCH."""
         if replies[0] in (HELD, MOVED):
-            self.clients.return_to(connection, [[b"WATCH", *keys]], hold=True)
+            self.clients.requeue_commands(connection, [[b"WATCH", *keys]], hold=True)
             return None
         if replies[0][:1] != b"$":
             return replies
@@ -380,5 +387,5 @@ def _without_multi(connection: Connection, args: list[bytes]) -> bytes:
 
 
 def _unwatch(connection: Connection, args: list[bytes]) -> bytes:
-    connection.forget_watches()
+    connection.unwatch()
     return resp.OK

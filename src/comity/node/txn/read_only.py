@@ -104,8 +104,8 @@ class ReadOnlyTxns(Commands):
     def _submit(
         self, txn: Txn, number: int, commands: list[list[bytes]], then: Callable[[list[bytes]], None]
     ) -> None:
-        group = self.directory.serving(number)
-        if group is self.directory.unknown:
+        group = self.router.serving(number)
+        if group is self.router.unknown:
             then([HELD])
         else:
             submit_or_fail(group, commands, then, txn.request.connection.protocol)

@@ -97,7 +97,7 @@ class ScriptExecutor(Commands):
 
     def __post_init__(self) -> None:
         self.lua = Lua(
-            lambda level, text: self.context.note("script says", level=level, text=text),
+            lambda level, text: self.context.log_event("script says", level=level, text=text),
             lambda: (self.context.wall_ms * 31 + self.context.node) & 0x7FFFFFFF,
         )
         self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)
@@ -114,43 +114,43 @@ class ScriptExecutor(Commands):
 
     # -- client requests
 
-    def take(self, request: CommandGroup) -> None:
+    def submit(self, request: CommandGroup) -> None:
         """Handle EVAL, EVALSHA, FCALL and their read-only variants."""
-        connection, info, args = request.connection, request.route, request.commands[0]
-        group = self.directory.route_command(info, args)
+        connection, info, args = request.connection, request.info, request.commands[0]
+        group = self.router.route_command(info, args)
         try:
             script_call = self._parse_call(args)
         except ScriptError as error:
             self.clients.answer(connection, replies.error(error.text))
             return
         program = script_call.program
-        if group is self.directory.several and self.cross_shard.is_enabled:
+        if group is self.router.several and self.cross_shard.is_enabled:
             execute = partial(self._evaluate, group, connection, script_call)
-            requeue = partial(self.clients.return_to, connection, [args], hold=True)
+            requeue = partial(self.clients.requeue_commands, connection, [args], hold=True)
             self.cross_shard.begin(connection, info, script_call.keys, execute, requeue)
             return
         rejection = self.rejection(group)
         if rejection is None and program.declares and not {"allow-oom", "no-writes"} & {*program.flags}:
             rejection = group.oom_rejection()
         if rejection is HELD:
-            self.clients.held.put_back(connection, args)
+            self.clients.parked.requeue_and_park(connection, args)
         elif rejection is not None:
             self.clients.answer(connection, rejection)
         elif not isinstance(group, LocalReplica):  # No local replica: proxy the script to one.
             whole = args if program.is_function else [b"EVAL", program.text, *args[2:]]
             proxied = CommandGroup(connection, group, info, LOG, LINEARIZABLE, [whole], self.context.now_ns)
             group.check_command(proxied, info, whole)
-            group.take(proxied)
+            group.submit(proxied)
         else:
             execute = partial(self._evaluate, group, connection, script_call)
             footprint = frozenset([connection.number, *script_call.keys] if script_call.keys else ())
             request = self._new_request(connection, group, info, sum(map(len, args)))
-            requeue = partial(self.clients.return_to, connection, [args], hold=True)
+            requeue = partial(self.clients.requeue_commands, connection, [args], hold=True)
             self._submit(group.number, SpeculativeRequest(request, execute, footprint, requeue), args)
 
     def rejection(self, group: GroupHandle) -> bytes | None:
         """Return the error if the group cannot run scripts now, or None if it can."""
-        rejection = self.admission.refusal(group, write=True)
+        rejection = self.admission.rejection(group, write=True)
         return (
             rejection
             if rejection is not None or group.has_log
@@ -192,22 +192,24 @@ class ScriptExecutor(Commands):
         limit = self.context.bounds.transaction_bytes
         oom_error = None if "allow-oom" in program.flags else group.oom_rejection()
 
-        only, access = self.directory.sole_owner, self.admission.access
+        only, access = self.router.sole_owner, self.admission.access
         guarded = connection.rights is not None and not connection.rights.unrestricted
 
         def call(words: list[bytes]) -> bytes:
-            if self.clients.onlookers.monitors:
-                self.clients.onlookers.show_words("lua", words)
+            if self.clients.monitor.monitors:
+                self.clients.monitor.broadcast_command("lua", words)
             command = find(words[0])
             if command is None:
                 return UNKNOWN_COMMAND
             if not arity_fits(command, len(words)):
                 return WRONG_ARITY
-            if guarded and (denial := access.refusal_within(connection, command, words)) is not None:
+            if guarded and (denial := access.script_rejection(connection, command, words)) is not None:
                 return denial
             name = command.name
             if "in_script" in command.flags:
-                return self.run_local(connection, self.admission.routes.by_name[name], words) or resp.OK
+                return (
+                    self.run_local(connection, self.admission.command_index.by_name[name], words) or resp.OK
+                )
             if name in WAIT_REPLIES:
                 return WAIT_REPLIES[name]
             if "write" in command.flags or name in PUBLISH_COMMANDS:
@@ -222,9 +224,9 @@ class ScriptExecutor(Commands):
                 if oom_error is not None and "denyoom" in command.flags:
                     return oom_error
             if connection.tracking is not None:
-                connection.tracking.reading.update(keys_read(words))
-            if only is None and group is not self.directory.several:
-                of_key = self.directory.route_key
+                connection.tracking.script_reads.update(keys_read(words))
+            if only is None and group is not self.router.several:
+                of_key = self.router.route_key
                 if any(of_key(key) is not group for key in keys_of(command, words)):
                     return KEY_OUTSIDE_SHARD % group.keyspace_name.encode()
             return overlay.call(words, command)
@@ -259,12 +261,12 @@ class ScriptExecutor(Commands):
             return
         self._pending_bytes += item.request.size
         connection.begin(LOG, number)
-        connection.whole = args  # Keeps later commands from being pipelined with this one.
+        connection.original_command = args  # Keeps later commands from being pipelined with this one.
         self._queues.setdefault(number, SpeculationQueue()).incoming.append(item)
         self._schedule(number)
 
     def _schedule(self, number: int) -> None:
-        self._dirty_groups[number] = self.context.stirred[number] = None
+        self._dirty_groups[number] = self.context.dirty[number] = None
 
     def submit_transaction(
         self,
@@ -300,10 +302,10 @@ class ScriptExecutor(Commands):
         """Run one command of a transaction on the overlay. If `given` is already a reply, return it."""
         if isinstance(given, bytes):
             return given
-        if not self.admission.routes.by_name[given[0].upper()].scripted:
+        if not self.admission.command_index.by_name[given[0].upper()].scripted:
             overlay.set_protocol(connection.protocol)
             if connection.tracking is not None:
-                connection.tracking.reading.update(keys_read(given))
+                connection.tracking.script_reads.update(keys_read(given))
             return overlay.do(given)
         try:
             script_call = self._parse_call(given)
@@ -337,7 +339,7 @@ class ScriptExecutor(Commands):
             queue = self._queues.get(number)
             if queue is None:  # All its requests were rejected in the meantime.
                 continue
-            group = self.directory.serving(number)
+            group = self.router.serving(number)
             rejection = self.rejection(group) if isinstance(group, LocalReplica) else MOVED
             while items := queue.pop_runnable():
                 if rejection is HELD:

@@ -19,7 +19,7 @@ from comity.backup.errors import BackupError
 from comity.backup.node_client import RespNodes
 from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
-from comity.node.runtime.backup_messages import OF, RUN, Progress
+from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, SESSION_ID_SETTING, Progress
 from comity.ops.errors import CommandError
 from comity.ops.redis_connection import connect, execute, resolve_url
 
@@ -42,8 +42,8 @@ def claim_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
         raise BackupError(
             f"the cluster already has a backup to {running.target}; run `comity backup stop` first"
         )
-    cluster = execute(url, "CONFIG", "GET", OF)[1] or secrets.token_hex(16)
-    execute(url, "CONFIG", "SET", OF, cluster)
+    cluster = execute(url, "CONFIG", "GET", CLUSTER_ID_SETTING)[1] or secrets.token_hex(16)
+    execute(url, "CONFIG", "SET", CLUSTER_ID_SETTING, cluster)
     archive.claim(cluster)
     root = spool_root or Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comity")
     return root / f"backup-{blake2b(f'{cluster} {archive.url}'.encode(), digest_size=6).hexdigest()}"
@@ -54,7 +54,7 @@ def create_service(
 ) -> Service:
     """Register a new backup session with the cluster, replacing any other, and return its service."""
     session = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}_{secrets.token_hex(4)}"
-    execute(url, "CONFIG", "SET", RUN, session)
+    execute(url, "CONFIG", "SET", SESSION_ID_SETTING, session)
     return Service(RespNodes(_connection), resolve_url(url), session, spool, plan, verify, log)
 
 
@@ -72,7 +72,7 @@ def stop_backup(url: str) -> tuple[Progress, bool]:
     ):
         time.sleep(0.1)
         progress = backup_progress(url) or Progress()
-    execute(url, "CONFIG", "SET", RUN, "")
+    execute(url, "CONFIG", "SET", SESSION_ID_SETTING, "")
     time.sleep(STOP_GRACE_S)
     return progress, complete
 

@@ -189,7 +189,7 @@ class ProtocolAttacker(FaultyNode):
         ):
             said.append(self._proposal(following, Block(following.round, [])))
         self.injected += [(peer, self.log.number, encode(each)) for each in said]
-        self.host.context.stirred[self.log.key] = None
+        self.host.context.dirty[self.log.key] = None
 
     # -- snapshots and client replies
 

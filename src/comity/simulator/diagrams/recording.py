@@ -211,7 +211,7 @@ class _Recorder:
     ) -> None:
         for node, number in list(self._leading):
             host = self.cluster.processes[node].host
-            if host is None or number not in host.directory.replicas:
+            if host is None or number not in host.router.replicas:
                 self._end_leadership(node, number)  # The replica is gone, as after a migration.
         if len(self.frames) >= MAX_RECORDED or not (
             messages := decode_messages(self.cluster.codecs, envelopes)

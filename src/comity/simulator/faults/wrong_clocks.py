@@ -39,7 +39,7 @@ def can_be_outvoted(case: Case) -> bool:
 def check_expiry(cluster: Cluster) -> None:
     """Raise `ViolationFound` if a log's time has followed the wrong clock, or a new key does not expire."""
     for process in cluster.processes.values():
-        for served in process.host.directory.replicas.values() if process.host is not None else ():
+        for served in process.host.router.replicas.values() if process.host is not None else ():
             if served.clock_lead_ms() > HOUR_MS:
                 detail = f"the time of {served.name} is {served.clock_lead_ms()} ms ahead, so no key expires"
                 raise ViolationFound("time", detail, process.number)

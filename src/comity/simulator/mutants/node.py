@@ -50,7 +50,7 @@ def start_with_local_clock(self: Host, *arguments: Any, **options: Any) -> None:
         return answers
 
     _start(self, *arguments, **options)
-    for group in self.directory.logs():
+    for group in self.router.logs():
         group.machine.apply = partial(apply, group.machine.apply)  # type: ignore[method-assign]
 
 
@@ -152,7 +152,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="gate-open",
         wrong="messages that must wait for fsync are sent immediately",
         rule="votes and acknowledgements are sent only after fsync",
-        replacements=((WriteAheadLog, "gate", always(False)),),
+        replacements=((WriteAheadLog, "hold_until_durable", always(False)),),
         plan=plans.storm,
         nodes=3,
     ),

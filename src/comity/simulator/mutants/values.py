@@ -64,7 +64,7 @@ def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) ->
             context.now_ms = stamped
 
     _start(self, *arguments, **options)
-    for group in self.directory.logs():
+    for group in self.router.logs():
         machine = group.machine
         machine.read = partial(read, machine.read, vars(machine)["_context"])  # type: ignore[method-assign]
 
@@ -110,7 +110,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="pop-for-who-is-gone",
         wrong="a blocking pop removes an element for a disconnected client",
         rule="no element is popped for a disconnected client",
-        replacements=((BlockedClients, "part", ignore_disconnect),),
+        replacements=((BlockedClients, "on_disconnect", ignore_disconnect),),
         nodes=3,
         per_second=200,
     ),
@@ -118,7 +118,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="pop-again",
         wrong="a pop with an unknown outcome is retried after a change of leader",
         rule="every popped element is delivered to a client",
-        replacements=((BlockedClients, "_tried", tried_again),),
+        replacements=((BlockedClients, "_on_reply", tried_again),),
         plan=one_way_partitions,
         duration_ms=15_000,
         nodes=3,
@@ -128,7 +128,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="change-untold",
         wrong="when several keys change at once, only the first is invalidated",
         rule="a tracking client receives an invalidation for every change",
-        replacements=((TrackingTable, "_changed", invalidate_first_only),),
+        replacements=((TrackingTable, "_on_change", invalidate_first_only),),
         nodes=3,
         per_second=200,
     ),

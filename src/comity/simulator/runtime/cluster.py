@@ -50,7 +50,7 @@ class Cluster(Environment):
         for process in self.processes.values():
             if process.host is None or process.paused:
                 continue
-            for group in process.host.directory.replicas.values():
+            for group in process.host.router.replicas.values():
                 wanted = group.name.partition(":")[0] == name if name == NAME else not group.number
                 if not isinstance(group, LogReplica) or not wanted:
                     continue
@@ -120,7 +120,7 @@ class Cluster(Environment):
 
     def _arrive(self, process: Process, life: int, connection: int, data: bytes) -> None:
         if process.host is not None:
-            process.stimulus(life, process.host.client_input.data, connection, data)
+            process.stimulus(life, process.host.client_input.on_data, connection, data)
 
     def recorder_for(self, level: str, key: str) -> Recorder:
         """Return the recorder for operations on `key` at a consistency level below linearizable."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.node.runtime.turn import JournalWrite
+from comity.node.runtime.turn import WalWrite
 from comity.replica import SeededRng
 
 SECTOR_BYTES = 512
@@ -20,7 +20,7 @@ class Disk:
 
     def __init__(self, stream: SeededRng) -> None:
         self.files: dict[str, bytearray] = {}
-        self.pending: JournalWrite | None = None
+        self.pending: WalWrite | None = None
         self.full = False
         self.reserve_bytes = RESERVE_BYTES
         """Space left in the ballast file, which a full disk can still use."""
@@ -32,19 +32,19 @@ class Disk:
         self._removed: list[tuple[str, bytearray]] = []
         self._stream = stream
 
-    def fits(self, write: JournalWrite) -> bool:
+    def fits(self, write: WalWrite) -> bool:
         """Return True if there is space for `write`. On a full disk, take that space from the reserve."""
         if self.full and len(write.data) > self.reserve_bytes:
             return False
         self.reserve_bytes -= len(write.data) if self.full else 0
         return True
 
-    def begin(self, write: JournalWrite) -> None:
+    def begin(self, write: WalWrite) -> None:
         """Start a write. Only one may be in progress."""
         assert self.pending is None, "a journal write was issued while another was outstanding"
         self.pending = write
 
-    def complete(self) -> JournalWrite:
+    def complete(self) -> WalWrite:
         """Make the write in progress durable, and return it."""
         write = self.pending
         assert write is not None

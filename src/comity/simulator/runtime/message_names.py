@@ -14,7 +14,7 @@ from comity.replica import Codec
 
 NODE_MESSAGE_TYPES: dict[int, Any] = {
     messages.KIND_FORWARD: messages.Forward,
-    messages.KIND_DECLINE: messages.NotLeader,
+    messages.KIND_NOT_LEADER: messages.NotLeader,
     messages.KIND_RELAY: messages.Relay,
     messages.KIND_RELAYED: messages.Relayed,
 }

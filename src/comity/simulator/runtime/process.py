@@ -11,7 +11,7 @@ import msgspec
 from comity.formats import resp
 from comity.formats.errors import CorruptLog
 from comity.formats.versions import SUPPORTED, Formats
-from comity.node import DriverHooks, Host, HostConfig, JournalWrite, KeyspaceConfig, NodeLimits, WriteAheadLog
+from comity.node import DriverHooks, Host, HostConfig, KeyspaceConfig, NodeLimits, WalWrite, WriteAheadLog
 from comity.node.runtime.turn import Envelope, Job, Turn
 from comity.placement import UNLABELLED, Machine
 from comity.protocols.byzantine.charter import write_charters
@@ -195,7 +195,7 @@ class Process:
         self.listening = True
         self.paused = False
         self._wake_ns = -1
-        for group in host.directory.replicas.values():
+        for group in host.router.replicas.values():
             environment.watch(self.number, group)
         self._update_clock()
         host.start()
@@ -262,15 +262,15 @@ class Process:
         if self.host is not None and not self.paused:
             clients, number = self.host.client_input, self.environment.new_connection(None)
             request = resp.array([resp.bulk(word.encode()) for word in words])
-            self.stimulus(self.life, clients.connected, number, "operator")
-            self.stimulus(self.life, clients.data, number, request)
-            self.stimulus(self.life, clients.disconnected, number)
+            self.stimulus(self.life, clients.on_connect, number, "operator")
+            self.stimulus(self.life, clients.on_data, number, request)
+            self.stimulus(self.life, clients.on_disconnect, number)
 
     # -- input events
 
     def _update_clock(self) -> None:
         assert self.host is not None
-        self.host.at(*self.clock.read(self.world.now_ns))
+        self.host.set_time(*self.clock.read(self.world.now_ns))
 
     def stimulus(self, life: int, action: Callable[..., object], *arguments: Any) -> None:
         """Deliver an input event by calling `action`, unless the process of that `life` is gone. Queue it if
@@ -282,7 +282,7 @@ class Process:
         if self.paused:
             self._backlog.append((self.stimulus, (life, action, *arguments)))
             return
-        host.at(*self.clock.read(self.world.now_ns))
+        host.set_time(*self.clock.read(self.world.now_ns))
         try:
             action(*arguments)
         except (InvariantBroken, AssertionError) as error:
@@ -290,7 +290,7 @@ class Process:
         if host.peers.contradicted:
             raise ViolationFound("invariant", host.peers.contradicted, self.number)
         if not self._turn_due:
-            if host.wants_turn():
+            if host.has_work():
                 self._schedule_turn()
             else:
                 self._schedule_wake()
@@ -359,7 +359,7 @@ class Process:
                 "invariant", f"the node stopped with a fatal error: {self.host.fatal}", self.number
             )
         if self.processor is not None:
-            self.processor.charge_turn(self.world.now_ns, self.host.directory)
+            self.processor.charge_turn(self.world.now_ns, self.host.router)
         self._perform(turn)
         if life != self.life:
             return
@@ -394,25 +394,25 @@ class Process:
             self.world.after(down_ns, self.boot)
 
     def _perform(self, turn: Turn) -> None:
-        if self.crash_in_turn and (turn.frames or turn.journal or turn.replies):
+        if self.crash_in_turn and (turn.frames or turn.wal_write or turn.replies):
             self._perform_some_and_crash(turn)
             return
         send = self.environment.network.send
         for peer, envelopes in turn.frames:
             send(self.number, peer, envelopes)
-        if turn.journal is not None:
-            self._begin_write(turn.journal)
+        if turn.wal_write is not None:
+            self._begin_write(turn.wal_write)
         for reply in turn.replies:
             self._reply(*reply)
         for connection in turn.close:
             self._close(connection)
         for job in turn.jobs:
             self._begin_job(job)
-        for number, work in turn.work:
+        for number, work in turn.tasks:
             work()
             assert self.host is not None
-            self.world.after(MICROSECOND_NS, self.stimulus, self.life, self.host.worked, number)
-        for call in turn.errands:
+            self.world.after(MICROSECOND_NS, self.stimulus, self.life, self.host.on_task_done, number)
+        for call in turn.engine_calls:
             faulty = bool(self.case.faults) and not self.environment.healed
             self.environment.backend_link.send(call, partial(self.stimulus, self.life), faulty=faulty)
         if turn.links is not None:
@@ -423,8 +423,8 @@ class Process:
         might.
         """
         effects: list[Callable[[], None]] = [partial(self._send, *frame) for frame in turn.frames]
-        if turn.journal is not None:
-            effects.append(partial(self._begin_write, turn.journal))
+        if turn.wal_write is not None:
+            effects.append(partial(self._begin_write, turn.wal_write))
         effects.extend(partial(self._reply, *reply) for reply in turn.replies)
         effects.extend(partial(self._close, connection) for connection in turn.close)
         for effect in self.stream.shuffled(effects)[: self.stream.below(len(effects))]:
@@ -440,7 +440,7 @@ class Process:
     def _close(self, connection: int) -> None:
         self.environment.close_connection(connection)
         if self.host is not None:
-            self.host.client_input.disconnected(connection)
+            self.host.client_input.on_disconnect(connection)
 
     # -- time
 
@@ -477,7 +477,7 @@ class Process:
             return
         self._update_clock()
         try:
-            due = self.host.wake()
+            due = self.host.on_timer()
         except (InvariantBroken, AssertionError) as error:
             raise ViolationFound("invariant", str(error), self.number) from error
         if due:
@@ -497,22 +497,22 @@ class Process:
         if not self.disk.full:
             self.disk.reserve_bytes = RESERVE_BYTES
             if self.host is not None:
-                self.stimulus(self.life, self.host.disk.has_room)
+                self.stimulus(self.life, self.host.disk.on_space_restored)
 
-    def _begin_write(self, write: JournalWrite) -> None:
+    def _begin_write(self, write: WalWrite) -> None:
         assert self.host is not None
         if not self.disk.fits(write):
-            self.stimulus(self.life, self.host.journal_failed, write.sequence, NO_SPACE)
+            self.stimulus(self.life, self.host.on_wal_failed, write.sequence, NO_SPACE)
             self.world.after(DISK_RETRY_NS, self._retry_write, self.life, write)
             return
         if self.disk.full:
-            self.stimulus(self.life, self.host.disk.ran_low, NO_SPACE)
+            self.stimulus(self.life, self.host.disk.on_space_low, NO_SPACE)
         self.world.trace(write.data)
         self.disk.begin(write)
         delay = self._duration_ns("sync", self.case.settings.fsync_us, self.disk.slow)
         self.world.after(delay, self._written, self.life)
 
-    def _retry_write(self, life: int, write: JournalWrite) -> None:
+    def _retry_write(self, life: int, write: WalWrite) -> None:
         if life == self.life and self.host is not None:
             self._begin_write(write)
 
@@ -521,7 +521,7 @@ class Process:
         if life != self.life or self.host is None:
             return
         write = self.disk.complete()
-        self.stimulus(life, self.host.journal_written, write.sequence)
+        self.stimulus(life, self.host.on_wal_written, write.sequence)
 
     def _begin_job(self, job: Job) -> None:
         delay = self._duration_ns("job", self.case.settings.job_us, self.disk.slow)
@@ -536,4 +536,4 @@ class Process:
         if run:
             job.run()
         check_readable(self.engine, self.host.config.formats, self.number)
-        self.stimulus(life, self.host.job_done, job.number)
+        self.stimulus(life, self.host.on_job_done, job.number)

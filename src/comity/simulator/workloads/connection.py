@@ -36,7 +36,7 @@ class RespConnection(ABC):
         self.connection = self.cluster.new_connection(self)
         self.life = process.life
         self._reader = _new_reader()
-        process.stimulus(self.life, process.host.client_input.connected, self.connection, client_address)
+        process.stimulus(self.life, process.host.client_input.on_connect, self.connection, client_address)
 
     def write(self, data: bytes) -> None:
         """Send encoded commands to the node."""
@@ -55,7 +55,7 @@ class RespConnection(ABC):
         process = self.cluster.processes[self.node]
         self.cluster.forget_connection(self.connection)
         if process.host is not None:
-            process.stimulus(self.life, process.host.client_input.disconnected, self.connection)
+            process.stimulus(self.life, process.host.client_input.on_disconnect, self.connection)
         self.disconnected()
 
     @abstractmethod

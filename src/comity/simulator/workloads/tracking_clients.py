@@ -75,14 +75,14 @@ class TrackingClient(RespConnection):
         if process.host is None:
             return
         visitor = self.cluster.new_connection(self)
-        process.stimulus(self.life, process.host.client_input.connected, visitor, f"visitor{self.node}")
+        process.stimulus(self.life, process.host.client_input.on_connect, visitor, f"visitor{self.node}")
         self.cluster.send_bytes(process, self.life, visitor, encode("BLPOP", "nothing", 0))
         self.cluster.world.after(TICK_NS // 2, self._disconnect_visitor, process, self.life, visitor)
 
     def _disconnect_visitor(self, process: Process, life: int, visitor: int) -> None:
         self.cluster.forget_connection(visitor)
         if process.host is not None:
-            process.stimulus(life, process.host.client_input.disconnected, visitor)
+            process.stimulus(life, process.host.client_input.on_disconnect, visitor)
 
     def disconnected(self) -> None:
         """Clear the cache, because invalidations stop with the connection."""
@@ -125,7 +125,7 @@ class TrackingClient(RespConnection):
         if host is None or not self.connection:
             return
         for key, cached in self.cache.items():
-            served = host.directory.route_key(key.encode())
+            served = host.router.route_key(key.encode())
             found = served.machine.context.get(key.encode()) if isinstance(served, LogReplicaBase) else None
             now = found.decode("utf-8", "surrogateescape") if found is not None else None
             if not isinstance(served, LogReplicaBase) or cached != now:

@@ -28,7 +28,7 @@ def test_rewording_keeps_the_error_code_and_fills_every_placeholder(frozen: byte
 
 
 def test_a_proxied_reply_that_is_too_large_is_reworded() -> None:
-    assert b"too large to proxy" in reworded(proxy_server.TOO_MUCH)
+    assert b"too large to proxy" in reworded(proxy_server.REPLY_TOO_LARGE)
 
 
 def test_a_group_name_becomes_the_name_of_its_keyspace() -> None:
@@ -60,7 +60,7 @@ def test_errors_and_status_name_the_keyspace_of_a_shard() -> None:
     cluster.elect()
     create = ("KEYSPACE", "CREATE", "h", "REPLICATION", "quorum", "SHARDS", 4)
     assert cluster.call(1, create, within_ms=5000) == OK
-    assert any(GROUP_NAME.match(name) for name in cluster.hosts[1].directory.by_name)
+    assert any(GROUP_NAME.match(name) for name in cluster.hosts[1].router.by_name)
     for key in ("h:a", "h:b", "h:c", "h:d", "h:e"):
         reply = cluster.call(1, ("COMITY.AT", "causal", "GET", key))
         assert reply.startswith(b"-ERR keyspace 'h' (quorum) is not causal")

@@ -28,8 +28,8 @@ def test_sequence_number_with_thousands_of_digits_is_rejected() -> None:
 def send_in_pieces(cluster: Cluster, node: int, connection: int, data: bytes, piece: int) -> None:
     host = cluster.hosts[node]
     for start in range(0, len(data), piece):
-        host.at(cluster.now_ns, cluster.wall_ms)
-        host.client_input.data(connection, data[start : start + piece])
+        host.set_time(cluster.now_ns, cluster.wall_ms)
+        host.client_input.on_data(connection, data[start : start + piece])
     cluster.turn(node)
 
 
@@ -72,10 +72,10 @@ def test_reading_from_a_client_pauses_when_its_queue_is_full() -> None:
     host = cluster.hosts[leader]
     cluster.cut |= {(leader, node) for node in (1, 2, 3)} | {(node, leader) for node in (1, 2, 3)}
     connection = cluster.connect(leader)
-    host.client_input.data(connection, encode(("GET", "key")))
+    host.client_input.on_data(connection, encode(("GET", "key")))
     paused = False
     for _ in range(64):
-        paused = host.client_input.data(connection, encode(("SET", "key", b"x" * 100_000)))
+        paused = host.client_input.on_data(connection, encode(("SET", "key", b"x" * 100_000)))
         host.turn()
         if paused:
             break
@@ -90,7 +90,7 @@ def test_completed_commands_do_not_count_as_waiting_bytes() -> None:
     for _ in range(100):
         cluster.send(1, connection, ("ECHO", b"x" * 10_000))
     host = cluster.hosts[1]
-    host.client_input.data(connection, encode(("ECHO", b"y")) + encode(("SET", "key", "value")))
+    host.client_input.on_data(connection, encode(("ECHO", b"y")) + encode(("SET", "key", "value")))
     assert host.default.writes.waiting_bytes < 1000
 
 
@@ -113,9 +113,9 @@ def test_buffered_input_of_all_clients_is_bounded(waits: str) -> None:
     request = encode(("SET", "k", b"x" * 900_000))
     for client in clients:
         if waits == "behind a read":
-            host.client_input.data(client, encode(("GET", "k")))
-        host.client_input.data(client, request[: -100 if waits == "half a request" else None])
-        assert sum(connection.held_bytes for connection in host.clients.connections.values()) < 5 << 20
+            host.client_input.on_data(client, encode(("GET", "k")))
+        host.client_input.on_data(client, request[: -100 if waits == "half a request" else None])
+        assert sum(connection.buffered_bytes for connection in host.clients.connections.values()) < 5 << 20
     cluster.cut = set()
     cluster.run(1000)
     for client in clients if waits == "behind a read" else clients[4:]:
@@ -141,7 +141,7 @@ def test_large_replies_to_local_commands_are_spread_over_turns() -> None:
     cluster = Cluster(1)
     host = cluster.hosts[cluster.elect()]
     client = cluster.connect(1)
-    host.client_input.data(client, encode(("COMMAND", "DOCS")) * 600 + encode(("ECHO", "last")))
+    host.client_input.on_data(client, encode(("COMMAND", "DOCS")) * 600 + encode(("ECHO", "last")))
     received = b""
     while not received.endswith(b"$4\r\nlast\r\n"):
         replies = b"".join(data for _, data in host.turn().replies)
@@ -160,14 +160,14 @@ def test_large_reads_of_many_clients_are_spread_over_turns(level: str) -> None:
         cluster.send(1, client, ("COMITY.CONSISTENCY", level))
         assert cluster.received(1, client) == b"+OK\r\n"
     for client in clients:
-        host.client_input.data(client, encode(("MGET", *["k"] * 10)))
+        host.client_input.on_data(client, encode(("MGET", *["k"] * 10)))
     peak = 0
     while len(cluster.replies) < len(clients):
-        host.at(cluster.now_ns, cluster.wall_ms)
+        host.set_time(cluster.now_ns, cluster.wall_ms)
         turn = host.turn()
         peak = max(peak, sum(len(data) for _, data in turn.replies))
         cluster.replies.update({(1, client): data for client, data in turn.replies})
-        if turn.journal is not None:
-            host.journal_written(turn.journal.sequence)
+        if turn.wal_write is not None:
+            host.on_wal_written(turn.wal_write.sequence)
         cluster.now_ns += 1_000_000
     assert peak < 2 * READ_BYTES_PER_TURN + 10 * (1 << 20)

@@ -42,11 +42,11 @@ def test_pipelined_keys_commands_do_not_starve_other_clients(monkeypatch: pytest
     monkeypatch.setattr(execution, "VISITED_BYTES", 1 << 20)
     assert cluster.call(1, ("MSET", *"a1b2c3d4e5")) == b"+OK\r\n"
     host, connection = cluster.hosts[1], cluster.connect(1)
-    host.client_input.data(connection, encode(("KEYS", "x")) * 10)
+    host.client_input.on_data(connection, encode(("KEYS", "x")) * 10)
     cluster.turn(1)
     assert len(host.clients.connections[connection].queue) == 8
     other = cluster.connect(1)
-    host.client_input.data(other, encode(("PING",)))
+    host.client_input.on_data(other, encode(("PING",)))
     assert host.turn().replies == [(other, b"+PONG\r\n")]
     cluster.run(100)
     assert cluster.received(1, connection) == b"*0\r\n" * 10
@@ -81,11 +81,11 @@ def test_input_queued_behind_comity_at_counts_as_buffered_bytes() -> None:
     host = cluster.hosts[leader]
     cluster.cut |= {(leader, node) for node in (1, 2, 3)} | {(node, leader) for node in (1, 2, 3)}
     connection = cluster.connect(leader)
-    host.client_input.data(connection, encode(("COMITY.AT", "linearizable", "GET", "a")) * 3)
+    host.client_input.on_data(connection, encode(("COMITY.AT", "linearizable", "GET", "a")) * 3)
     waiting = host.clients.connections[connection]
-    before = waiting.held_bytes
-    host.client_input.data(connection, encode(("SET", "key", b"x" * 100_000)))
-    assert waiting.held_bytes > before + 100_000
+    before = waiting.buffered_bytes
+    host.client_input.on_data(connection, encode(("SET", "key", b"x" * 100_000)))
+    assert waiting.buffered_bytes > before + 100_000
 
 
 def test_session_token_from_the_future_does_not_expire_values() -> None:

@@ -53,12 +53,12 @@ def test_reads_after_a_write_are_not_logged_and_are_spread_over_turns() -> None:
     value = b"x" * MEBIBYTE
     cluster, leader = cluster_with({"k": value})
     host = cluster.hosts[leader]
-    logged = host.journal.bytes_written
+    logged = host.wal.bytes_written
     connection = cluster.connect(leader)
-    host.client_input.data(connection, encode(("SET", "n", 1)) + encode(("GET", "k")) * 100)
+    host.client_input.on_data(connection, encode(("SET", "n", 1)) + encode(("GET", "k")) * 100)
     peak = received = 0
     for _ in range(400):
-        host.at(cluster.now_ns, cluster.wall_ms)
+        host.set_time(cluster.now_ns, cluster.wall_ms)
         cluster.turn(leader)
         replies = cluster.received(leader, connection)
         peak, received = max(peak, len(replies)), received + len(replies)
@@ -68,7 +68,7 @@ def test_reads_after_a_write_are_not_logged_and_are_spread_over_turns() -> None:
             cluster.run(1)
     assert received == len(b"+OK\r\n") + 100 * len(bulk(value))
     assert peak <= 2 * READ_BYTES_PER_TURN + len(value)  # `Cluster.turn` may run two turns of the host.
-    assert host.journal.bytes_written - logged < 1000
+    assert host.wal.bytes_written - logged < 1000
 
 
 def test_reads_between_pipelined_writes_see_only_earlier_writes() -> None:

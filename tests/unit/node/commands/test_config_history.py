@@ -67,7 +67,7 @@ def test_undo_reverts_one_change_and_never_a_later_one(cluster: Cluster) -> None
     assert b"timeout was changed again after change 1" in config(cluster, "UNDO 1")
     assert config(cluster, "UNDO 2") == config(cluster, "UNDO 1") == OK
     assert b"already have the values from before change 1" in config(cluster, "UNDO 1")
-    assert cluster.hosts[1].context.settings.given == {"slowlog-max-len": "5"}
+    assert cluster.hosts[1].context.settings.overrides == {"slowlog-max-len": "5"}
     assert [each["undoes"] for each in history(cluster)] == [0, 0, 0, 2, 1]
 
 
@@ -119,5 +119,5 @@ def test_unrecorded_setting_stays_out_of_the_history(
     for args in ("SET kept a", "SET kept b timeout 5", "UNDO 1"):
         assert config(cluster, args) == OK
     assert [each["after"] for each in history(cluster)] == [{"timeout": "5"}, {"timeout": None}]
-    assert cluster.hosts[1].context.settings.given == {"kept": "b"}
+    assert cluster.hosts[1].context.settings.overrides == {"kept": "b"}
     assert b"has no per-node override" in config(cluster, "SETON 1 kept c")

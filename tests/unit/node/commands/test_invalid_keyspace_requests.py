@@ -8,7 +8,7 @@ from tests.support.memory_cluster import Cluster, encode
 from comity.node import NodeLimits
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log import reads
-from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED, PARTLY
+from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED, PARTLY_EXECUTED
 from comity.node.txn.multi import ALL_KEYS
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.registers import MAX_REGISTER_BYTES, TOO_LARGE
@@ -57,7 +57,7 @@ def test_mset_without_the_last_value_is_rejected(kind: tuple[str, ...]) -> None:
 
 
 def _group(cluster: Cluster, name: bytes = b"k") -> KeyedReplica:
-    group = cluster.hosts[1].directory.by_name[name]
+    group = cluster.hosts[1].router.by_name[name]
     assert isinstance(group, KeyedReplica)
     return group
 
@@ -67,7 +67,7 @@ def test_partly_executed_command_is_reported_as_indeterminate() -> None:
     group = _group(cluster)
     connection = cluster.connect(1)
     host = cluster.hosts[1]
-    host.client_input.data(
+    host.client_input.on_data(
         connection, b"*5\r\n$4\r\nMSET\r\n$3\r\nk:a\r\n$1\r\n1\r\n$3\r\nk:b\r\n$1\r\n2\r\n"
     )
     (run,) = group.runs.values()
@@ -75,7 +75,7 @@ def test_partly_executed_command_is_reported_as_indeterminate() -> None:
     group._answer(first, NO_QUORUM)
     group._answer(second, b"+OK\r\n")
     group.core_callbacks.clear()
-    assert b"".join(host.clients.connections[connection].output) == PARTLY
+    assert b"".join(host.clients.connections[connection].output) == PARTLY_EXECUTED
 
 
 def test_queued_operations_time_out_at_their_own_deadline() -> None:
@@ -122,7 +122,7 @@ def test_requeued_read_keeps_its_consistency_level(monkeypatch: pytest.MonkeyPat
         cluster.received(node, connection)
     host = cluster.hosts[node]
     for connection in connections:
-        host.client_input.data(connection, encode(("COMITY.AT", "linearizable", "GET", "a")))
+        host.client_input.on_data(connection, encode(("COMITY.AT", "linearizable", "GET", "a")))
     cluster.turn(node)
     cluster.run(100)
     assert all(len(cluster.received(node, connection)) == 2009 for connection in connections)
@@ -146,7 +146,7 @@ def test_queued_leaderless_requests_are_limited_in_bytes(replicas: int) -> None:
     assert cluster.call(1, args, within_ms=3000) == b"+OK\r\n"
     cluster.run(300)
     node = next(
-        node for node, host in cluster.hosts.items() if host.directory.by_name[b"k"].keyed == (replicas == 3)
+        node for node, host in cluster.hosts.items() if host.router.by_name[b"k"].keyed == (replicas == 3)
     )
     cluster.cut = {(first, second) for first in cluster.hosts for second in cluster.hosts}
     connections = [cluster.connect(node) for _ in range(6)]

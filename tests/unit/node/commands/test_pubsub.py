@@ -35,7 +35,7 @@ def test_messages_reach_every_node_in_order(cluster: Cluster) -> None:
     expected = b"".join(encode(("message", "news", number)) for number in range(5))
     assert [cluster.received(node, client) for node, client in clients.items()] == [expected] * 3
     for node, client in clients.items():
-        cluster.hosts[node].client_input.disconnected(client)
+        cluster.hosts[node].client_input.on_disconnect(client)
     assert cluster.call(2, ("PUBLISH", "news", "x")) == b":0\r\n"
     assert cluster.call(2, ("PUBSUB", "CHANNELS")) == b"*0\r\n"
 
@@ -119,7 +119,7 @@ def test_keyspace_notifications_reach_subscribers_on_every_node(
     for node, client in clients.items():
         messages = cluster.received(node, client).split(b"__keyevent@0__:")[1:]
         assert [part.partition(b"\r\n")[0].decode() for part in messages] == events
-        cluster.hosts[node].client_input.disconnected(client)
+        cluster.hosts[node].client_input.on_disconnect(client)
     assert cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", "")) == b"+OK\r\n"
 
 

@@ -65,7 +65,7 @@ def test_queued_bytes_of_all_open_transactions_are_bounded() -> None:
     connections = [cluster.connect(1) for _ in range(6)]
     for connection in connections:
         cluster.send(1, connection, ("MULTI",), *(("SET", "k", b"x" * (600 << 10)) for _ in range(4)))
-    held = sum(connection.held_bytes for connection in cluster.hosts[1].clients.connections.values())
+    held = sum(connection.buffered_bytes for connection in cluster.hosts[1].clients.connections.values())
     assert held < 9 << 20
     rejected = [b"-TRYAGAIN" in cluster.received(1, connection) for connection in connections]
     assert rejected == [False] * 3 + [True] * 3

@@ -20,8 +20,10 @@ class AlertingCluster(Cluster):
 @pytest.fixture
 def offsets(monkeypatch):
     """Return a mutable map from node ID to the offset of its system clock, in milliseconds."""
-    found, at = {}, Host.at
-    monkeypatch.setattr(Host, "at", lambda host, ns, ms: at(host, ns, ms + found.get(host.context.node, 0)))
+    found, at = {}, Host.set_time
+    monkeypatch.setattr(
+        Host, "set_time", lambda host, ns, ms: at(host, ns, ms + found.get(host.context.node, 0))
+    )
     return found
 
 

@@ -20,10 +20,10 @@ def test_dropped_data_is_kept_until_the_new_catalogue_is_durable(kind: str) -> N
         assert cluster.call(1, ("SET", f"k:{number}", "x" * 50_000), within_ms=1000) == b"+OK\r\n"
     cluster.run(200)
     number = cluster.hosts[1].control.catalogue.groups_of("k")[0].number
-    bases = {node: host.directory.replicas[number].core.log.base for node, host in cluster.hosts.items()}
+    bases = {node: host.router.replicas[number].core.log.base for node, host in cluster.hosts.items()}
     assert any(bases.values()), "nothing was compacted"
     assert cluster.call(1, ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=1000) == b"+OK\r\n"
-    while any(number in host.directory.replicas for host in cluster.hosts.values()):
+    while any(number in host.router.replicas for host in cluster.hosts.values()):
         cluster.run(1)
     kept = dict(cluster.engines)  # The crash loses none of the engine's writes.
     for node in (1, 2, 3):
@@ -35,4 +35,4 @@ def test_dropped_data_is_kept_until_the_new_catalogue_is_durable(kind: str) -> N
     cluster.run(1000)
     for host in cluster.hosts.values():
         assert not host.control.catalogue.has("k")
-        assert not host.holdings.has_stored(number)
+        assert not host.factory.has_stored(number)

@@ -48,14 +48,14 @@ def test_dropped_keyspace_pins_no_wal_segment(kind: str) -> None:
     cluster.run(200)
     fill_wal(cluster)
     fill_wal(cluster)
-    segments = cluster.hosts[1].journal._segments
+    segments = cluster.hosts[1].wal._segments
     assert all(FIRST_GROUP_ID not in segment.highest for segment in segments)
 
 
 def test_unwritten_records_of_a_dropped_keyspace_pin_no_wal_segment() -> None:
     cluster = Cluster(1)
     cluster.elect()
-    journal = cluster.hosts[1].journal
+    journal = cluster.hosts[1].wal
     journal.add(FIRST_GROUP_ID, [Record(7, b"late")])
     journal.forget(FIRST_GROUP_ID)
     cluster.turn(1)
@@ -81,7 +81,7 @@ def test_a_crash_right_after_a_drop_leaves_nothing_behind(kind: str) -> None:
     assert next(iter(engine.scan(first, layout.group_start(FIRST_GROUP_ID + 5))), None) is None
     fill_wal(cluster)
     fill_wal(cluster)
-    journal = cluster.hosts[1].journal
+    journal = cluster.hosts[1].wal
     assert all(FIRST_GROUP_ID not in segment.highest for segment in journal._segments)
 
 
@@ -120,7 +120,7 @@ def test_every_node_serves_after_each_change_of_the_replica_count(kind: str) -> 
         assert not view["joining"]
         assert not view["outgoing"]
         for node, host in cluster.hosts.items():
-            assert isinstance(host.directory.by_name[b"k"], GroupProxy) == (node not in view["nodes"])
+            assert isinstance(host.router.by_name[b"k"], GroupProxy) == (node not in view["nodes"])
             assert cluster.call(node, ("GET", "k:a"), within_ms=500) == b"$1\r\n%d\r\n" % 1, node
             assert cluster.call(node, ("SET", f"k:{replicas}{node}", 1), within_ms=500) == OK
             assert host.health()[0]
@@ -141,13 +141,13 @@ def test_former_replica_restarts_as_a_proxy_and_can_rejoin(kind: str) -> None:
     cluster.start(left)
     cluster.run(1500)
     host = cluster.hosts[left]
-    assert isinstance(host.directory.by_name[b"k"], GroupProxy)
+    assert isinstance(host.router.by_name[b"k"], GroupProxy)
     fill_wal(cluster)
     fill_wal(cluster)
     # The former replica's old records do not pin the WAL.
-    compacted = host.directory.replicas[FIRST_GROUP_ID].compaction_index()
-    pins = [s for s in host.journal._segments if s.highest.get(FIRST_GROUP_ID, 0) > compacted]
-    assert not pins or not host.directory.replicas[FIRST_GROUP_ID].keyed
+    compacted = host.router.replicas[FIRST_GROUP_ID].compaction_index()
+    pins = [s for s in host.wal._segments if s.highest.get(FIRST_GROUP_ID, 0) > compacted]
+    assert not pins or not host.router.replicas[FIRST_GROUP_ID].keyed
     assert keyspace_command(cluster, "ALTER", "k", "REPLICAS", 3) == OK
     cluster.run(6000)
     assert left in info(cluster, "k")["view"]["nodes"]
@@ -168,7 +168,7 @@ def test_session_token_survives_the_removal_of_the_local_replica() -> None:
     cluster.send(nodes[-1], connection, ("SET", "k:a", 1))
     cluster.run(50)
     assert cluster.received(nodes[-1], connection) == OK
-    group = cluster.hosts[nodes[-1]].directory.by_name[b"k"]
+    group = cluster.hosts[nodes[-1]].router.by_name[b"k"]
     assert isinstance(group, LogReplica)
     assert keyspace_command(cluster, "ALTER", "k", "REPLICAS", 2) == OK
     cluster.run(3000)
@@ -191,10 +191,10 @@ def test_node_that_missed_a_drop_and_recreate_serves_the_new_keyspace(
     cluster.run(3000)
     # The drop does not wait for the partitioned node.
     assert cluster.received(1, connection) == OK
-    assert b"k" not in cluster.hosts[1].directory.owners
+    assert b"k" not in cluster.hosts[1].router.owners
     cluster.cut.clear()
     cluster.run(7000)
-    assert b"k" not in cluster.hosts[1].directory.by_name
+    assert b"k" not in cluster.hosts[1].router.by_name
     cluster.kill(3)
     cluster.run(100)
     cluster.send(1, connection, ("KEYSPACE", "CREATE", "k", "REPLICATION", "gossip"))
@@ -202,7 +202,7 @@ def test_node_that_missed_a_drop_and_recreate_serves_the_new_keyspace(
     cluster.start(3)
     cluster.run(4000)
     for node in cluster.hosts:
-        assert cluster.hosts[node].directory.by_name[b"k"].protocol.name == "gossip"
+        assert cluster.hosts[node].router.by_name[b"k"].protocol.name == "gossip"
         assert cluster.call(node, ("GET", "k:a"), within_ms=500) == b"$-1\r\n"
 
 
@@ -236,12 +236,12 @@ def test_consistency_change_is_acknowledged_once_every_node_uses_it() -> None:
     connection = cluster.connect(leader)
     cluster.send(leader, connection, ("KEYSPACE", "ALTER", "k", "CONSISTENCY", "linearizable"))
     cluster.run(2000)
-    assert cluster.hosts[away].directory.by_name[b"k"].level == "eventual"
+    assert cluster.hosts[away].router.by_name[b"k"].level == "eventual"
     assert cluster.received(leader, connection) == b""
     cluster.cut.clear()
     cluster.run(2500)
     assert cluster.received(leader, connection) == OK
-    assert all(host.directory.by_name[b"k"].level == "linearizable" for host in cluster.hosts.values())
+    assert all(host.router.by_name[b"k"].level == "linearizable" for host in cluster.hosts.values())
 
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])

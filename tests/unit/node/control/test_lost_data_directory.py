@@ -176,7 +176,7 @@ def test_recorded_directories_are_recovered_and_readable_as_plain_boot_records(u
         journal.record_directories({node: f"disk {node}"})
         write = journal.write(1 << 20, list, lambda _: 0)
         segments[write.segment] = segments.get(write.segment, b"") + write.data
-        journal.written(write.sequence)
+        journal.on_written(write.sequence)
     recovered = WriteAheadLog.recover(segments.items())
     assert (recovered.directories, recovered.unnumbered) == ({2: "disk 2", 3: "disk 3"}, unnumbered)
     ((name, data),) = segments.items()

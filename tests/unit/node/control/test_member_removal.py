@@ -38,7 +38,7 @@ def keyspace(cluster: Cluster) -> GroupSpec:
 def remove(cluster: Cluster, node: int) -> None:
     outcomes: list[Outcome] = []
     host = cluster.hosts[leader(cluster)]
-    host.at(cluster.now_ns, cluster.wall_ms)
+    host.set_time(cluster.now_ns, cluster.wall_ms)
     host.administer("default", RemoveMember(node), outcomes.append)
     cluster.turn(host.config.node)
     cluster.run(15_000)
@@ -72,7 +72,7 @@ def test_replica_of_a_removed_member_is_replaced(kind: str, dead: bool) -> None:
 def administer(cluster: Cluster, operation: Operation) -> None:
     outcomes: list[Outcome] = []
     host = cluster.hosts[leader(cluster)]
-    host.at(cluster.now_ns, cluster.wall_ms)
+    host.set_time(cluster.now_ns, cluster.wall_ms)
     host.administer("default", operation, outcomes.append)
     cluster.turn(host.config.node)
     cluster.run(3_000)
@@ -208,11 +208,11 @@ def test_removal_notice_from_a_lagging_member_is_ignored() -> None:
     ahead = messages.encode(messages.NotAMember(host.default.machine.applied + 1))
     level = messages.encode(messages.NotAMember(host.default.machine.applied))
     for body in (level, ahead):  # A node in contact with a leader ignores the notice.
-        host.peer_input.frame(1, [(0, messages.KIND_STRANGER, body)])
+        host.peer_input.frame(1, [(0, messages.KIND_NOT_A_MEMBER, body)])
         assert host.health() == (True, "ready")
     for node in (1, 2):
         cluster.kill(node)
     cluster.run(3000)
-    host.peer_input.frame(4, [(0, messages.KIND_STRANGER, ahead)])
-    host.peer_input.frame(1, [(0, messages.KIND_STRANGER, level)])
+    host.peer_input.frame(4, [(0, messages.KIND_NOT_A_MEMBER, ahead)])
+    host.peer_input.frame(1, [(0, messages.KIND_NOT_A_MEMBER, level)])
     assert "no leader" in host.health()[1]

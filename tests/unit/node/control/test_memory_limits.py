@@ -44,7 +44,7 @@ def test_a_shard_is_limited_to_its_share_where_the_other_shards_are_unknown():
 @pytest.mark.parametrize("mode", ["raft", "gossip"])
 def test_a_shard_uses_free_memory_of_other_shards_until_they_need_it(mode):
     db = cache(mode, 2)
-    directory = db.cluster.hosts[1].directory
+    directory = db.cluster.hosts[1].router
     assert directory.route_key(b"vault:{a}") is not directory.route_key(b"vault:{b}")
     fill(db, "{a}", 18)
     assert keys_after_eviction(db) == 18
@@ -110,7 +110,7 @@ def test_an_ineffective_limit_is_reported_by_explain_doctor_and_an_alert(monkeyp
     assert "maxmemory has no effect" in finding.text
 
     for host in db.cluster.hosts.values():
-        host.alarm.start()
+        host.alerts.start()
 
     def alerts():
         return [alert["name"] for alert in db.json("COMITY.CLUSTER")["alerts"]]

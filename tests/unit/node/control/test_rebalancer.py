@@ -154,7 +154,7 @@ def test_session_reads_its_writes_from_a_replica_in_its_own_zone() -> None:
     remotes = {
         node: found
         for node, host in cluster.hosts.items()
-        if isinstance(found := host.directory.by_name[b"k"], GroupProxy)
+        if isinstance(found := host.router.by_name[b"k"], GroupProxy)
     }
     assert {cluster.zones[replica - 1] for replica in next(iter(remotes.values())).replica_nodes} == {
         "a",

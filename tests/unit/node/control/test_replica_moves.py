@@ -40,7 +40,7 @@ def keyspace(cluster: Cluster) -> GroupSpec:
 
 
 def group(cluster: Cluster, node: int) -> GroupHandle:
-    return cluster.hosts[node].directory.replicas[keyspace(cluster).number]
+    return cluster.hosts[node].router.replicas[keyspace(cluster).number]
 
 
 def log(cluster: Cluster, node: int) -> LogReplica:
@@ -56,7 +56,7 @@ def leader(cluster: Cluster) -> int:
 
 def transfer(cluster: Cluster, name: str, source: int, target: int = 0) -> None:
     host = cluster.hosts[source]
-    host.at(cluster.now_ns, cluster.wall_ms)
+    host.set_time(cluster.now_ns, cluster.wall_ms)
     host.administer(name, TransferLeadership(target), lambda outcome: None)
     cluster.turn(source)
     cluster.run(600)
@@ -73,7 +73,7 @@ def place_replicas(cluster: Cluster, nodes: tuple[int, ...]) -> None:
     host = cluster.hosts[metadata_leader(cluster)]
     found = keyspace(cluster)
     after = catalogue.alter(host.control.catalogue, "k", found.level, nodes, len(nodes))
-    host.at(cluster.now_ns, cluster.wall_ms)
+    host.set_time(cluster.now_ns, cluster.wall_ms)
     host.control.propose(after, lambda replies: None)
     cluster.turn(host.config.node)
 
@@ -81,7 +81,7 @@ def place_replicas(cluster: Cluster, nodes: tuple[int, ...]) -> None:
 def remove(cluster: Cluster, node: int) -> Outcome:
     outcomes: list[Outcome] = []
     host = cluster.hosts[metadata_leader(cluster)]
-    host.at(cluster.now_ns, cluster.wall_ms)
+    host.set_time(cluster.now_ns, cluster.wall_ms)
     host.administer("default", RemoveMember(node), outcomes.append)
     cluster.turn(host.config.node)
     for _ in range(2000):
@@ -124,7 +124,7 @@ def test_outgoing_replica_answers_its_clients_without_throttling() -> None:
     node = next(node for node in keyspace(cluster).view.nodes if node != leader(cluster))
     # Make the replica a standby whose background throttle is exhausted.
     log(cluster, node).is_standby = True
-    cluster.hosts[node].context.leisure.until_ns = NEVER
+    cluster.hosts[node].context.catch_up_throttle.until_ns = NEVER
     assert cluster.call(node, ("SET", "k:a", 2), within_ms=10) == OK
 
 
@@ -245,7 +245,7 @@ def test_late_reply_from_a_removed_local_replica_updates_the_session() -> None:
     cluster.run(5)
     host = cluster.hosts[node]
     # The view that removes this replica arrives before the reply.
-    host.holdings.serve_by_proxy(keyspace(cluster))
+    host.factory.serve_by_proxy(keyspace(cluster))
     cluster.cut = set()
     cluster.run(300)
     assert cluster.received(node, connection) == OK

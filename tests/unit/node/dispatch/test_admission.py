@@ -38,8 +38,8 @@ def test_each_pipelined_command_is_looked_up_at_most_once(commands: list[tuple[s
     node = cluster.elect()
     cluster.run(1000)
     assert cluster.call(node, ("PING",)) == b"+PONG\r\n"
-    routes = cluster.hosts[node].admission.routes
-    routes.spelled = lookups = CountingTable(routes.spelled)
+    routes = cluster.hosts[node].admission.command_index
+    routes.by_spelling = lookups = CountingTable(routes.by_spelling)
     connection = cluster.connect(node)
     cluster.send(node, connection, *commands)
     cluster.run(50)

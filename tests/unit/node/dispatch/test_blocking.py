@@ -96,11 +96,11 @@ def test_each_element_wakes_exactly_one_client_in_the_cluster(cluster: Cluster) 
 
 def test_nothing_is_popped_for_a_disconnected_client(cluster: Cluster) -> None:
     client = blocked_client(cluster, 1, "BLPOP", "l", 0)
-    cluster.hosts[1].client_input.disconnected(client)
+    cluster.hosts[1].client_input.on_disconnect(client)
     cluster.call(2, ("RPUSH", "l", "a"))
     cluster.run(20)
     assert cluster.call(2, ("LLEN", "l")) == b":1\r\n"
-    assert not cluster.hosts[1].waiting.waiters
+    assert not cluster.hosts[1].blocked.waiters
 
 
 def test_blocking_times_out_and_the_pipeline_continues(cluster: Cluster) -> None:
@@ -246,15 +246,15 @@ def test_dropping_a_keyspace_with_a_blocked_client_leaves_no_waiter() -> None:
     client = blocked_client(cluster, 1, "BLPOP", "q:l", 0)
     assert cluster.call(1, ("KEYSPACE", "DROP", "q", "DELETE"), within_ms=3000) == b"+OK\r\n"
     cluster.run(500)
-    cluster.hosts[1].client_input.disconnected(client)
-    assert not cluster.hosts[1].waiting.waiters
+    cluster.hosts[1].client_input.on_disconnect(client)
+    assert not cluster.hosts[1].blocked.waiters
     assert cluster.call(1, ("SET", "k", "v")) == b"+OK\r\n"
 
 
 def test_push_in_the_same_entry_wakes_the_blocked_client(cluster: Cluster) -> None:
     host, client, other = cluster.hosts[1], cluster.connect(1), cluster.connect(1)
-    host.client_input.data(client, encode(("BLPOP", "l", "0")))
-    host.client_input.data(other, encode(("RPUSH", "l", "a")))  # Both commands go in the same log entry.
+    host.client_input.on_data(client, encode(("BLPOP", "l", "0")))
+    host.client_input.on_data(other, encode(("RPUSH", "l", "a")))  # Both commands go in the same log entry.
     cluster.turn(1)
     cluster.run(50)
     assert cluster.received(1, client) == reply("l", "a")
@@ -262,9 +262,9 @@ def test_push_in_the_same_entry_wakes_the_blocked_client(cluster: Cluster) -> No
 
 def test_client_that_disconnects_before_it_blocks_pops_nothing(cluster: Cluster) -> None:
     host, client = cluster.hosts[2], cluster.connect(2)
-    host.client_input.data(client, encode(("BLPOP", "l", "0")))
+    host.client_input.on_data(client, encode(("BLPOP", "l", "0")))
     cluster.turn(2)
-    host.client_input.disconnected(client)
+    host.client_input.on_disconnect(client)
     cluster.run(50)
     cluster.call(1, ("RPUSH", "l", "a"))
     cluster.run(50)

@@ -67,8 +67,8 @@ def test_tracked_key_is_invalidated_once_by_a_write_on_any_node(
 def test_key_read_and_written_in_one_entry_is_invalidated_after_the_reply(cluster: Cluster) -> None:
     client, other = tracking(cluster, 1), cluster.connect(1)
     host = cluster.hosts[1]
-    host.client_input.data(client, encode(("INCR", "n")) + encode(("GET", "k")) + encode(("INCR", "n")))
-    host.client_input.data(other, encode(("SET", "k", "new")))
+    host.client_input.on_data(client, encode(("INCR", "n")) + encode(("GET", "k")) + encode(("INCR", "n")))
+    host.client_input.on_data(other, encode(("SET", "k", "new")))
     cluster.turn(1)
     cluster.run(50)
     replies = cluster.received(1, client)

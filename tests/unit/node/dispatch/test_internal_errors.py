@@ -17,7 +17,7 @@ def cluster_with_event_log() -> tuple[Cluster, list[str]]:
     cluster, logged = Cluster(3), list[str]()
     cluster.elect()
     host = cluster.hosts[1]
-    host.context.note = lambda event, **fields: logged.append(f"{event}: {fields.get('exc_info')}")
+    host.context.log_event = lambda event, **fields: logged.append(f"{event}: {fields.get('exc_info')}")
     host.check = lambda: None  # type: ignore[method-assign]
     return cluster, logged
 
@@ -26,9 +26,9 @@ def test_exception_in_admission_returns_an_error_and_closes_the_connection() -> 
     cluster, logged = cluster_with_event_log()
     clients, connection = cluster.hosts[1].clients, cluster.connect(1)
     dispatcher: Any = cluster.hosts[1].client_input.dispatcher
-    admit, dispatcher.admit = dispatcher.admit, fails
+    admit, dispatcher.next_request = dispatcher.next_request, fails
     cluster.send(1, connection, ("GET", "a"), ("GET", "b"))
-    dispatcher.admit = admit
+    dispatcher.next_request = admit
     assert cluster.received(1, connection).startswith(b"-ERR internal error: nothing was done")
     assert clients.connections[connection].closing
     assert (len(logged), cluster.hosts[1].context.metrics.defects) == (1, 1)

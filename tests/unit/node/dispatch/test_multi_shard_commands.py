@@ -115,7 +115,7 @@ def test_combined_reply_over_the_output_limit_is_an_error() -> None:
     reply = cluster.call(1, ("MGET", *keys(0, 20)), within_ms=500)
     assert reply.startswith(b"-ERR the combined reply of all shards is too large")
     assert call(cluster, "EXISTS", *keys(0, 20)) == 20
-    assert cluster.hosts[1].scatter_gather.kept_bytes == 0
+    assert cluster.hosts[1].scatter_gather.buffered_bytes == 0
 
 
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
@@ -171,7 +171,7 @@ def test_pipelined_writes_go_to_all_shards_in_parallel_and_reply_in_order() -> N
     cluster.send(
         2, connection, *rounds, ("GET", "o:1"), ("DEL", "o:1"), ("MULTI",), ("GET", "o:1"), ("EXEC",)
     )
-    busy = [group for group in cluster.hosts[2].directory.owners[b"o"].groups if group.oldest_ns() != NEVER]
+    busy = [group for group in cluster.hosts[2].router.owners[b"o"].groups if group.oldest_ns() != NEVER]
     assert len(busy) == 4
     cluster.cut.clear()
     cluster.run(2000)
@@ -249,8 +249,8 @@ def test_no_key_is_lost_or_duplicated_during_resharding(kind: str) -> None:
 
 def test_unavailable_shard_fails_only_the_commands_that_touch_it() -> None:
     cluster = sharded("raft", replicas=1)
-    groups = cluster.hosts[1].directory.owners[b"o"].groups
-    held = {node: host.directory for node, host in cluster.hosts.items()}
+    groups = cluster.hosts[1].router.owners[b"o"].groups
+    held = {node: host.router for node, host in cluster.hosts.items()}
     number = next(group.number for group in groups if group.number not in held[1].replicas)
     away = next(node for node in (2, 3) if number in held[node].replicas)
     cluster.kill(away)

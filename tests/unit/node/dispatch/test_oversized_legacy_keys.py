@@ -45,7 +45,7 @@ def migrate(cluster: Cluster, mode: str) -> None:
 @pytest.mark.parametrize("mode", MODES)
 def test_a_stored_long_key_is_usable_at_holders_and_proxies_but_cannot_be_created(mode: str) -> None:
     cluster = with_long_key(mode, replicas=2)
-    (proxy,) = [node for node, host in cluster.hosts.items() if host.directory.remotes]
+    (proxy,) = [node for node, host in cluster.hosts.items() if host.router.remotes]
     for node in cluster.hosts:
         assert call(cluster, node, "GET", KEY) == b"v"
         assert call(cluster, node, "TTL", KEY) == -1
@@ -62,7 +62,7 @@ def test_a_stored_long_key_is_usable_at_holders_and_proxies_but_cannot_be_create
 @pytest.mark.parametrize("mode", ["quorum", "gossip"])
 def test_a_long_key_is_repaired_on_a_replica_that_missed_it(mode: str) -> None:
     cluster = with_long_key(mode, cut=frozenset({(1, 3), (2, 3)}))
-    cells = cluster.hosts[3].directory.by_name[b"k"].machine
+    cells = cluster.hosts[3].router.by_name[b"k"].machine
     assert cells.get(CLIENT + KEY) is None
     cluster.cut = set()
     assert any(cluster.run(100) or cells.get(CLIENT + KEY) for _ in range(300))

@@ -12,8 +12,8 @@ from comity.store.engines.memory import MemoryEngine
 
 
 def replies_of(host: Host, *commands: tuple[str, ...]) -> bytes:
-    host.client_input.connected(1, "test")
-    host.client_input.data(1, b"".join(encode(command) for command in commands))
+    host.client_input.on_connect(1, "test")
+    host.client_input.on_data(1, b"".join(encode(command) for command in commands))
     return b"".join(data for _, data in host.turn().replies)
 
 

@@ -25,7 +25,7 @@ def record_turns(cluster: Cluster, node: int, seen: list[tuple[bool, bool, bool]
     def recording_turn() -> Turn:
         before = host.default.machine.applied
         result = turn()
-        effects = bool(result.frames or result.journal)
+        effects = bool(result.frames or result.wal_write)
         seen.append((effects, host.default.machine.applied > before, bool(host.default.committed)))
         return result
 
@@ -65,7 +65,7 @@ def test_groups_with_an_apply_backlog_share_the_budget_of_a_turn() -> None:
     for name in "abcd":
         assert cluster.call(1, ("KEYSPACE", "CREATE", name), within_ms=3000) == b"+OK\r\n"
     cluster.run(100)
-    logs = [cast("LogReplica", host.directory.by_name[name.encode()]) for name in "abcd"]
+    logs = [cast("LogReplica", host.router.by_name[name.encode()]) for name in "abcd"]
     for log in logs:
         first = log.machine.applied + 1
         batch = [encode_batch(1, host.incarnation, 99, 0, 2, [[b"SET", b"x", b"y" * 4000]])]
@@ -74,7 +74,7 @@ def test_groups_with_an_apply_backlog_share_the_budget_of_a_turn() -> None:
     applied = []
     for _ in range(3):
         before = sum(log.machine.applied for log in logs)
-        host.context.stirred.update(dict.fromkeys([log.key for log in logs]))
+        host.context.dirty.update(dict.fromkeys([log.key for log in logs]))
         host.turn()
         applied.append(sum(log.machine.applied for log in logs) - before)
     assert applied[0] > 3 * applied[1] > 0
@@ -126,7 +126,7 @@ def test_batch_that_overtook_a_rejected_batch_is_resent_after_it() -> None:
     cluster.cut |= {(leader, node) for node in (1, 2, 3)}
     first, large, small = (cluster.connect(leader) for _ in range(3))
     cluster.send(leader, first, ("SET", "key", "x" * 1500))
-    host.client_input.data(large, encode(("SET", "key", "x" * 2000)))
+    host.client_input.on_data(large, encode(("SET", "key", "x" * 2000)))
     cluster.send(leader, small, ("SET", "key", "x" * 100))
     assert [pending.maybe_logged for pending in host.default.writes.pending.values()] == [True, False, True]
     last = core.log.last

@@ -19,4 +19,4 @@ def test_every_replica_applies_an_entry_in_the_format_of_the_cluster(newest):
     cluster.run(500)
     assert cluster.call(1, ("SET", "key", "value")) == b"+OK\r\n"
     cluster.run(500)
-    assert {host.directory.default.machine.context.format for host in cluster.hosts.values()} == {newest}
+    assert {host.router.default.machine.context.format for host in cluster.hosts.values()} == {newest}

@@ -13,8 +13,8 @@ from comity.formats.handshake import HELLO_KIND, Hello, decode_hello
 from comity.node import NodeLimits
 from comity.node.runtime.messages import (
     KIND_CORE,
+    KIND_DIRTY_KEYS_REQUEST,
     KIND_FORWARD,
-    KIND_LEAVING_ASKED,
     KIND_RELAY,
     DirtyKeysRequest,
     Forward,
@@ -76,12 +76,12 @@ def test_snapshot_transfer_pauses_for_a_slow_disk_and_resumes() -> None:
         return [each.cursor for body in bodies if isinstance(each := codec.decode(body), SnapshotReply)]
 
     assert offer(0, 1000) == [b"%d" % number for number in range(1, MAX_STAGING_CHUNKS)]
-    host.job_done(jobs[-1].number)
+    host.on_job_done(jobs[-1].number)
     assert acknowledged_cursors(host.turn()) == [b"%d" % MAX_STAGING_CHUNKS]
     assert offer(MAX_STAGING_CHUNKS, 10) == []
     cursors_seen = []
     while core.incoming.staging:
-        host.job_done(jobs[-1].number)
+        host.on_job_done(jobs[-1].number)
         cursors_seen += acknowledged_cursors(host.turn())
     following = MAX_STAGING_CHUNKS + 1
     assert cursors_seen == [b"%d" % following]
@@ -149,12 +149,12 @@ def test_follower_that_falsely_acknowledged_entries_is_sent_them_again(kind: str
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", kind), within_ms=3000) == b"+OK\r\n"
     assert cluster.call(1, ("SET", "k:a", 1), within_ms=3000) == b"+OK\r\n"
     cluster.run(300)
-    group = cluster.hosts[1].directory.by_name[b"k"]
+    group = cluster.hosts[1].router.by_name[b"k"]
     leader = group.core.leader
     follower = leader % 3 + 1
     cluster.cut.add((leader, follower))
     cluster.call(leader, ("SET", "k:a", 2))
-    core: Any = cluster.hosts[leader].directory.by_name[b"k"].core
+    core: Any = cluster.hosts[leader].router.by_name[b"k"].core
     last = core.log.last
     term = core.followers.term
     claim = {
@@ -197,10 +197,10 @@ def test_migration_import_with_invalid_commands_is_rejected(kind: str, commands:
 def test_dirty_keys_request_without_a_migration_starts_no_tracking() -> None:
     cluster, number = _with_keyspace("gossip")
     host = cluster.hosts[1]
-    host.peer_input.frame(2, [(number, KIND_LEAVING_ASKED, encode(DirtyKeysRequest(7, 1, 0)))])
+    host.peer_input.frame(2, [(number, KIND_DIRTY_KEYS_REQUEST, encode(DirtyKeysRequest(7, 1, 0)))])
     cluster.turn(1)
     assert cluster.call(1, ("SET", "o:1", "b"), within_ms=500) == b"+OK\r\n"
-    assert host.directory.replicas[number].machine.written is None
+    assert host.router.replicas[number].machine.written is None
 
 
 def _with_keyspace(kind: str) -> tuple[Cluster, int]:

@@ -40,7 +40,7 @@ class CorruptingCluster(Cluster):
                 versions = list(corruptions(msgspec.msgpack.decode(body)))
                 self.corrupted_count += 1
                 for corrupted in self.random.sample(versions, len(versions) // SAMPLE_ONE_IN + 1):
-                    self.hosts[peer].at(self.now_ns, self.wall_ms)
+                    self.hosts[peer].set_time(self.now_ns, self.wall_ms)
                     envelope: Envelope = (number, kind, msgspec.msgpack.encode(corrupted))
                     self.hosts[peer].peer_input.frame(3, [envelope])
 
@@ -80,7 +80,7 @@ def test_keys_stay_writable_after_a_peer_sends_huge_numbers(kind: str) -> None:
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", kind), within_ms=3000) == b"+OK\r\n"
     cluster.run(300)
-    cluster.group_id = cluster.hosts[1].directory.by_name[b"k"].number
+    cluster.group_id = cluster.hosts[1].router.by_name[b"k"].number
     assert_keys_writable(cluster, "before")
     cluster.corrupting = True
     for round_ in range(30):

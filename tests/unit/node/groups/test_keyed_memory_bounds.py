@@ -42,8 +42,8 @@ class PeakCluster(Cluster):
         host = self.hosts[node]
         seen = {
             "frame": max((sum(len(body) for _, _, body in frame) for _, frame in turn.frames), default=0),
-            "write": len(turn.journal.data) if turn.journal is not None else 0,
-            "made": host.context.making_bytes,
+            "write": len(turn.wal_write.data) if turn.wal_write is not None else 0,
+            "made": host.context.keyed_output_bytes,
             "replies": max((len(data) for _, data in turn.replies), default=0),
             "unsynced": host.jobs.unsynced_bytes,
         }
@@ -85,7 +85,7 @@ def check_bounds(cluster: PeakCluster, command_bytes: int = VALUE) -> None:
     assert largest["write"] <= 3 * BUDGET_BYTES + 4 * VALUE, largest
     assert largest["unsynced"] <= BOUNDS.log_bytes + 3 * BUDGET_BYTES + 4 * VALUE, largest
     for host in cluster.hosts.values():
-        assert host.context.making_bytes == 0
+        assert host.context.keyed_output_bytes == 0
 
 
 @pytest.mark.parametrize("kind", ["paxos"])
@@ -101,7 +101,7 @@ def test_large_values_created_by_many_clients_are_throttled() -> None:
     cluster = cluster_with("paxos")
     connections = [cluster.connect(1) for _ in range(COUNT)]
     for number, connection in enumerate(connections):
-        cluster.hosts[1].client_input.data(connection, encode(("SETRANGE", f"k:{number}", VALUE - 1, "x")))
+        cluster.hosts[1].client_input.on_data(connection, encode(("SETRANGE", f"k:{number}", VALUE - 1, "x")))
     cluster.turn(1)
     for connection in connections:
         assert wait_for_replies(cluster, 1, connection, 1) == [VALUE]
@@ -136,7 +136,7 @@ def test_replication_messages_of_one_turn_are_split_at_the_frame_limit() -> None
     cluster = cluster_with("quorum", bounds=bounds)
     connections = [cluster.connect(1) for _ in range(8)]
     for number, connection in enumerate(connections):
-        cluster.hosts[1].client_input.data(connection, encode(("SET", f"k:{number}", b"x" * 900_000)))
+        cluster.hosts[1].client_input.on_data(connection, encode(("SET", f"k:{number}", b"x" * 900_000)))
     cluster.turn(1)
     for connection in connections:
         assert wait_for_replies(cluster, 1, connection, 1) == [len("OK")]
@@ -174,14 +174,14 @@ def test_throttled_command_that_times_out_is_a_definite_failure() -> None:
     first, second = cluster.connect(1), cluster.connect(1)
     cluster.send(1, first, ("SET", "k:a", "x" * VALUE))
     cluster.send(1, second, ("SET", "k:b", "x" * VALUE))
-    group = cluster.hosts[1].directory.by_name[b"k"]
+    group = cluster.hosts[1].router.by_name[b"k"]
     assert isinstance(group, KeyedReplica)
     assert len(group.held) == 1
     cluster.run(6000)
     assert cluster.received(1, second) == OVERLOADED
     assert cluster.received(1, first)
     assert not group.held
-    assert cluster.hosts[1].context.making_bytes == 0
+    assert cluster.hosts[1].context.keyed_output_bytes == 0
 
 
 def test_idle_log_group_does_not_pin_leaderless_records_in_the_wal() -> None:
@@ -190,7 +190,7 @@ def test_idle_log_group_does_not_pin_leaderless_records_in_the_wal() -> None:
     assert cluster.call(1, ("SET", "kept", "1"), within_ms=500) == b"+OK\r\n"
     for number in range(10 * BOUNDS.log_bytes // VALUE):
         assert cluster.call(1, ("SET", f"k:{number % 10}", "x" * VALUE), within_ms=500) == b"+OK\r\n"
-    assert all(host.journal.size < 2 * BOUNDS.log_bytes for host in cluster.hosts.values())
+    assert all(host.wal.size < 2 * BOUNDS.log_bytes for host in cluster.hosts.values())
     for node in (1, 2, 3):
         cluster.kill(node)
     for node in (1, 2, 3):

@@ -32,8 +32,8 @@ class Nodes(Cluster):
 
     def start(self, node):
         super().start(node)
-        host, at = self.hosts[node], self.hosts[node].at
-        host.at = lambda now_ns, wall_ms: at(now_ns, wall_ms + self.ahead_ms.get(node, 0))
+        host, at = self.hosts[node], self.hosts[node].set_time
+        host.set_time = lambda now_ns, wall_ms: at(now_ns, wall_ms + self.ahead_ms.get(node, 0))
 
     def turned(self, node, turn):
         self.kinds.update(kind for _, envelopes in turn.frames for _, kind, _ in envelopes)
@@ -59,13 +59,13 @@ class Nodes(Cluster):
         return reader.gets()
 
     def replica(self, node, mode=None):
-        directory = self.hosts[node].directory
+        directory = self.hosts[node].router
         group = directory.owners.get(b"k", directory.default_owner).groups[0]
         return group if group.keyed and mode in (None, group.protocol.name) else None
 
     def stored(self):
         """The number of cells, on all running nodes, that still hold the expiring payload."""
-        groups = [group for host in self.hosts.values() for group in host.directory.owners[b"k"].groups]
+        groups = [group for host in self.hosts.values() for group in host.router.owners[b"k"].groups]
         cells = [cell for group in groups for _, _, cell in group.machine.peek_walk()]
         return sum(MARK.encode() in cell for cell in cells)
 

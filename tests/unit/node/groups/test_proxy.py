@@ -9,7 +9,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.node.clients.wording import reworded
-from comity.node.dispatch.proxy_server import TOO_MUCH
+from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime import messages
 from comity.node.runtime.errors import MOVED
@@ -28,7 +28,7 @@ def cluster_with(*args: str, nodes: int = 3) -> Cluster:
 def find_proxy(cluster: Cluster) -> tuple[int, GroupProxy]:
     """Return a node without a replica of the keyspace, and its proxy for the group."""
     for node, host in cluster.hosts.items():
-        group = host.directory.by_name[b"k"]
+        group = host.router.by_name[b"k"]
         if isinstance(group, GroupProxy):
             return node, group
     raise AssertionError("every node holds the keyspace")
@@ -49,7 +49,7 @@ def test_reply_addressed_to_an_earlier_incarnation_is_ignored() -> None:
     cluster.kill(node)
     cluster.start(node)
     cluster.run(1000)
-    group = cluster.hosts[node].directory.by_name[b"k"]
+    group = cluster.hosts[node].router.by_name[b"k"]
     assert isinstance(group, GroupProxy)
     replica = group.replica_nodes[0]
     cluster.cut.add((replica, node))
@@ -100,7 +100,7 @@ def test_proxied_write_updates_the_session_token() -> None:
     assert cluster.received(node, connection) == b"+OK\r\n" * 2
     token = cluster.hosts[node].clients.connections[connection].tokens[remote.number]
     applied = max(
-        cluster.hosts[replica].directory.replicas[remote.number].machine.applied
+        cluster.hosts[replica].router.replicas[remote.number].machine.applied
         for replica in remote.replica_nodes
     )
     assert 0 < int.from_bytes(token, "big") <= applied
@@ -121,7 +121,7 @@ def test_proxied_reply_over_the_frame_limit_becomes_an_error() -> None:
     cluster.send(node, connection, ("GET", "k:a"), ("GET", "k:a"), ("GET", "k:b"))
     cluster.run(100)
     replies = cluster.received(node, connection)
-    assert replies.endswith(reworded(TOO_MUCH) + b"$-1\r\n")
+    assert replies.endswith(reworded(REPLY_TOO_LARGE) + b"$-1\r\n")
     assert replies.startswith(b"$%d\r\n" % ((40 << 20) + 1))
 
 

@@ -60,7 +60,7 @@ def test_failed_proxied_commands_do_not_grow_the_deduplication_table() -> None:
     assert cluster.call(1, ("SET", "o:text", "x"), within_ms=1000) == b"+OK\r\n"
     for _ in range(50):
         assert cluster.call(1, ("LPUSH", "o:text", "y"), within_ms=1000).startswith(b"-WRONGTYPE")
-    group = cluster.hosts[3].directory.route_key(b"o:text")
+    group = cluster.hosts[3].router.route_key(b"o:text")
     assert isinstance(group, LogReplica)
     assert len(group.machine.context.clients) <= 2
 
@@ -83,9 +83,11 @@ def test_rejection_of_a_retried_write_becomes_indeterminate() -> None:
     host = cluster.hosts[1]
     connection = host.clients.connections[cluster.connect(1)]
     once = [b"CLIENT", b"ONCE", b"somebody", b"1", b"INCR", b"a"]
-    commands, routes = [[b"INCR", b"a"], [b"GET", b"a"], once], host.admission.routes.by_name
+    commands, routes = [[b"INCR", b"a"], [b"GET", b"a"], once], host.admission.command_index.by_name
     lookups = [(routes[args[0]], args, [b"a"]) for args in commands]
-    run = CommandGroup(connection, host.default, lookups[0][0], LOG, "", commands, 0, count=3, looked=lookups)
+    run = CommandGroup(
+        connection, host.default, lookups[0][0], LOG, "", commands, 0, count=3, validated=lookups
+    )
     request = InflightRequest(run, 2, commands, retryable=True)
     assert request.checked_replies([STOPPING] * 3) == [STOPPING] * 3
     request.retried = True
@@ -99,10 +101,10 @@ def test_command_returned_by_other_nodes_is_indeterminate_when_rejected_locally(
     host, number = cluster.hosts[1], cluster.connect(1)
     connection = host.clients.connections[number]
     once = [b"CLIENT", b"ONCE", b"somebody", b"1", b"INCR", b"a"]
-    connection.returned_by_others([once])
+    connection.mark_maybe_executed([once])
     connection.outstanding = 1
-    host.context.refusing, host.context.moment = True, host.context.moment + 1
-    host.clients.return_to(connection, [once])
+    host.context.drained, host.context.admission_epoch = True, host.context.admission_epoch + 1
+    host.clients.requeue_commands(connection, [once])
     cluster.turn(1)
     cluster.send(1, number, ("CLIENT", "ONCE", "somebody", 2, "INCR", "a"))
     cluster.run(10)
@@ -110,15 +112,15 @@ def test_command_returned_by_other_nodes_is_indeterminate_when_rejected_locally(
     assert first.startswith(b"-INDETERMINATE")
     assert second.startswith(b"-TRYAGAIN")
     for _ in range(100):  # Completed commands leave no record.
-        connection.returned_by_others([once])
-    assert len(connection.given) == 1
+        connection.mark_maybe_executed([once])
+    assert len(connection.maybe_executed) == 1
 
 
 def test_rejected_command_with_a_node_client_id_is_indeterminate() -> None:
     cluster = Cluster(1)
     cluster.elect()
     context = cluster.hosts[1].context
-    context.refusing, context.moment = True, context.moment + 1
+    context.drained, context.admission_epoch = True, context.admission_epoch + 1
     assert cluster.call(1, ("SET", "a", 1)).startswith(b"-TRYAGAIN")
     sent = ("CLIENT", "ONCE", "node:1f:1", 1, "SET", "a", 1)
     assert cluster.call(1, sent).startswith(b"-INDETERMINATE")

@@ -31,7 +31,7 @@ class IdleCluster(Cluster):
         self.sent += [(number, kind) for _, envelopes in turn.frames for number, kind, _ in envelopes]
 
     def core(self, node: int) -> Any:
-        return self.hosts[node].directory.by_name[IDLE.encode()].core
+        return self.hosts[node].router.by_name[IDLE.encode()].core
 
     @property
     def leader(self) -> int:
@@ -52,7 +52,7 @@ def test_quiesced_group_sends_nothing_while_node_heartbeats_continue() -> None:
     assert cluster.quiet
     cluster.sent.clear()
     cluster.run(1000)
-    idle = cluster.hosts[1].directory.by_name[IDLE.encode()].number
+    idle = cluster.hosts[1].router.by_name[IDLE.encode()].number
     assert not [number for number, _ in cluster.sent if number == idle]
     assert len([kind for _, kind in cluster.sent if kind == KIND_ALIVE]) == 10 * 3 * 2
 
@@ -113,7 +113,7 @@ def test_group_wakes_on_an_event_and_quiesces_again(
     cluster.run(2 * QUIET_MS)
     assert cluster.leader
     assert cluster.quiet
-    assert len({cluster.hosts[node].directory.by_name[IDLE.encode()].digest() for node in (1, 2, 3)}) == 1
+    assert len({cluster.hosts[node].router.by_name[IDLE.encode()].digest() for node in (1, 2, 3)}) == 1
 
 
 def test_paused_process_does_not_consider_its_peers_silent() -> None:

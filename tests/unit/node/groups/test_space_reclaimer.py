@@ -112,7 +112,7 @@ def test_writes_survive_a_crash_of_all_nodes_after_the_wal_was_shortened() -> No
     for number in range(KEYS):
         assert cluster.call(leader, ("SET", number, bytes(VALUE_BYTES))) == OK
     count = 0
-    while any(host.journal.size > 2 << 20 for host in cluster.hosts.values()):
+    while any(host.wal.size > 2 << 20 for host in cluster.hosts.values()):
         count += 1
         assert count < 60
         assert cluster.call(leader, ("INCR", "count")) == b":%d\r\n" % count

@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.node.runtime.event_log import AHEAD, KEPT, MOST_CHARACTERS, EventRecorder
+from comity.node.runtime.event_log import EVENT_BUFFER_SIZE, MAX_CHARACTERS, PEER_CLOCK_AHEAD, EventRecorder
 from comity.node.runtime.messages import KIND_TIME, EventTime, decode, encode
 from comity.node.runtime.turn import Envelope
 
@@ -24,7 +24,7 @@ def node(number: int, wall_ms: int) -> tuple[EventRecorder, Any]:
 def send(sender: EventRecorder, receiver: EventRecorder) -> None:
     """Deliver one frame, with the event timestamp that is piggybacked on it."""
     frames: dict[int, list[Envelope]] = {receiver.node: [(0, 0, b"anything")]}
-    if sender.untold:
+    if sender.unannounced:
         sender.announce(frames, [receiver.node])
     for _, kind, body in frames[receiver.node]:
         if kind == KIND_TIME:
@@ -40,8 +40,8 @@ def test_effect_has_a_later_timestamp_than_its_cause_despite_clock_skew(steps: A
         events, clocks = nodes[one]
         if what == "n":
             clocks.now_ns += 20 * 10**9  # Stay below the rate limit for one kind of event.
-            events.note("something")
-            name = (events.kept[-1].at, one)
+            events.record("something")
+            name = (events.recent[-1].at, one)
             seen[name] = set(causes[one])
             causes[one].add(name)
         elif one != other:
@@ -52,31 +52,31 @@ def test_effect_has_a_later_timestamp_than_its_cause_despite_clock_skew(steps: A
 
 def test_timestamp_far_in_the_future_is_reported_and_not_adopted() -> None:
     (right, _), (wrong, _) = node(1, 10_000), node(2, 10_000 + 61 * SECOND_MS)
-    wrong.note("something")
+    wrong.record("something")
     send(wrong, right)
-    assert [event.name for event in right.kept] == [AHEAD]
-    assert right.kept[0].fields == {"peer": 2, "ahead_s": 60}
+    assert [event.name for event in right.recent] == [PEER_CLOCK_AHEAD]
+    assert right.recent[0].fields == {"peer": 2, "ahead_s": 60}
     assert right.newest // 1_000_000 <= 10_000
 
 
 def test_timestamp_is_sent_once_to_each_peer() -> None:
     events, _ = node(1, 10_000)
-    events.note("something")
+    events.record("something")
     first: dict[int, list[Envelope]] = {2: [(0, 0, b"")]}
     events.announce(first, [2, 3])
     assert [kind for _, kind, _ in first[2]] == [KIND_TIME, 0]
-    assert events.untold
+    assert events.unannounced
     second: dict[int, list[Envelope]] = {2: [(0, 0, b"")], 3: [(0, 0, b"")]}
     events.announce(second, [2, 3])
     assert [len(envelopes) for envelopes in second.values()] == [1, 2]
-    assert not events.untold
+    assert not events.unannounced
 
 
 def test_event_count_and_field_size_are_bounded() -> None:
     events, clocks = node(1, 10_000)
-    for number in range(KEPT + 50):
+    for number in range(EVENT_BUFFER_SIZE + 50):
         clocks.now_ns += 10**9
-        events.note(
+        events.record(
             "something",
             number=number,
             huge=1 << 200,
@@ -85,28 +85,28 @@ def test_event_count_and_field_size_are_bounded() -> None:
             name="\udcff",
             text="x" * 10_000,
         )
-    assert len(events.kept) == KEPT
-    assert events.kept[-1].fields["number"] == KEPT + 49
-    assert len(str(events.kept[-1].fields["text"])) <= MOST_CHARACTERS + 3
-    encode(events.kept[-1])
-    json.dumps(events.kept[-1].fields, allow_nan=False)
-    assert events.since(events.kept[-3].at) == list(events.kept)[-2:]
+    assert len(events.recent) == EVENT_BUFFER_SIZE
+    assert events.recent[-1].fields["number"] == EVENT_BUFFER_SIZE + 49
+    assert len(str(events.recent[-1].fields["text"])) <= MAX_CHARACTERS + 3
+    encode(events.recent[-1])
+    json.dumps(events.recent[-1].fields, allow_nan=False)
+    assert events.since(events.recent[-3].at) == list(events.recent)[-2:]
 
 
 def test_flood_of_one_event_is_rate_limited_and_evicts_no_others() -> None:
     events, clocks = node(1, 10_000)
-    events.note("peer lost", peer=2)
-    for _ in range(2 * KEPT):
-        events.note("peer message refused")
+    events.record("peer lost", peer=2)
+    for _ in range(2 * EVENT_BUFFER_SIZE):
+        events.record("peer message refused")
     clocks.now_ns += 11 * 10**9
-    events.note("peer message refused")
-    assert events.kept[0].name == "peer lost"
-    assert events.kept[-1].fields == {"held_back": 2 * KEPT - 20}
+    events.record("peer message refused")
+    assert events.recent[0].name == "peer lost"
+    assert events.recent[-1].fields == {"held_back": 2 * EVENT_BUFFER_SIZE - 20}
 
 
 def test_older_timestamp_is_ignored() -> None:
     events, _ = node(1, 10_000)
-    events.note("something")
+    events.record("something")
     newest = events.newest
     events.on_time(2, 0, EventTime(newest - 1))
     assert events.newest == newest

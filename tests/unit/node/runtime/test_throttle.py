@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.support.memory_cluster import Cluster
 
 from comity.node.groups import disk_jobs
-from comity.node.runtime.throttle import LONGEST_NS, REST, CatchUpThrottle
+from comity.node.runtime.throttle import MAX_TURN_NS, PAUSE_FACTOR, CatchUpThrottle
 from comity.replica import SnapshotRead
 
 FIRST_NS = 1_000_000_000
@@ -13,12 +13,12 @@ FIRST_NS = 1_000_000_000
 
 def test_throttle_grants_one_permit_per_turn_and_pauses_in_proportion_to_the_work() -> None:
     throttle = CatchUpThrottle()
-    assert throttle.take(FIRST_NS)
-    assert not throttle.take(FIRST_NS), "only one permit per turn"
+    assert throttle.try_acquire(FIRST_NS)
+    assert not throttle.try_acquire(FIRST_NS), "only one permit per turn"
     worked_ns = 5_000_000
-    assert not throttle.take(FIRST_NS + worked_ns)
-    assert throttle.until_ns == FIRST_NS + worked_ns + REST * worked_ns
-    assert throttle.take(throttle.until_ns)
+    assert not throttle.try_acquire(FIRST_NS + worked_ns)
+    assert throttle.until_ns == FIRST_NS + worked_ns + PAUSE_FACTOR * worked_ns
+    assert throttle.try_acquire(throttle.until_ns)
 
 
 def test_snapshot_reads_pause_between_chunks_unless_urgent_or_for_a_voter() -> None:
@@ -32,7 +32,7 @@ def test_snapshot_reads_pause_between_chunks_unless_urgent_or_for_a_voter() -> N
         count = 0
         while taken := host.jobs.take():
             host.context.now_ns += took_ns
-            host.job_done(taken[0].number)
+            host.on_job_done(taken[0].number)
             count += 1
         return count
 
@@ -46,7 +46,7 @@ def test_snapshot_reads_pause_between_chunks_unless_urgent_or_for_a_voter() -> N
 
 def test_idle_time_does_not_count_as_work() -> None:
     throttle = CatchUpThrottle()
-    assert throttle.take(FIRST_NS)
+    assert throttle.try_acquire(FIRST_NS)
     later_ns = 60 * FIRST_NS
-    throttle.take(later_ns)
-    assert throttle.until_ns <= later_ns + REST * LONGEST_NS
+    throttle.try_acquire(later_ns)
+    assert throttle.until_ns <= later_ns + PAUSE_FACTOR * MAX_TURN_NS

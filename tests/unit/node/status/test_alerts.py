@@ -124,8 +124,8 @@ def alerting(request: pytest.FixtureRequest) -> tuple[Cluster, list[dict[str, An
 
     cluster.elect()
     for host in cluster.hosts.values():
-        host.alarm.send_alert = notify
-        host.alarm.start()
+        host.alerts.send_alert = notify
+        host.alerts.start()
     cluster.call(1, ("CONFIG", "SET", "comity-alert-to", "https://alerts.example/hook"), within_ms=2000)
     return cluster, notifications
 

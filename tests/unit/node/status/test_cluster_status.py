@@ -94,10 +94,10 @@ def test_all_nodes_accept_each_others_status_messages(cluster: Cluster) -> None:
 
 def test_peer_status_with_other_histogram_buckets_is_rejected(cluster: Cluster) -> None:
     host = cluster.hosts[1]
-    status = cluster.hosts[2].sights.local_status()
+    status = cluster.hosts[2].cluster_status.local_status()
     for wrong in ({"sync": (1, 2)}, {"latency": {"get": ()}}):
         body = messages.encode(msgspec.structs.replace(status, **wrong))
         cluster.call(1, ("PING",))
-        host.peer_input.frame(2, [(0, messages.KIND_SIGHT, body)])
+        host.peer_input.frame(2, [(0, messages.KIND_STATUS, body)])
         assert cluster.notes[-1][1] == "peer message refused"
-    assert host.sights.recent_statuses().keys() == {1}
+    assert host.cluster_status.recent_statuses().keys() == {1}

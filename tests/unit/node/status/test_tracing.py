@@ -45,7 +45,7 @@ def fetch_spans(cluster: Cluster, node: int, trace: str = TRACE) -> list[dict[st
 
 def requests(cluster: Cluster, node: int) -> list[str]:
     """Return the names of the requests that a node has traced, newest first."""
-    return [span.name for span in cluster.hosts[node].context.spans.newest(100)]
+    return [span.name for span in cluster.hosts[node].context.tracer.newest(100)]
 
 
 def path(steps: list[dict[str, Any]], step: dict[str, Any]) -> list[str]:
@@ -61,13 +61,13 @@ def test_write_has_a_wal_span_on_every_node(cluster: Cluster) -> None:
         assert {step["node"] for step in writes} == {1, 2, 3}
         assert all(path(steps, step) == ["SET", "batch", "entry", "WAL write"] for step in writes)
         for host in cluster.hosts.values():
-            host.context.spans.kept.clear()
+            host.context.tracer.finished.clear()
 
 
 def test_proxied_cross_shard_transaction_forms_one_span_tree(cluster: Cluster) -> None:
     create(cluster, "a", "REPLICATION", "raft", "REPLICAS", "1")
     create(cluster, "b", "REPLICATION", "chain", "REPLICAS", "1")
-    replica_nodes = {node for node, host in cluster.hosts.items() if set(host.directory.replicas) - {0}}
+    replica_nodes = {node for node, host in cluster.hosts.items() if set(host.router.replicas) - {0}}
     (third,) = {1, 2, 3} - replica_nodes
     steps = traced(cluster, third, "MSET", "a:x", "1", "b:y", "2")
     known = {step["span"] for step in steps}
@@ -85,14 +85,14 @@ def test_every_replication_mode_is_traced_and_leaves_no_open_span(cluster: Clust
     create(cluster, "k", "REPLICATION", replication)
     for command in (("SET", "k:a", "1"), ("GET", "k:a"), ("DEL", "k:a"), ("LPUSH", "k:a")):
         for host in cluster.hosts.values():
-            host.context.spans.kept.clear()
+            host.context.tracer.finished.clear()
         steps = traced(cluster, 2, *command)
         names = [step["name"] for step in steps]
         assert command[0] in names
         assert ("WAL write" in names) == (command[0] in ("SET", "DEL"))
     cluster.run(500)
     for host in cluster.hosts.values():
-        assert not host.context.spans.open
+        assert not host.context.tracer.open
 
 
 def test_sampling_traces_one_request_in_n(cluster: Cluster) -> None:
@@ -107,7 +107,7 @@ def test_failed_and_slow_requests_are_traced_without_sampling(cluster: Cluster) 
     cluster.call(2, ("SET", "a", "1"))
     assert requests(cluster, 2) == []
     cluster.call(2, ("LPUSH", "a", "1"))
-    (failed,) = cluster.hosts[2].context.spans.newest(1)
+    (failed,) = cluster.hosts[2].context.tracer.newest(1)
     assert (failed.name, failed.failed) == ("LPUSH", "WRONGTYPE")
     leader = cluster.elect()
     cluster.cut = {(leader, peer) for peer in cluster.hosts} | {(peer, leader) for peer in cluster.hosts}
@@ -116,7 +116,7 @@ def test_failed_and_slow_requests_are_traced_without_sampling(cluster: Cluster) 
     cluster.run(200)
     cluster.cut = set()
     cluster.run(3000)
-    slow = next(span for span in cluster.hosts[leader].context.spans.newest(1))
+    slow = next(span for span in cluster.hosts[leader].context.tracer.newest(1))
     assert slow.name == "SET"
     assert slow.took_us > 100_000
 
@@ -140,7 +140,7 @@ def test_unsampled_traceparent_is_not_traced_and_an_invalid_one_is_rejected(clus
 
 @pytest.mark.slow
 def test_hot_and_large_keys_are_reported(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.node.clients.trace_sampler.LOOK_AT", 61)
+    monkeypatch.setattr("comity.node.clients.trace_sampler.KEY_SAMPLE_INTERVAL", 61)
     cluster.call(1, ("CONFIG", "SET", "comity-trace-one-in", "61"))
     cluster.call(2, ("SET", "large", "x" * 100_000))
     connection = cluster.connect(2)
@@ -148,7 +148,7 @@ def test_hot_and_large_keys_are_reported(cluster: Cluster, monkeypatch: pytest.M
         key = "hot" if number % 2 else "large" if number % 20 == 0 else f"cold{number}"
         cluster.send(2, connection, ("GET", key))
         cluster.run(4)
-    found = {key.key: key for key in cluster.hosts[2].sights.local_status().keys}
+    found = {key.key: key for key in cluster.hosts[2].cluster_status.local_status().keys}
     assert 0.3 < found["hot"].share < 0.7
     assert found["large"].bytes >= 100_000
     assert not any(key.startswith("cold") for key in found)
@@ -158,8 +158,8 @@ def test_idle_client_with_a_pending_trace_does_not_cause_sampling_of_others(clus
     idle = cluster.connect(2)
     cluster.send(2, idle, ("COMITY.TRACE", PARENT))
     seen: list[object] = []
-    keys: Any = cluster.hosts[2].clients.traced.keys
-    keys.look = seen.append
+    keys: Any = cluster.hosts[2].clients.sampler.keys
+    keys.sample = seen.append
     for _ in range(200):
         cluster.call(2, ("GET", "a"))
     assert len(seen) < 6
@@ -183,21 +183,21 @@ def test_disconnected_client_leaves_no_open_span(cluster: Cluster) -> None:
     cluster.cut = {(leader, peer) for peer in cluster.hosts} | {(peer, leader) for peer in cluster.hosts}
     connection = cluster.connect(leader)
     cluster.send(leader, connection, ("COMITY.TRACE", PARENT), ("SET", "b", "1"))
-    cluster.hosts[leader].client_input.disconnected(connection)
+    cluster.hosts[leader].client_input.on_disconnect(connection)
     cluster.run(300)
     cluster.cut = set()
     cluster.run(8000)
-    assert not cluster.hosts[leader].context.spans.open
+    assert not cluster.hosts[leader].context.tracer.open
 
 
 def test_script_error_does_not_leak_a_key_into_the_trace(cluster: Cluster) -> None:
     cluster.call(2, ("EVAL", "return {err=KEYS[1]}", 1, "patient:18"))
-    (failed,) = cluster.hosts[2].context.spans.newest(1)
+    (failed,) = cluster.hosts[2].context.tracer.newest(1)
     assert failed.failed == "ERR"
 
 
 def test_pending_wal_spans_are_bounded_when_the_disk_hangs(cluster: Cluster) -> None:
-    spans = cluster.hosts[2].context.spans
+    spans = cluster.hosts[2].context.tracer
     for _ in range(3000):
-        spans.write(spans.begin("x").mark, "k")
+        spans.trace_wal_write(spans.begin("x").context, "k")
     assert len(spans.unwritten) == len(spans.open) == 1000

@@ -85,13 +85,13 @@ def test_node_on_its_disk_reserve_rejects_writes_and_serves_reads() -> None:
     cluster.run(1000)
     assert cluster.call(1, ("SET", "a", "1"), ("SET", "k:a", "1")) == b"+OK\r\n+OK\r\n"
     disk = cluster.hosts[1].disk
-    disk.ran_low("No space left on device")
+    disk.on_space_low("No space left on device")
     for key in ("a", "k:a"):
         assert cluster.call(1, ("SET", key, "2")).startswith(
             b"-MISCONF this node cannot write to its disk (No sp"
         )
         assert cluster.call(1, ("GET", key)) == b"$1\r\n1\r\n"
-    cluster.hosts[1].disk_has_room()
+    cluster.hosts[1].on_disk_space_restored()
     for key in ("a", "k:a"):
         assert cluster.call(1, ("SET", key, "2")) == b"+OK\r\n"
 

@@ -22,7 +22,7 @@ def full_cluster(*options: str | int) -> Cluster:
             assert cluster.call(1, ("SET", key, 1), within_ms=500) == OK
     cluster.run(500)
     for node, host in cluster.hosts.items():
-        host.disk.ran_low("No space left on device")
+        host.disk.on_space_low("No space left on device")
         cluster.turn(node)
     cluster.run(2000)
     return cluster
@@ -73,7 +73,7 @@ def test_client_once_is_admitted_according_to_its_inner_command() -> None:
 
 def test_a_deletion_is_rejected_while_the_log_cannot_be_written() -> None:
     cluster = full_cluster()
-    cluster.hosts[1].disk.failed("No space left on device")
+    cluster.hosts[1].disk.on_wal_failed("No space left on device")
     assert reply_codes(cluster, 1, ("DEL", "0")) == [b"-MISCONF"]
 
 

@@ -26,10 +26,10 @@ def test_leaderless_replication_does_not_pile_up_in_memory(kind: str) -> None:
     cluster, victim, other = cluster_with(kind, NodeLimits(unwritten_bytes=50_000))
     for number in range(300):
         assert cluster.call(other, ("SET", f"k:{number}", "x" * 1000), within_ms=500) == OK
-    assert cluster.hosts[victim].journal.waiting_bytes < 500_000
+    assert cluster.hosts[victim].wal.queued_bytes < 500_000
     assert cluster.call(victim, ("GET", "k:1")).startswith(b"-MISCONF")
     cluster.disk_full.clear()
-    cluster.hosts[victim].journal_written(cluster.hosts[victim].journal._flying_sequence)
+    cluster.hosts[victim].on_wal_written(cluster.hosts[victim].wal._inflight_sequence)
     cluster.run(20_000)
     assert cluster.call(victim, ("GET", "k:299"), within_ms=500).startswith(b"$1000\r\n")
 

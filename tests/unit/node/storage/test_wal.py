@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from comity.formats.errors import CorruptLog, TruncatedLog
-from comity.node.runtime.turn import JournalWrite
+from comity.node.runtime.turn import WalWrite
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica import Record
 
@@ -18,16 +18,14 @@ class Disk:
     def __init__(self) -> None:
         self.segments: dict[str, bytes] = {}
 
-    def carry_out(self, write: JournalWrite) -> None:
+    def carry_out(self, write: WalWrite) -> None:
         assert write.creates == (write.segment not in self.segments)
         self.segments[write.segment] = self.segments.get(write.segment, b"") + write.data
         for name in write.removes:
             del self.segments[name]
 
 
-def write(
-    journal: WriteAheadLog, segment_bytes: int = SEGMENT_BYTES, compacted: int = 0
-) -> JournalWrite | None:
+def write(journal: WriteAheadLog, segment_bytes: int = SEGMENT_BYTES, compacted: int = 0) -> WalWrite | None:
     return journal.write(segment_bytes, lambda: [(5, Record(0, b"checkpoint"))], lambda group: compacted)
 
 
@@ -37,7 +35,7 @@ def started_wal() -> tuple[WriteAheadLog, Disk]:
     first = write(journal)
     assert first is not None
     disk.carry_out(first)
-    journal.written(first.sequence)
+    journal.on_written(first.sequence)
     return journal, disk
 
 
@@ -49,12 +47,17 @@ def test_records_of_all_groups_share_one_write_and_are_recovered_in_order() -> N
     only = write(journal)
     assert only is not None
     disk.carry_out(only)
-    written = journal.written(only.sequence)
+    written = journal.on_written(only.sequence)
     assert written is not None
     assert written.counts == {5: 3, 6: 1}
     again = WriteAheadLog.recover(disk.segments.items())
-    assert again.recovered(5) == [Record(0, b"checkpoint"), Record(1, b"a"), Record(2, b"b"), Record(3, b"d")]
-    assert again.recovered(6) == [Record(1, b"c")]
+    assert again.take_recovered(5) == [
+        Record(0, b"checkpoint"),
+        Record(1, b"a"),
+        Record(2, b"b"),
+        Record(3, b"d"),
+    ]
+    assert again.take_recovered(6) == [Record(1, b"c")]
 
 
 def test_only_one_write_is_in_flight_and_the_rest_waits_for_the_next() -> None:
@@ -64,7 +67,7 @@ def test_only_one_write_is_in_flight_and_the_rest_waits_for_the_next() -> None:
     journal.add(5, [Record(2, b"b")])
     assert write(journal) is None
     assert first is not None
-    journal.written(first.sequence)
+    journal.on_written(first.sequence)
     second = write(journal)
     assert second is not None
     assert second.sequence == first.sequence + 1
@@ -73,22 +76,24 @@ def test_only_one_write_is_in_flight_and_the_rest_waits_for_the_next() -> None:
 def test_gated_message_is_released_once_earlier_records_are_durable() -> None:
     journal, _ = started_wal()
     message = (5, 0, b"vote")
-    assert not journal.gate(2, message), "nothing to wait for"
+    assert not journal.hold_until_durable(2, message), "nothing to wait for"
     journal.add(5, [Record(1, b"a")])
-    assert journal.gate(2, message)
+    assert journal.hold_until_durable(2, message)
     first = write(journal)
     journal.add(5, [Record(2, b"b")])
-    assert journal.gate(3, message)
+    assert journal.hold_until_durable(3, message)
     assert first is not None
-    written = journal.written(first.sequence)
+    written = journal.on_written(first.sequence)
     assert written is not None
-    assert written.freed == [(2, message)]
+    assert written.released == [(2, message)]
     second = write(journal)
     assert second is not None
-    assert journal.gate(4, message), "a write in flight is waited for even when nothing is queued"
-    written = journal.written(second.sequence)
+    assert journal.hold_until_durable(4, message), (
+        "a write in flight is waited for even when nothing is queued"
+    )
+    written = journal.on_written(second.sequence)
     assert written is not None
-    assert written.freed == [(3, message), (4, message)]
+    assert written.released == [(3, message), (4, message)]
 
 
 def test_each_start_has_a_higher_incarnation() -> None:
@@ -110,7 +115,7 @@ def test_segments_are_removed_once_every_group_has_compacted_them() -> None:
         at = write(journal, segment_bytes=32, compacted=0)
         assert at is not None
         disk.carry_out(at)
-        journal.written(at.sequence)
+        journal.on_written(at.sequence)
     assert len(disk.segments) == 5, "the first held nothing but a checkpoint"
     journal.add(5, [Record(6, b"y")])
     at = write(journal, segment_bytes=32, compacted=3)
@@ -118,7 +123,9 @@ def test_segments_are_removed_once_every_group_has_compacted_them() -> None:
     assert len(at.removes) == 3
     disk.carry_out(at)
     kept = [
-        record.index for record in WriteAheadLog.recover(disk.segments.items()).recovered(5) if record.index
+        record.index
+        for record in WriteAheadLog.recover(disk.segments.items()).take_recovered(5)
+        if record.index
     ]
     assert kept == [4, 5, 6]
 
@@ -129,7 +136,7 @@ def test_torn_tail_is_truncated_on_recovery() -> None:
     at = write(journal)
     assert at is not None
     disk.carry_out(at)
-    journal.written(at.sequence)
+    journal.on_written(at.sequence)
     journal.add(5, [Record(2, b"torn")])
     at = write(journal)
     assert at is not None
@@ -138,7 +145,7 @@ def test_torn_tail_is_truncated_on_recovery() -> None:
         segments = {at.segment: whole[at.segment] + at.data[:cut]}
         again = WriteAheadLog.recover(segments.items())
         assert again.truncations == [(at.segment, len(whole[at.segment]))]
-        assert [record.data for record in again.recovered(5)] == [b"checkpoint", b"kept"]
+        assert [record.data for record in again.take_recovered(5)] == [b"checkpoint", b"kept"]
 
 
 def test_corruption_before_the_tail_is_reported_with_segment_and_offset() -> None:
@@ -148,7 +155,7 @@ def test_corruption_before_the_tail_is_reported_with_segment_and_offset() -> Non
         at = write(journal)
         assert at is not None
         disk.carry_out(at)
-        journal.written(at.sequence)
+        journal.on_written(at.sequence)
     name, data = next(iter(disk.segments.items()))
     damaged = data[:40] + bytes([data[40] ^ 1]) + data[41:]
     with pytest.raises(CorruptLog) as caught:
@@ -165,7 +172,7 @@ def test_log_truncated_below_the_durable_frame_is_rejected() -> None:
         at = write(journal)
         assert at is not None
         disk.carry_out(at)
-        journal.written(at.sequence)
+        journal.on_written(at.sequence)
         ends[at.sequence] = len(disk.segments[at.segment])
     name, data = next(iter(disk.segments.items()))
     last = max(ends)

@@ -35,7 +35,7 @@ def txn_tables(cluster: Cluster) -> list[TxnTable]:
     return [
         group.machine.context.txns
         for host in cluster.hosts.values()
-        for group in host.directory.replicas.values()
+        for group in host.router.replicas.values()
     ]
 
 
@@ -58,7 +58,7 @@ def test_transaction_across_keyspaces_commits_on_all_of_them(node: int) -> None:
 
 def prepare_transfer(cluster: Cluster, node: int) -> Callable[[], None]:
     """Start a transfer from a:x to b:x, pause it after both votes, and return a function that resumes it."""
-    coordinator = cluster.hosts[node].across
+    coordinator = cluster.hosts[node].coordinator
     send = coordinator._send
     held: list[Request] = []
 
@@ -81,7 +81,7 @@ def participant_tables(cluster: Cluster) -> list[TxnTable]:
     return [
         group.machine.context.txns
         for host in cluster.hosts.values()
-        for group in host.directory.replicas.values()
+        for group in host.router.replicas.values()
         if group.name in NAMES
     ]
 
@@ -114,7 +114,7 @@ def test_only_commands_on_locked_keys_wait_for_the_outcome() -> None:
 
 def test_commands_behind_a_lock_wait_keep_their_order() -> None:
     cluster = cluster_of(*NAMES)
-    leader = cluster.hosts[1].directory.by_name[b"a"].core.leader
+    leader = cluster.hosts[1].router.by_name[b"a"].core.leader
     node = leader % 3 + 1
     connection, other = cluster.connect(node), cluster.connect(node)
     resume = prepare_transfer(cluster, leader)
@@ -316,7 +316,7 @@ def test_transactions_continue_during_a_migration() -> None:
 def last_indexes(cluster: Cluster) -> list[int]:
     """Return the last log index of each keyspace."""
     cluster.run(1500)  # Let the outcomes be delivered and garbage-collected.
-    return [cluster.hosts[1].directory.by_name[name.encode()].core.log.last for name in NAMES]
+    return [cluster.hosts[1].router.by_name[name.encode()].core.log.last for name in NAMES]
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
@@ -416,7 +416,7 @@ def test_client_once_transaction_retried_after_a_coordinator_crash_executes_once
 def test_transactions_on_the_same_keys_are_batched() -> None:
     cluster = cluster_of(*NAMES)
     assert call_each(cluster, ("MSET", "a:x", 0, "b:x", 0)) == OK
-    coordinator = cluster.hosts[1].across
+    coordinator = cluster.hosts[1].coordinator
     clients = [cluster.connect(1) for _ in range(20)]
     cluster.cut = {(1, 2), (1, 3)}  # Nothing commits during the partition, so the transactions queue up.
     for client in clients:

@@ -256,7 +256,7 @@ def test_script_reply_matches_its_effects_despite_clock_skew() -> None:
     node = leader % 3 + 1
     cluster.call(node, ("HSET", "h", "f", "old"), ("HPEXPIRE", "h", 3000, "FIELDS", 1, "f"))
     cluster.run(50)
-    cluster.hosts[node].at(cluster.now_ns, cluster.wall_ms + 5000)
+    cluster.hosts[node].set_time(cluster.now_ns, cluster.wall_ms + 5000)
     assert evaluate(cluster, "return redis.call('HSETNX', 'h', 'f', 'new')", node=node) == b":0\r\n"
     assert cluster.call(node, ("HGET", "h", "f")) == b"$3\r\nold\r\n"
 
@@ -267,7 +267,7 @@ def test_killed_script_has_no_effect_and_script_writes_are_limited(
     clients = [cluster.connect(1) for _ in range(3)]
     texts = ("redis.call('SET', 'a', 1) while true do end", "return redis.call('EXISTS', 'a')")
     for client, text in zip(clients, (*texts, texts[1]), strict=True):
-        cluster.hosts[1].client_input.data(client, encode(("EVAL", text, 0)))
+        cluster.hosts[1].client_input.on_data(client, encode(("EVAL", text, 0)))
     cluster.turn(1)
     cluster.run(50)
     assert [cluster.received(1, client)[:4] for client in clients] == [b"-ERR", b":0\r\n", b":0\r\n"]

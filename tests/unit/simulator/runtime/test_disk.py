@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from comity.node.runtime.turn import JournalWrite
+from comity.node.runtime.turn import WalWrite
 from comity.replica import SeededRng
 from comity.simulator.runtime.disk import Disk
 
@@ -11,7 +11,7 @@ DATA = bytes(range(1, 256)) * 8
 
 def disk_with(seed: int, durable: bytes = b"durable") -> Disk:
     disk = Disk(SeededRng(seed, "disk"))
-    disk.begin(JournalWrite(1, "a", durable, True))
+    disk.begin(WalWrite(1, "a", durable, True))
     disk.complete()
     return disk
 
@@ -27,7 +27,7 @@ def test_crash_during_write_covers_all_outcomes_and_keeps_durable_data() -> None
     seen = set()
     for seed in range(200):
         disk = disk_with(seed)
-        disk.begin(JournalWrite(2, "a", DATA, False))
+        disk.begin(WalWrite(2, "a", DATA, False))
         what = disk.crash()
         seen.add(what)
         content = bytes(disk.files["a"])
@@ -44,7 +44,7 @@ def test_crash_during_write_covers_all_outcomes_and_keeps_durable_data() -> None
 def test_without_torn_writes_all_or_nothing_is_left() -> None:
     for seed in range(50):
         disk = disk_with(seed)
-        disk.begin(JournalWrite(2, "a", DATA, False))
+        disk.begin(WalWrite(2, "a", DATA, False))
         assert disk.crash(torn=False) in ("lost", "complete")
         assert bytes(disk.files["a"]) in (b"durable", b"durable" + DATA)
 
@@ -56,7 +56,7 @@ def test_bit_rot_and_misdirected_writes_mark_file_as_damaged() -> None:
     assert sum((a ^ b).bit_count() for a, b in zip(disk.files["a"], b"durable", strict=True)) == 1
 
     disk = disk_with(3)
-    disk.begin(JournalWrite(2, "a", DATA, False))
+    disk.begin(WalWrite(2, "a", DATA, False))
     assert disk.crash(misdirect=True) == "misdirected"
     assert disk.damaged == {"a"}
     assert len(disk.files["a"]) == len(b"durable")
@@ -66,7 +66,7 @@ def test_bit_rot_and_misdirected_writes_mark_file_as_damaged() -> None:
 def test_cut_removes_durable_bytes() -> None:
     for seed in range(50):
         disk = disk_with(seed)
-        disk.begin(JournalWrite(2, "a", DATA, False))
+        disk.begin(WalWrite(2, "a", DATA, False))
         disk.crash()
         assert disk.cut()
         assert b"durable".startswith(bytes(disk.files["a"]))
@@ -78,7 +78,7 @@ def test_cut_removes_durable_bytes() -> None:
 def test_bit_rot_affects_only_durable_bytes() -> None:
     for seed in range(200):
         disk = disk_with(seed)
-        disk.begin(JournalWrite(2, "a", DATA, False))
+        disk.begin(WalWrite(2, "a", DATA, False))
         disk.crash()
         rest = bytes(disk.files["a"][7:])
         assert disk.rot()
@@ -89,9 +89,9 @@ def test_removed_files_may_come_back_until_a_directory_sync() -> None:
     came_back = set()
     for seed in range(40):
         disk = disk_with(seed)
-        disk.begin(JournalWrite(2, "b", b"next", True))
+        disk.begin(WalWrite(2, "b", b"next", True))
         disk.complete()
-        disk.begin(JournalWrite(3, "b", b"", False, ("a",)))
+        disk.begin(WalWrite(3, "b", b"", False, ("a",)))
         disk.complete()
         disk.crash()
         came_back.add("a" in disk.files)
@@ -101,6 +101,6 @@ def test_removed_files_may_come_back_until_a_directory_sync() -> None:
 
 def test_concurrent_write_raises() -> None:
     disk = disk_with(1)
-    disk.begin(JournalWrite(2, "a", b"x", False))
+    disk.begin(WalWrite(2, "a", b"x", False))
     with pytest.raises(AssertionError, match="outstanding"):
-        disk.begin(JournalWrite(3, "a", b"y", False))
+        disk.begin(WalWrite(3, "a", b"y", False))

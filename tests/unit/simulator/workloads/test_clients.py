@@ -36,7 +36,7 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
         send_bytes=lambda *_: None,
         forget_connection=lambda _: None,
     )
-    node.host.client_input.disconnected = None
+    node.host.client_input.on_disconnect = None
     client = SimulatedClient(cluster, Client(number=1, node=1))
     client.connect()
     client.submit(Operation(at_ms=0, client=1, kind=kind, key="t:r1", value="v"))

@@ -106,7 +106,7 @@ class MigrationCoordinator:
             return migrations.abort(catalogue, name, str(error))
 
     def _log_event(self, name: str, event: str, **fields: object) -> None:
-        self.context.note("move " + event, keyspace=name, **fields)
+        self.context.log_event("move " + event, keyspace=name, **fields)
 
     def _step(self, catalogue: Catalogue, name: str, migration: Migration) -> Catalogue | None:
         """Return the catalogue with one migration advanced, restarted or aborted, or None if it must wait."""
@@ -208,7 +208,7 @@ class MigrationCoordinator:
             if space not in state.fences:
                 state.fences[space] = False
                 progress = partial(state.on_fenced, space), partial(state.on_fence_failed, space)
-                self.context.errand(url, partial(open_space, space), *progress)
+                self.context.call_engine(url, partial(open_space, space), *progress)
         return all(state.fences[space] for space in urls)
 
     def _can_remove_without_worker(self, migration: Migration, source: int, grace_expired: bool) -> bool:

@@ -205,7 +205,7 @@ class NamespaceCleaner:
             if self._next_attempt_ns[name] <= self.context.now_ns:
                 self._next_attempt_ns[name] = NEVER
                 callbacks = partial(self._on_erased, name), partial(self._on_error, name)
-                self.context.errand(left[name], partial(_erase, name), *callbacks)
+                self.context.call_engine(left[name], partial(_erase, name), *callbacks)
         kept = {name: url for name, url in left.items() if name not in self._erased}
         return msgspec.structs.replace(catalogue, leftovers=kept) if self._erased else None
 
@@ -216,7 +216,9 @@ class NamespaceCleaner:
             self._next_attempt_ns[name] = self.context.now_ns
 
     def _on_error(self, name: str, error: EngineError) -> None:
-        self.context.note("erasing in an engine failed, and is tried again", space=name, reason=str(error))
+        self.context.log_event(
+            "erasing in an engine failed, and is tried again", space=name, reason=str(error)
+        )
         self._next_attempt_ns[name] = self.context.now_ns + ERASE_RETRY_NS
 
 

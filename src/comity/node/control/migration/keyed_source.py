@@ -110,7 +110,7 @@ class DirtyKeyFeeds:
         self.fetch_page(number, request, partial(self._send_response, peer, number))
 
     def _send_response(self, peer: int, number: int, response: DirtyKeysResponse) -> None:
-        self.context.send(peer, number, messages.KIND_LEAVING_TOLD, messages.encode(response))
+        self.context.send(peer, number, messages.KIND_DIRTY_KEYS_RESPONSE, messages.encode(response))
 
     def fetch_page(
         self, number: int, request: DirtyKeysRequest, on_page: Callable[[DirtyKeysResponse], None]
@@ -222,7 +222,7 @@ class KeyedSource(MigrationSource):
                 self.feeds.fetch_page(self.group.number, request, partial(self.on_page, node))
             else:
                 body = messages.encode(request)
-                self.context.send(node, self.group.number, messages.KIND_LEAVING_ASKED, body)
+                self.context.send(node, self.group.number, messages.KIND_DIRTY_KEYS_REQUEST, body)
 
     def on_page(self, node: int, response: DirtyKeysResponse) -> None:
         """Queue the keys in a replica's response for reading, ignoring stale and duplicate responses."""

@@ -294,7 +294,7 @@ class MigrationWorker:
             self.probe_retry_ns[number] = self.deadline_ns = 0
 
         space = Space(self.spaces[number], 0)
-        self.context.errand(
+        self.context.call_engine(
             self.migration.desired.options["url"], lambda engine: engine.fence(space), on_created, failed
         )
 

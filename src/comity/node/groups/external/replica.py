@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NOBODY, CommandGroup
+from comity.node.clients.connection import NO_GROUP, CommandGroup
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
@@ -62,14 +62,14 @@ class ExternalGroup(KeyedReplica):
         failed: Callable[[EngineError], None],
     ) -> None:
         """Ask the I/O driver to call the backend, and schedule this group when the result arrives."""
-        self.context.errand(
+        self.context.call_engine(
             self.core.options.url, call, self._then_schedule(done), self._then_schedule(failed)
         )
 
     def _then_schedule(self, callback: Callable[[Result], None]) -> Callable[[Result], None]:
         def on_result(result: Result) -> None:
             callback(result)
-            self.context.stirred[self.key] = None
+            self.context.dirty[self.key] = None
 
         return on_result
 
@@ -79,10 +79,10 @@ class ExternalGroup(KeyedReplica):
 
     # -- commands
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, run: CommandGroup) -> None:
         """Execute commands. Key listings scan the backend instead of the local store."""
-        if run.route.name not in LISTING_OR_COUNTING:
-            super().take(run)
+        if run.info.name not in LISTING_OR_COUNTING:
+            super().submit(run)
         elif len(self.listings) >= LISTINGS:
             self.clients.answer(run.connection, OVERLOADED)
         else:
@@ -113,10 +113,10 @@ class ExternalGroup(KeyedReplica):
         run, done = owner.run, len(answers)
         while done and answers[done - 1] is LEFT and run.finish is None:
             done -= 1
-        if run.connection.relayed != NOBODY:
+        if run.connection.proxied_group != NO_GROUP:
             answers[done:] = [LEFT if run.connection.queue else MOVED] * (len(answers) - done)
         elif done < len(answers):
-            self.clients.return_to(run.connection, run.commands[done:], hold=True)
+            self.clients.requeue_commands(run.connection, run.commands[done:], hold=True)
             run.count, answers = done, answers[:done]
         if answers:
             self.clients.deliver([run], answers)

@@ -34,7 +34,7 @@ class ExternalScan:
         done: Callable[[ExternalScan, bytes], None],
     ) -> None:
         self.context, self.core, self.run, self.done = context, core, run, done
-        self.name = run.route.name
+        self.name = run.info.name
         self.most = {"dbsize": MAX_EXACT_COUNT, "randomkey": 10}.get(self.name, HASHES)
         """The number of rows that may still be examined."""
         self.type_name = b""
@@ -51,12 +51,12 @@ class ExternalScan:
                 self.start, self.most = options.position, min(options.count, PAGE)
                 pattern, self.type_name = options.pattern, options.type_name
             elif self.name == "randomkey":
-                self.start = self.context.request() * SPREAD % HASHES
+                self.start = self.context.next_request_id() * SPREAD % HASHES
             self.matches = matcher(pattern)
         except CommandError as error:
             # The reply must not be delivered while the command is still being dispatched.
             reply = replies.error(error.text)
-            self.context.work(lambda: None, lambda: self.done(self, reply))
+            self.context.offload(lambda: None, lambda: self.done(self, reply))
             return
         self._request_page(VALUES + self.start.to_bytes(8, "big"))
 

@@ -135,13 +135,13 @@ class Reclaimer:
         self.context.send(peer, self.group.number, messages.KIND_CLOCK_REPLY, reply)
         if not self.watching:
             self._watch()
-            self.context.stirred[self.group.key] = None
+            self.context.dirty[self.group.key] = None
 
     def on_clock(self, peer: int, reply: messages.ClockReply) -> None:
         """Record a replica's time."""
         self._clocks[peer] = reply.wall_ms
         self.due_ns = min(self.due_ns, self.context.now_ns + BUSY_NS)
-        self.context.stirred[self.group.key] = None
+        self.context.dirty[self.group.key] = None
 
     def _ask_clocks(self) -> None:
         context = self.context

@@ -22,7 +22,7 @@ class KeyWalk:
 
     def __init__(self, run: CommandGroup, number: int) -> None:
         self.run = run
-        self.name = run.route.name
+        self.name = run.info.name
         self.position = 0
         self.count = PAGE_CELLS
         """The number of stored records that each replica examines for one page."""

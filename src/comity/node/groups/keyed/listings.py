@@ -58,13 +58,13 @@ class Listings:
             group.clients.answer(connection, OVERLOADED)
             return
         try:
-            walk = KeyWalk(run, self.context.request())
+            walk = KeyWalk(run, self.context.next_request_id())
         except CommandError as error:
             group.clients.answer(connection, replies.error(error.text))
             return
         connection.begin(LOG, group.number, run.count)
         self.walks[walk] = None
-        self.context.stirred[group.key] = None
+        self.context.dirty[group.key] = None
         if group.semantics.kind == "lattice":
             walk.due_ns = walk.since_ns + self.context.bounds.request_deadline_ns
             walk.request = group.catch_up(run, partial(self._caught_up, walk))
@@ -73,7 +73,7 @@ class Listings:
         walk.request = 0
         if isinstance(outcome, Answered):
             walk.due_ns = self.context.now_ns
-            self.context.stirred[self.group.key] = None
+            self.context.dirty[self.group.key] = None
         else:
             self._end(walk, self.group.error_of(outcome))
 
@@ -108,7 +108,7 @@ class Listings:
         context, view = self.context, self.group.core.current
         retry = bool(walk.number) and walk.epoch == view.epoch
         if not retry:
-            walk.number, walk.epoch, walk.pages = context.request(), view.epoch, {}
+            walk.number, walk.epoch, walk.pages = context.next_request_id(), view.epoch, {}
         request = PageRequest(
             context.incarnation, walk.number, walk.epoch, walk.position, walk.count, walk.pattern
         )
@@ -183,5 +183,5 @@ class Listings:
             if current and not 0 < page.following <= walk.position:
                 walk.pages[peer] = page
                 self._merge(walk)
-                self.context.stirred[self.group.key] = None
+                self.context.dirty[self.group.key] = None
                 return

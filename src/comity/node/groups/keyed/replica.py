@@ -26,7 +26,7 @@ from comity.node.groups.local import KeyedReplicaBase
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED
-from comity.node.runtime.spans import SpanContext, read_mark
+from comity.node.runtime.spans import SpanContext, parse_traceparent
 from comity.replica import (
     CAUSAL,
     LINEARIZABLE,
@@ -145,8 +145,8 @@ class KeyedReplica(KeyedReplicaBase):
     def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
         """Validate a command and account for its size. Return `OVERLOADED` if it needs a new batch."""
         keys = keys_of(route.command, args)
-        if run.looked and (
-            len(run.looked) >= MAX_BATCH_COMMANDS or scan.LISTING_OR_COUNTING & {route.name, run.route.name}
+        if run.validated and (
+            len(run.validated) >= MAX_BATCH_COMMANDS or scan.LISTING_OR_COUNTING & {route.name, run.info.name}
         ):
             return OVERLOADED
         if route.name not in scan.LISTING_OR_COUNTING:
@@ -154,10 +154,10 @@ class KeyedReplica(KeyedReplicaBase):
             if error is not None:
                 return error
             makes = self._estimate_bytes(route, args, keys)
-            if run.looked and run.makes + makes > self.run_bytes:
+            if run.validated and run.output_bytes + makes > self.run_bytes:
                 return OVERLOADED
-            run.makes += makes
-        run.looked.append((route, args, keys))
+            run.output_bytes += makes
+        run.validated.append((route, args, keys))
         return None
 
     def _unsupported_error(
@@ -223,11 +223,11 @@ class KeyedReplica(KeyedReplicaBase):
         """Return the size of the key's cell on this replica."""
         return len(self.machine.get(CLIENT + key) or b"")
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, run: CommandGroup) -> None:
         """Start a batch of commands, or hold it until the node has capacity."""
         self.commands += run.count
         connection = run.connection
-        if run.route.name in scan.LISTING_OR_COUNTING:
+        if run.info.name in scan.LISTING_OR_COUNTING:
             self.key_listings.begin(run)
             return
         connection.begin(LOG, self.number, run.count)
@@ -236,35 +236,37 @@ class KeyedReplica(KeyedReplicaBase):
         run.size = sum([sum(map(len, args)) for args in run.commands])
         self.waiting_bytes += run.size
         quorums = (connection.read_quorum, connection.write_quorum)
-        owner = KeyedRequest(self.context.request(), run, quorums, [b""] * run.count, run.count)
+        owner = KeyedRequest(self.context.next_request_id(), run, quorums, [b""] * run.count, run.count)
         self.runs[owner.number] = owner
         if self._may_begin(run):
             self._start(owner)
         else:
             self.held[owner.number] = owner
         self.admission_epoch = STALE  # Any request may fill the queue, so make admission check again.
-        self.context.stirred[self.key] = None
+        self.context.dirty[self.key] = None
 
     def _may_begin(self, run: CommandGroup) -> bool:
         """Return whether the memory budget, the WAL backlog and the clock check allow a batch to start."""
-        full = self.context.making_bytes >= self.bounds.register_bytes
-        if (full and run.makes + run.size > self.small_bytes) or self.context.clock_unchecked:
+        full = self.context.keyed_output_bytes >= self.bounds.register_bytes
+        if (full and run.output_bytes + run.size > self.small_bytes) or self.context.clock_unchecked:
             return False
-        return not self.jobs.behind or not any("write" in route.command.flags for route, _, _ in run.looked)
+        return not self.jobs.behind or not any(
+            "write" in route.command.flags for route, _, _ in run.validated
+        )
 
     def _start(self, owner: KeyedRequest) -> None:
         run = owner.run
         owner.begun = True
-        self.context.making_bytes += run.makes + run.size
+        self.context.keyed_output_bytes += run.output_bytes + run.size
         # CRDT operations run locally and so are in order anyway. Register operations could overtake each
         # other.
         owner.in_order = run.level in IN_ORDER and self.semantics.kind == "register"
-        for slot, (route, args, keys) in enumerate(run.looked):
+        for slot, (route, args, keys) in enumerate(run.validated):
             writes = "write" in route.command.flags
             if len(keys) == 1:
                 self._begin(KeyedSubRequest(owner, slot, keys[0], args, writes))
                 continue
-            owner.in_order = owner.in_order or run.makes > self.run_bytes
+            owner.in_order = owner.in_order or run.output_bytes > self.run_bytes
             gather = ReplyMerger(route.name, writes, [b""] * len(keys), len(keys))
             name = ONE_BY_ONE.get(route.name, args[0])
             for position, key in enumerate(keys):
@@ -304,21 +306,21 @@ class KeyedReplica(KeyedReplicaBase):
             read_quorum=owner.quorums[0],
             write_quorum=owner.quorums[1],
         )
-        request = self.context.request()
+        request = self.context.next_request_id()
         self.core_callbacks[request] = partial(self._on_outcome, request, part)
         owner.in_flight[request] = part
         if owner.run.trace is not None:
-            self._trace(part, owner.run.trace.mark)
+            self._trace(part, owner.run.trace.context)
         self.core.execute(self.context.now_ns, request, operation)
 
     def _trace(self, part: KeyedSubRequest, parent: SpanContext) -> None:
         """Start a span for an operation. For a write, also ask each replica to trace its WAL write."""
-        part.trace = self.context.spans.begin("operation", parent, keyspace=self.name)
+        part.trace = self.context.tracer.begin("operation", parent, keyspace=self.name)
         if not part.writes:
             return
-        mark = part.trace.mark
+        mark = part.trace.context
         self.marks.append((self.context.now_ns, mark))
-        told = messages.encode(messages.Traced(0, mark.write()))
+        told = messages.encode(messages.Traced(0, mark.traceparent()))
         for node in self.core.current.nodes:
             if node != self.context.node:
                 self.context.send(node, self.number, messages.KIND_TRACED, told)
@@ -326,7 +328,7 @@ class KeyedReplica(KeyedReplicaBase):
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """Handle a trace mark for the next WAL record, or a message about a key listing or a clock."""
         if kind == messages.KIND_TRACED:
-            found = read_mark(messages.decode(messages.Traced, body).mark)
+            found = parse_traceparent(messages.decode(messages.Traced, body).mark)
             if found is not None:
                 self.marks.append((self.context.now_ns, found[0]))
         elif kind == messages.KIND_PAGE_REQUEST:
@@ -360,7 +362,7 @@ class KeyedReplica(KeyedReplicaBase):
 
     def execute_internal(self, operation: KeyOperation, then: Callable[[Outcome], None]) -> int:
         """Run an operation on the node's own behalf, and return its request ID."""
-        request = self.context.request()
+        request = self.context.next_request_id()
         self.internal_operations += 1
 
         def answered(outcome: Outcome) -> None:
@@ -369,7 +371,7 @@ class KeyedReplica(KeyedReplicaBase):
 
         self.core_callbacks[request] = answered
         self.core.execute(self.context.now_ns, request, operation)
-        self.context.stirred[self.key] = None
+        self.context.dirty[self.key] = None
         return request
 
     def catch_up(self, run: CommandGroup, then: Callable[[Outcome], None]) -> int:
@@ -417,7 +419,7 @@ class KeyedReplica(KeyedReplicaBase):
         owner = part.owner
         del owner.in_flight[request]
         if part.trace is not None:
-            self.context.spans.end(part.trace)
+            self.context.tracer.end(part.trace)
         if isinstance(outcome, Answered):
             token = outcome.token
             if token:
@@ -442,7 +444,7 @@ class KeyedReplica(KeyedReplicaBase):
             if waiting:
                 self.queued_operations -= 1
                 self._execute(waiting.popleft())
-                self.context.stirred[self.key] = None
+                self.context.dirty[self.key] = None
             else:
                 owner.busy.pop(place, None)
         self._answer(part, answer)
@@ -482,9 +484,9 @@ class KeyedReplica(KeyedReplicaBase):
         self.waiting_bytes -= run.size
         self.kept_bytes -= owner.kept
         if owner.begun:
-            self.context.making_bytes -= run.makes + run.size
+            self.context.keyed_output_bytes -= run.output_bytes + run.size
             if self.held:
-                self.context.stirred[self.key] = None
+                self.context.dirty[self.key] = None
         self._reply(owner, answers)
 
     def _reply(self, owner: KeyedRequest, answers: list[bytes]) -> None:
@@ -528,7 +530,7 @@ class KeyedReplica(KeyedReplicaBase):
         while self.marks:
             since_ns, mark = self.marks.popleft()
             if self.context.now_ns - since_ns < MAX_MARK_AGE_NS:
-                self.context.spans.write(mark, self.name)
+                self.context.tracer.trace_wal_write(mark, self.name)
         self.jobs.applied(len(record[1]))
         return (Record(*record),)
 
@@ -573,7 +575,7 @@ class KeyedReplica(KeyedReplicaBase):
         for owner in held.values():
             del self.runs[owner.number]
             self.waiting_bytes -= owner.run.size
-        self.clients.put_back([owner.run for owner in held.values()])
+        self.clients.requeue([owner.run for owner in held.values()])
 
     def fail_pending(self) -> None:
         for owner in list(self.runs.values()):

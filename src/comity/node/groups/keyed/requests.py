@@ -8,7 +8,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.connection import CommandGroup
-from comity.node.runtime.errors import PARTLY
+from comity.node.runtime.errors import PARTLY_EXECUTED
 from comity.node.runtime.spans import ActiveSpan
 
 
@@ -73,4 +73,4 @@ def error_of(answers: list[bytes], writes: bool) -> bytes | None:
     # An error that says "nothing was done" must be true of every part.
     kept = not writes or len(errors) == len(answers)
     whole = kept and not any(answer.startswith(b"-INDETERMINATE") for answer in errors)
-    return errors[0] if whole or len(set(answers)) == 1 else PARTLY
+    return errors[0] if whole or len(set(answers)) == 1 else PARTLY_EXECUTED

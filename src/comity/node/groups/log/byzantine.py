@@ -84,12 +84,14 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         """Return None: the metadata group sets `maxmemory`, and it has no authority over this keyspace."""
         return None
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, run: CommandGroup) -> None:
         """Execute the commands of local clients. Reject proxied commands, and writes that do not fit in a
         block.
         """
         most = self.core.options.block_bytes - BATCH_BYTES
-        if (run.connection.relayed >= 0 and not run.connection.part) or run.connection.importing:
+        if (
+            run.connection.proxied_group >= 0 and not run.connection.is_subrequest
+        ) or run.connection.importing:
             error = f"ERR keyspace '{self.name}' is Byzantine and does not accept proxied commands"
         elif run.mode != READ and run.size > BATCH_BYTES and max(map(_size, run.commands)) > most:
             error = (
@@ -97,7 +99,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
                 "nothing was done"
             )
         else:
-            super().take(run)
+            super().submit(run)
             return
         run.connection.begin(run.mode, self.number, run.count)
         self.clients.deliver_error([run], resp.error(error))
@@ -150,7 +152,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
                 pending := self.writes.pending.get(batch.sequence)
             ):
                 pending.sent = False  # It was ordered before its predecessor and skipped, so resend it.
-                self.context.stirred[self.key] = None
+                self.context.dirty[self.key] = None
 
     def wake(self, now_ns: int) -> None:
         """Also time out signed requests. The core's timer fires often enough while any are pending."""
@@ -171,7 +173,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
             super().snapshot(request)
         elif request.peer == SELF and not request.cursor:
             self._opening = request
-            self.context.stirred[self.key] = None
+            self.context.dirty[self.key] = None
         else:
             self._read(request)
 
@@ -187,7 +189,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
             if data is not None:
                 chunk = SnapshotChunk(data.index, data.term, b"", request.cursor, data.next_cursor, data.data)
             self.core.snapshot_chunk(self.context.now_ns, request, chunk)
-            self.context.stirred[self.key] = None
+            self.context.dirty[self.key] = None
 
         self.jobs.add("snapshot-read", run, then)
 

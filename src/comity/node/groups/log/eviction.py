@@ -47,7 +47,7 @@ class Eviction:
             (self.machine.access_tracker or AccessTracker()) if self.policy.endswith(("lru", "lfu")) else None
         )
         if budget is not None:
-            self.context.stirred[self.log.key] = None
+            self.context.dirty[self.log.key] = None
 
     @property
     def weight(self) -> int:
@@ -118,4 +118,4 @@ class Eviction:
 
     def _done(self, replies: list[bytes]) -> None:
         self._in_flight = False
-        self.context.stirred[self.log.key] = None  # More may have to be evicted.
+        self.context.dirty[self.log.key] = None  # More may have to be evicted.

@@ -57,18 +57,18 @@ class ReadPipeline:
         """Whether any read is unanswered."""
         return bool(self.waiting or self.round or self.awaiting_apply)
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, run: CommandGroup) -> None:
         """Execute one connection's reads now, or queue them until the state is recent enough."""
         connection, log = run.connection, self.log
-        if connection.outstanding and connection.reading is not None:
+        if connection.outstanding and connection.pending_reads is not None:
             # These follow linearizable reads of the same connection, so they join them whatever their level.
-            joined = connection.reading
+            joined = connection.pending_reads
             joined.commands += run.commands
             joined.count += run.count
             connection.outstanding += run.count
         elif run.level == LINEARIZABLE:
             connection.begin(READ, log.number, run.count)
-            connection.reading = run if run.route.kind == READ else None
+            connection.pending_reads = run if run.info.kind == READ else None
             self.waiting.append(run)
             if len(self.waiting) >= self.context.bounds.commands_waiting:
                 log.admission_epoch = STALE  # Make admission notice that the queue is full.
@@ -83,7 +83,7 @@ class ReadPipeline:
             connection.begin(READ, log.number, run.count)
             self.awaiting_apply.append((seen, 0, [run]))
         else:
-            connection.served = log.number
+            connection.group_id = log.number
             replies = log.machine.read(run.commands, connection.protocol, max_bytes=READ_BYTES_PER_TURN)
             self.clients.read_bytes += log.machine.visited_bytes
             self.clients.answer_reads(connection, run.commands, replies)
@@ -108,9 +108,11 @@ class ReadPipeline:
             return
         runs, self.waiting = self.waiting, []
         for run in runs:
-            run.connection.reading = None  # Reads that arrive after the round has started need a later round.
+            run.connection.pending_reads = (
+                None  # Reads that arrive after the round has started need a later round.
+            )
         context = self.context
-        request = context.request()
+        request = context.next_request_id()
         self.round = ReadIndexRound(request, now_ns, context.wall_ms, runs)
         self.log.core_callbacks[request] = self._on_read_index
         context.metrics.read_rounds += 1
@@ -125,9 +127,11 @@ class ReadPipeline:
             self.waiting = found.runs + self.waiting
             self.blocked_ns = self.context.now_ns + REFUSED_WAIT_NS
             return
-        if self.context.spans.open:
+        if self.context.tracer.open:
             for trace in [run.trace for run in found.runs if run.connection.trace and run.trace]:
-                self.context.spans.note("read index", trace.mark, found.started_ns, keyspace=self.log.name)
+                self.context.tracer.record(
+                    "read index", trace.context, found.started_ns, keyspace=self.log.name
+                )
         if self._has_budget() and self._is_readable(outcome.index, found.started_ms):
             self._execute(found.runs)
         else:
@@ -143,7 +147,7 @@ class ReadPipeline:
         machine = log.machine
         if index > machine.applied or log.installing or log.frozen:
             return False
-        if machine.stamp_ms >= asked_ms or not log.is_leader or self.disk.stuck:
+        if machine.stamp_ms >= asked_ms or not log.is_leader or self.disk.wal_blocked_reason:
             return True
         due = machine.next_expiry_ms()
         return due is None or due > asked_ms
@@ -154,20 +158,20 @@ class ReadPipeline:
         """
         if self.clients.read_bytes < READ_BYTES_PER_TURN:
             return True
-        self.context.stirred[self.log.key] = None
+        self.context.dirty[self.log.key] = None
         return False
 
     def _execute(self, runs: list[CommandGroup]) -> None:
         machine = self.log.machine
         if self.log.has_locks:
             blocked = [run for run in runs if any(self.log.is_blocked(args) for args in run.commands)]
-            self.clients.put_back(blocked)
+            self.clients.requeue(blocked)
             runs = [run for run in runs if not run.done]
             if not runs:
                 return
         self.linger.answered(self.context.now_ns, runs[0].arrived_ns, len(runs), len(self.waiting))
         for protocol in (2, 3):
-            chosen = [run for run in runs if run.connection.protocol == protocol and run.route.kind == READ]
+            chosen = [run for run in runs if run.connection.protocol == protocol and run.info.kind == READ]
             if not chosen:
                 continue
             commands = [command for run in chosen for command in run.commands]
@@ -178,7 +182,7 @@ class ReadPipeline:
             else:
                 self.clients.deliver(chosen, replies)
         for run in runs:
-            if run.route.kind != READ:  # WATCH
+            if run.info.kind != READ:  # WATCH
                 versions = machine.versions(run.commands[0][1:])
                 self.clients.deliver([run], [resp.bulk(msgspec.msgpack.encode(versions))])
 
@@ -194,9 +198,9 @@ class ReadPipeline:
                     self.clients.deliver_error([run], OVERLOADED)
                     continue
                 self.waiting.append(run)  # An internal caller needs all its replies at once.
-                self.context.stirred[self.log.key] = None
+                self.context.dirty[self.log.key] = None
                 continue
-            self.clients.hand_back(run.connection, run.commands[len(read) :])
+            self.clients.requeue_reads(run.connection, run.commands[len(read) :])
             run.count = len(read)
             if read:
                 self.clients.deliver([run], read)
@@ -217,7 +221,7 @@ class ReadPipeline:
             runs += self._abandon_round()
         runs += self.waiting
         self.waiting, self.awaiting_apply = [], []
-        self.clients.put_back(runs)
+        self.clients.requeue(runs)
 
     def history_replaced(self) -> None:
         """Start over with the reads that wait for an index, because a snapshot has replaced the log's

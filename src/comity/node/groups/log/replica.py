@@ -102,18 +102,18 @@ class LogReplica(LogReplicaBase):
     def is_blocked(self, args: list[bytes]) -> bool:
         return is_blocked(self.machine.context.txns, args)
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, run: CommandGroup) -> None:
         """Pass the commands to the read path or the write path."""
         self.commands += run.count
         carrier = self.reads if run.mode == READ else self.writes
-        carrier.take(run)
+        carrier.submit(run)
         if not carrier.held:  # Otherwise the event that they wait for schedules a turn.
-            self.context.stirred[self.key] = None
+            self.context.dirty[self.key] = None
 
     def can_pipeline(self, connection: Connection, kind: int) -> bool:
         """Allow writes to follow writes, and reads to follow reads whose ReadIndex round has not started."""
         if kind == READ:
-            return connection.reading is not None
+            return connection.pending_reads is not None
         return connection.mode == LOG and not self.writes.draining
 
     def rejection(self) -> bytes | None:
@@ -144,7 +144,7 @@ class LogReplica(LogReplicaBase):
     def requeue_unsent(self) -> None:
         self.writes.requeue_unsent()
         self.reads.requeue_unsent()
-        self.context.stirred[self.key] = None
+        self.context.dirty[self.key] = None
 
     def oom_rejection(self) -> bytes | None:
         return self.eviction.rejection()
@@ -177,11 +177,11 @@ class LogReplica(LogReplicaBase):
 
     def _leader_changed(self, leader: int) -> None:
         if leader:
-            self.context.note("keyspace has a leader", keyspace=self.name, leader=leader)
+            self.context.log_event("keyspace has a leader", keyspace=self.name, leader=leader)
         elif self.leader:
             self.context.metrics.leaders_lost += 1
             planned = {"planned": True} if getattr(self.core, "transferring", False) else {}
-            self.context.note("keyspace has no leader", keyspace=self.name, lost=self.leader, **planned)
+            self.context.log_event("keyspace has no leader", keyspace=self.name, lost=self.leader, **planned)
             self.context.changes.invalidate_all()  # Cached keys may go stale while there is no leader.
         self.leader = leader
         self.writes.leader_changed()
@@ -218,20 +218,20 @@ class LogReplica(LogReplicaBase):
         if self.installing or not (self.committed or self.reads.awaiting_apply):
             return False
         unneeded = self.is_standby and self.oldest_ns() == NEVER
-        self._throttled = unneeded and not self.context.leisure.take(now_ns)
+        self._throttled = unneeded and not self.context.catch_up_throttle.try_acquire(now_ns)
         if self._throttled:
             return False
         machine = self.machine
         jobs = self.jobs
         self._deferred_turns = 0
-        changes, tails = machine.changes, self.context.tails
+        changes, tails = machine.changes, self.context.backup_buffer
         size = 0
         while self.committed and size < most and not jobs.full:
             entry = self.committed.popleft()
             size += len(entry.payload)
             self.committed_bytes -= len(entry.payload)
-            if tails.wanted:
-                tails.keep(self.number, machine.applied_term, entry)
+            if tails.enabled:
+                tails.append(self.number, machine.applied_term, entry)
             if entry.kind == EntryKind.COMMAND:
                 self.apply_entry(entry)
                 if changes.enabled:
@@ -249,15 +249,15 @@ class LogReplica(LogReplicaBase):
             self.entries.applied(machine.applied)
         if machine.faults > self._faults:
             self._faults = machine.faults
-            self.context.note("command failed", group=self.name, fault=machine.fault)
+            self.context.log_event("command failed", group=self.name, fault=machine.fault)
         if self.reads.awaiting_apply:
             self.reads.release()
         ledger = machine.context.txns
         if ledger.released:
             ledger.released = False
-            self.context.unlocked = True
+            self.context.locks_released = True
             self.context.timers.invalidate(TimerId.TRANSACTIONS)
-            self.clients.held.release()
+            self.clients.parked.release()
         return bool(self.committed) and not jobs.full
 
     def apply_entry(self, entry: Committed) -> None:
@@ -283,9 +283,9 @@ class LogReplica(LogReplicaBase):
         self.writes.installed(last, replaces)
         if replaces:
             self.reads.history_replaced()
-            self.clients.uncover()
+            self.clients.reset_covered_reads()
         self.machine.invalidate_migrations()
-        self.context.tails.drop(self.number)
+        self.context.backup_buffer.drop(self.number)
         self.context.changes.invalidate_all()
         self.peers.members_changed()
         if self.reads.awaiting_apply:
@@ -297,7 +297,7 @@ class LogReplica(LogReplicaBase):
         writes, reads = self.writes, self.reads
         deadline = min(self.core.deadline_ns, writes.linger.until_ns, reads.linger.until_ns)
         if self._throttled:
-            deadline = min(deadline, self.context.leisure.until_ns)
+            deadline = min(deadline, self.context.catch_up_throttle.until_ns)
         if writes.pending or writes.waiting or reads.any:
             oldest_ns = self.oldest_ns() + self.bounds.request_deadline_ns
             deadline = min(deadline, oldest_ns, reads.deadline_ns(), writes.deadline_ns())
@@ -341,21 +341,21 @@ class LogReplica(LogReplicaBase):
         """Handle forwarded batches, a declined forward, or the trace mark of an entry."""
         if kind == messages.KIND_FORWARD:
             self.writes.on_forward(peer, body)
-        elif kind == messages.KIND_DECLINE:
+        elif kind == messages.KIND_NOT_LEADER:
             self.writes.on_decline(peer, body)
         elif kind == messages.KIND_TRACED:
             self.entries.on_traced(body)
             return True
         else:
             return False
-        self.context.stirred[self.key] = None
+        self.context.dirty[self.key] = None
         return True
 
     def on_link_up(self, peer: int) -> None:
         """Resend the batches in flight if the connection to the leader was re-established."""
         if peer == self.leader:
             self.writes.resend_all()
-            self.context.stirred[self.key] = None
+            self.context.dirty[self.key] = None
 
     def administer(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
 
@@ -364,10 +364,10 @@ class LogReplica(LogReplicaBase):
             done(outcome)
 
         self.admin_operations += 1
-        request = self.context.request()
+        request = self.context.next_request_id()
         self.core_callbacks[request] = told
         self.core.administer(self.context.now_ns, request, operation)
-        self.context.stirred[self.key] = None
+        self.context.dirty[self.key] = None
 
     def transfer_leadership(self) -> None:
         if self.is_leader and self.can_transfer_leadership:
@@ -385,7 +385,7 @@ class LogReplica(LogReplicaBase):
         self.machine.synced()
         if self.machine.durable > self.core.compaction_index():
             self.core.compact(now_ns, self.machine.durable)
-            self.context.stirred[self.key] = None
+            self.context.dirty[self.key] = None
 
     def compaction_index(self) -> int:
         return self.core.compaction_index()

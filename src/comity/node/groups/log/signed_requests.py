@@ -60,7 +60,7 @@ class SignedRequests:
             self.clients.deliver_error([run], OVERLOADED)
             return
         self.unchecked.append((run, request))
-        self.context.stirred[self.key] = None
+        self.context.dirty[self.key] = None
 
     def check(self) -> None:
         """Verify the signatures of the queued requests in a worker thread, one batch at a time."""
@@ -77,14 +77,14 @@ class SignedRequests:
 
         def then() -> None:
             self.checking = False
-            self.context.stirred[self.key] = None
+            self.context.dirty[self.key] = None
             for at, (run, request) in enumerate(taken):
                 if reply := self._begin(run, request, genuine[at]) if at in genuine else FORGED:
                     self.clients.deliver([run], [reply])
                 if at not in genuine:
                     self.clients.close(run.connection)
 
-        self.context.work(work, then)
+        self.context.offload(work, then)
 
     def _begin(self, run: CommandGroup, request: Request, digest: bytes) -> bytes | None:
         """Submit a verified request to the core. Return the reply instead if it is already known."""
@@ -95,7 +95,7 @@ class SignedRequests:
         if not batch.sequence:
             bounds, connection = self.context.bounds, run.connection
             connection.parser.limit(bounds.request_bytes, bounds.request_arguments, unauthenticated=False)
-            self.clients.silence.end(connection.number)
+            self.clients.idle_reaper.end(connection.number)
             return resp.OK
         if digest in self.kept:
             return self._reply(self.kept[digest])

@@ -9,7 +9,7 @@ import msgspec
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime import messages
 from comity.node.runtime.messages import Traced
-from comity.node.runtime.spans import ActiveSpan, SpanContext, read_mark
+from comity.node.runtime.spans import ActiveSpan, SpanContext, parse_traceparent
 from comity.replica import Record
 
 MAX_TRACED_ENTRIES = 100
@@ -29,17 +29,17 @@ class EntryTracer:
 
     def __init__(self, log: LogReplicaBase) -> None:
         self.log = log
-        self.spans = log.context.spans
+        self.spans = log.context.tracer
         self.traced: dict[int, Entry] = {}
         """The traced entries, by log index."""
 
     def begin(self, index: int, requests: Sequence[SpanContext]) -> None:
         """Start the span of an entry that this node proposed, and tell the other replicas to trace it too."""
         context, log = self.log.context, self.log
-        step = self.spans.join("entry", requests, keyspace=log.name, index=index)
-        self._track(index, Entry(step.mark, step))
-        self.spans.write(step.mark, log.name)
-        told = messages.encode(Traced(index, step.mark.write()))
+        step = self.spans.begin_shared("entry", requests, keyspace=log.name, index=index)
+        self._track(index, Entry(step.context, step))
+        self.spans.trace_wal_write(step.context, log.name)
+        told = messages.encode(Traced(index, step.context.traceparent()))
         members = log.core.members
         for node in members.everyone() if members.outgoing or members.learners else members.voters:
             if node != context.node:
@@ -48,7 +48,7 @@ class EntryTracer:
     def on_traced(self, body: bytes | memoryview) -> None:
         """Start tracing an entry that the leader has marked as traced."""
         traced = messages.decode(Traced, body)
-        found = read_mark(traced.mark)
+        found = parse_traceparent(traced.mark)
         if found is not None and traced.index > self.log.machine.applied:
             self._track(traced.index, Entry(found[0]))
 
@@ -64,7 +64,7 @@ class EntryTracer:
         for record in records:
             entry = self.traced.get(record.index)
             if entry is not None and entry.own is None:
-                self.spans.write(entry.mark, self.log.name)
+                self.spans.trace_wal_write(entry.mark, self.log.name)
 
     def committed(self, index: int) -> None:
         """Record the commit time of the entries up to `index`."""
@@ -79,4 +79,4 @@ class EntryTracer:
         for number in [number for number in self.traced if number <= index]:
             entry = self.traced.pop(number)
             began_ns = entry.committed_ns or self.log.context.now_ns
-            self.spans.note("apply", entry.mark, began_ns, keyspace=self.log.name)
+            self.spans.record("apply", entry.mark, began_ns, keyspace=self.log.name)

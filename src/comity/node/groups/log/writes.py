@@ -20,8 +20,8 @@ from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
-from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, NOT_KEPT
-from comity.node.runtime.spans import ActiveSpan, read_mark
+from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, REPLY_NOT_STORED
+from comity.node.runtime.spans import ActiveSpan, parse_traceparent
 from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
 from comity.store.batches import FROZEN, LOCKED, encode_batch, encode_proposal, is_from
 from comity.store.commands.two_phase import DECIDE
@@ -127,7 +127,7 @@ class WritePipeline:
 
     # -- incoming commands
 
-    def take(self, run: CommandGroup) -> None:
+    def submit(self, run: CommandGroup) -> None:
         """Add a group of commands to the open batch."""
         connection = run.connection
         connection.begin(LOG, self.log.number, run.count)
@@ -194,8 +194,8 @@ class WritePipeline:
         self.linger.tick(now_ns, self.waiting)
         if self.pending or self.closed or self.waiting:
             self._close_batches(leader)
-        if leader == self.context.node and self.context.barred is not None:
-            self.context.barred[self.log.key] = None
+        if leader == self.context.node and self.context.at_barrier is not None:
+            self.context.at_barrier[self.log.key] = None
         elif leader == self.context.node:
             self._propose(now_ns)
         elif leader and self.pending:
@@ -249,7 +249,7 @@ class WritePipeline:
                 self.sequence, builder, payload, awaited=awaited, closed_ns=self.context.now_ns
             )
             self.pending[self.sequence] = pending
-            if self.context.spans.open:
+            if self.context.tracer.open:
                 self._trace(pending)
             metrics = self.context.metrics
             metrics.batches += 1
@@ -260,12 +260,14 @@ class WritePipeline:
         runs = [run for run in pending.builder.runs if run.connection.trace and run.trace]
         if not runs:
             return
-        marks = [run.trace.mark for run in runs if run.trace is not None]
-        spans, count = self.context.spans, len(pending.builder.commands)
+        marks = [run.trace.context for run in runs if run.trace is not None]
+        spans, count = self.context.tracer, len(pending.builder.commands)
         for run, mark in zip(runs, marks, strict=True):
             if run.arrived_ns < pending.closed_ns:
-                spans.note("batch wait", mark, run.arrived_ns, keyspace=self.log.name)
-        pending.trace = spans.join("batch", marks, pending.closed_ns, keyspace=self.log.name, commands=count)
+                spans.record("batch wait", mark, run.arrived_ns, keyspace=self.log.name)
+        pending.trace = spans.begin_shared(
+            "batch", marks, pending.closed_ns, keyspace=self.log.name, commands=count
+        )
 
     def _encode(self, sequence: int, after: int, builder: BatchBuilder) -> bytes:
         return encode_batch(
@@ -319,7 +321,7 @@ class WritePipeline:
     ) -> None:
         """Propose the batches as one log entry."""
         stamp = self.context.wall_ms  # The state machine ignores a stamp that is behind the log's time.
-        request = self.context.request()
+        request = self.context.next_request_id()
         self.log.core_callbacks[request] = partial(self._proposed, own, origins)
         self.log.core.propose(now_ns, request, encode_proposal(stamp, batches, self.context.format))
 
@@ -336,7 +338,7 @@ class WritePipeline:
             return
         for pending in unsent:
             pending.sent = pending.maybe_logged = True
-            trace = pending.trace.mark.write() if pending.trace is not None else ""
+            trace = pending.trace.context.traceparent() if pending.trace is not None else ""
             forward = messages.encode(messages.Forward([pending.payload], trace))
             self.context.send(leader, self.log.number, messages.KIND_FORWARD, forward)
         self.context.metrics.forwarded_batches += len(unsent)
@@ -350,7 +352,7 @@ class WritePipeline:
         forward = messages.decode(messages.Forward, body)
         if self.log.core.leader != self.context.node:
             decline = messages.encode(messages.NotLeader(self.log.core.leader))
-            self.context.send(peer, self.log.number, messages.KIND_DECLINE, decline)
+            self.context.send(peer, self.log.number, messages.KIND_NOT_LEADER, decline)
             return
         if not all(is_from(batch, peer) for batch in forward.batches):
             # A forged batch with a high sequence number would block all later batches of the real origin.
@@ -379,18 +381,18 @@ class WritePipeline:
             if outcome.reason == REASON_NOT_LEADER:
                 decline = messages.encode(messages.NotLeader(outcome.leader))
                 for peer in dict.fromkeys([each.peer for each in origins]):
-                    self.context.send(peer, self.log.number, messages.KIND_DECLINE, decline)
+                    self.context.send(peer, self.log.number, messages.KIND_NOT_LEADER, decline)
             self.resend_ns = min(self.resend_ns, self.context.now_ns + 5 * MILLISECOND_NS)
             return
         for pending in own:
             pending.maybe_logged = True
             if pending.refused:
                 pending.refused = False
-                self.context.stirred[self.log.key] = None  # The batches behind it may be proposed now.
+                self.context.dirty[self.log.key] = None  # The batches behind it may be proposed now.
         if isinstance(outcome, Accepted):
             self.tick_index = max(self.tick_index, outcome.index)
-            marks = [pending.trace.mark for pending in own if pending.trace is not None]
-            marks += [found[0] for each in origins if each.trace and (found := read_mark(each.trace))]
+            marks = [pending.trace.context for pending in own if pending.trace is not None]
+            marks += [found[0] for each in origins if each.trace and (found := parse_traceparent(each.trace))]
             if marks and outcome.index:
                 self.entries.begin(outcome.index, marks)
 
@@ -413,21 +415,21 @@ class WritePipeline:
         self.resend_ns = self.context.now_ns + self.resend_wait_ns if self.pending else NEVER
         runs = pending.builder.runs
         now_ns, count = self.context.now_ns, len(pending.builder.commands)
-        if pending.trace is None and now_ns - runs[0].arrived_ns >= self.clients.onlookers.least_ns:
-            self.clients.traced.slow(runs[0])
+        if pending.trace is None and now_ns - runs[0].arrived_ns >= self.clients.monitor.threshold_ns:
+            self.clients.sampler.on_slow(runs[0])
             self._trace(pending)
         self.linger.answered(now_ns, runs[0].arrived_ns, count, self.waiting)
         if self.waiting and not self.held:
-            self.context.stirred[self.log.key] = None
+            self.context.dirty[self.log.key] = None
         if pending.trace is not None:
-            self.context.spans.end(pending.trace)
+            self.context.tracer.end(pending.trace)
         if replies is LOCKED:
             self.refusals = self.log.machine.refusals(self.context.node)
             self.requeue_unsent()  # Requeue the later commands too, to preserve their order.
         if replies is FROZEN or replies is LOCKED:
-            self.clients.put_back(runs, first=True)
+            self.clients.requeue(runs, first=True)
         elif replies is None or len(replies) != len(pending.builder.commands):
-            self.clients.deliver_error(runs, NOT_KEPT)
+            self.clients.deliver_error(runs, REPLY_NOT_STORED)
         else:
             self.clients.deliver(runs, replies)
 
@@ -439,7 +441,7 @@ class WritePipeline:
         self.builders = {protocol: BatchBuilder(protocol) for protocol in self.builders}
         self.waiting = 0
         self.draining = bool(self.pending)
-        self.clients.put_back(runs)
+        self.clients.requeue(runs)
 
     def installed(self, last: int, replaces: bool) -> None:
         """Fail the batches up to sequence number `last`: a snapshot contains their effects but not their
@@ -501,7 +503,7 @@ class WritePipeline:
         for sequence in abandoned:
             pending = self.pending.pop(sequence)
             if pending.trace is not None:
-                self.context.spans.end(pending.trace, "timed out")
+                self.context.tracer.end(pending.trace, "timed out")
         if abandoned or reduced:
             self._relink()
         self._expire_waiting(limit)

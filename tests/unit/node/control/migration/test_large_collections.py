@@ -70,9 +70,9 @@ class CountingCluster(Cluster):
     patches = 0
 
     def turned(self, node, turn):
-        if turn.journal is not None:
-            self.log_bytes += len(turn.journal.data)
-            self.patches += turn.journal.data.count(PATCH)
+        if turn.wal_write is not None:
+            self.log_bytes += len(turn.wal_write.data)
+            self.patches += turn.wal_write.data.count(PATCH)
 
     def ask(self, *args):
         reader = hiredis.Reader()
@@ -135,7 +135,7 @@ def test_cost_table_has_every_command_on_collections():
 )
 def test_commands_stay_within_their_complexity_in_one_shard_and_across_two(size, rows_read):
     cluster = cluster_with_keyspace("SHARDS", 2)
-    directory = cluster.hosts[1].directory
+    directory = cluster.hosts[1].router
     assert directory.route_key(b"q:{a}") is not directory.route_key(b"q:{b}")
     large = {name: f"q:{{a}}{name}" for name in "LSHZGX"}
     for key in large.values():
@@ -216,9 +216,7 @@ def test_migration_of_busy_collections_sends_each_element_once(monkeypatch, node
     steps = migrate(cluster, "SHARDS", shards, writes=writes)
     busy_bytes, cluster.log_bytes = cluster.log_bytes, 0
     assert steps > 5
-    groups = [
-        host.directory.route_key(b"q:%c" % name) for host in cluster.hosts.values() for name in b"LSHZX"
-    ]
+    groups = [host.router.route_key(b"q:%c" % name) for host in cluster.hosts.values() for name in b"LSHZX"]
     assert (len({group.context.node for group in groups if isinstance(group, LocalReplica)}) > 1) == (
         nodes > 1
     )
