@@ -162,7 +162,7 @@ class _Collector:
         text = "How far the log clock is ahead of this node's clock; 0 if at most 5 seconds."
         ahead = GaugeMetricFamily("comity_log_ahead_seconds", text, labels=["keyspace"])
         for name, group in self._by_name():
-            ahead.add_metric([name], group.ahead_ms() / 1000)
+            ahead.add_metric([name], group.clock_lead_ms() / 1000)
         yield ahead
         leads = GaugeMetricFamily("comity_leads", "1 if this node is the leader.", labels=["keyspace"])
         for name, status in statuses.items():
