@@ -207,8 +207,8 @@ class MigrationCoordinator:
         for space, url in urls.items():
             if space not in state.fences:
                 state.fences[space] = False
-                progress = partial(state.on_fenced, space), partial(state.on_fence_failed, space)
-                self.context.call_engine(url, partial(open_space, space), *progress)
+                callbacks = partial(state.on_fenced, space), partial(state.on_fence_failed, space)
+                self.context.call_engine(url, partial(open_space, space), *callbacks)
         return all(state.fences[space] for space in urls)
 
     def _can_remove_without_worker(self, migration: Migration, source: int, grace_expired: bool) -> bool:
@@ -231,8 +231,8 @@ class MigrationCoordinator:
         self._log_event(name, "sealed", absent=absent)
         if absent and migration.desired.force:
             nodes = ", ".join(map(str, absent))
-            progress = f"{name}: migrated without node {nodes}: writes held only there are lost"
-            catalogue = with_decision(catalogue, self.context.wall_ms, progress)
+            reason = f"{name}: migrated without node {nodes}: writes held only there are lost"
+            catalogue = with_decision(catalogue, self.context.wall_ms, reason)
         return migrations.freeze(catalogue, name, absent, fenced)
 
     def _nodes_still_serving(self, migration: Migration) -> list[int]:

@@ -133,13 +133,13 @@ def test_export_of_client_records_is_retried_after_tryagain(monkeypatch: pytest.
     send = MigrationWorker._send
 
     def refuse_first(
-        driver: MigrationWorker, number: int, commands: Any, keys: Any = None, then: Any = None
+        driver: MigrationWorker, number: int, commands: Any, keys: Any = None, on_done: Any = None
     ) -> None:
         if commands[0][0] == REMEMBER and len(rejected) < 3:
             rejected.append(number)
-            then([b"-TRYAGAIN there is no leader\r\n"])
+            on_done([b"-TRYAGAIN there is no leader\r\n"])
         else:
-            send(driver, number, commands, keys, then)
+            send(driver, number, commands, keys, on_done)
 
     monkeypatch.setattr(MigrationWorker, "_send", refuse_first)
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "SHARDS", 2), within_ms=3000) == OK
