@@ -42,6 +42,7 @@ from comity.node.control.split_points import choose_split_points
 from comity.node.dispatch.local import Commands, Handler, printable
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import KeyspaceConfig
+from comity.node.runtime.errors import HELD
 from comity.placement import RANGE, WHOLE
 from comity.replica import LINEARIZABLE
 
@@ -131,6 +132,9 @@ class KeyspaceCommands(Commands):
             return rejection
 
         def on_caught_up(replies: list[bytes]) -> list[bytes] | None:
+            if replies[0] == HELD:
+                self.clients.requeue_commands(connection, [args], hold=True)
+                return None
             if replies[0][:1] == b"-":
                 return replies
             self.control.refresh()

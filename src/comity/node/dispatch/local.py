@@ -12,7 +12,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import INTERNAL_ERROR
+from comity.node.runtime.errors import HELD, INTERNAL_ERROR
 from comity.store import replies
 from comity.store.command import Command
 from comity.store.command_table import arity_fits, find_subcommand, unknown_subcommand, wrong_arity
@@ -50,7 +50,10 @@ class LocalCommands:
                 request.connection, request.info, request.commands[0]
             )
         reply = reply or self.reply(request.connection, request.info, request.commands[0])
-        if reply is not None:
+        if reply is HELD:
+            # The command needs a group that is frozen for a migration. Retry it later, like a data command.
+            self.clients.parked.requeue_and_park(request.connection, request.commands[0])
+        elif reply is not None:
             self.clients.answer(request.connection, reply)
             # A local command takes no measurable time, so only a threshold of 0 logs it.
             if self.clients.monitor.threshold_ns <= 0:
