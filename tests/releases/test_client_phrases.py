@@ -31,8 +31,8 @@ def test_the_error_that_a_client_receives_has_the_phrase(phrase, error):
         ("invalid session token", "node/commands/sessions.py"),
         ("the session token belongs to another cluster", "node/commands/sessions.py"),
         ("a session token is at most", "node/commands/sessions.py"),
-        ("cannot be used with CLIENT ONCE", "node/dispatch/dispatcher.py"),
-        ("'client|once'", "node/dispatch/dispatcher.py"),
+        ("cannot be used with CLIENT ONCE", "node/dispatch/admission.py"),
+        ("'client|once'", "node/dispatch/admission.py"),
         ("in no transaction", "node/txn/multi.py"),
     ],
 )

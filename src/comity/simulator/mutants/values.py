@@ -21,7 +21,7 @@ from comity.store.values.tree import Path, Tree
 
 _start, _begin_value, _forget = Host.__init__, Rows.allocate_value_id, Rows.delete_value
 _begin_rows = Rows.__init__
-_changed, _tried = vars(TrackingTable)["_changed"], vars(BlockedClients)["_tried"]
+_changed, _tried = vars(TrackingTable)["_on_change"], vars(BlockedClients)["_on_reply"]
 _free: dict[int, list[int]] = {}
 
 

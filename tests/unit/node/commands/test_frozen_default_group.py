@@ -57,7 +57,7 @@ def test_command_waits_for_the_freeze_to_end(
 
 def test_keyspace_lookup_waits_if_the_freeze_begins_during_its_read(cluster: Cluster) -> None:
     host, connection = cluster.hosts[NODE], cluster.connect(NODE)
-    host.client_input.data(connection, encode(UNKNOWN_KEYSPACE))  # No turn yet, so the read stays queued.
+    host.client_input.on_data(connection, encode(UNKNOWN_KEYSPACE))  # No turn yet, so the read stays queued.
     with frozen(cluster):
         host.default.requeue_unsent()
         cluster.turn(NODE)
