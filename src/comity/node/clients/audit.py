@@ -173,7 +173,7 @@ class AuditTrail:
         return lines
 
     def on_written(self, count: int, head: tuple[int, str], error: str) -> None:
-        """Handle the write of `count` lines. `head` is the new end of the chain, unless `trouble` is set."""
+        """Handle the write of `count` lines. `head` is the new end of the chain, unless `error` is set."""
         self._pending -= count
         if error != self.write_error:
             self.context.log_event(

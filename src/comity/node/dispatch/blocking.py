@@ -303,9 +303,7 @@ class BlockedClients:
                     self._retry(waiter)
 
     def _wake(self, wait_key: WaitKey, wait_class: bytes, count: int) -> None:
-        """Retry the waiters on a key that match `wants`, in order. `count` limits only those that consume
-        data.
-        """
+        """Retry a key's waiters of one wait class in order: all readers, and at most `count` consumers."""
         for waiter in list(self._by_key.get(wait_key, {}).values()):
             if waiter.wait_class == wait_class and not waiter.in_flight:
                 if waiter.request.info.kind != READ:

@@ -66,7 +66,7 @@ class LocalCommands:
             return handler(connection, args)
         except CommandError as error:
             return replies.error(error.text)
-        except Exception as error:  # noqa: BLE001 - it concerns who has sent it, and nobody else
+        except Exception as error:  # noqa: BLE001 - a bug must affect only the client that hit it
             self.clients.context.report_internal_error(error, command=info.name, address=connection.address)
             return INTERNAL_ERROR
 

@@ -63,11 +63,13 @@ class ProxyServer:
         group = self.router.replicas.get(number)
         first = relay.commands[0][0] if relay.commands else b""
         if number in self.router.unsupported:
-            rejection = BEHIND if relay.choosy else resp.error(self.router.serving(number).closed_reason)
+            rejection = (
+                BEHIND if relay.can_fail_over else resp.error(self.router.serving(number).closed_reason)
+            )
         elif group is None or self.router.serving(number) is not group or group.closed_reason:
             # An explicit error saves the sender from waiting for a timeout.
             rejection = MOVED
-        elif relay.choosy and group.lags:
+        elif relay.can_fail_over and group.lags:
             rejection = BEHIND
         elif relay.importing:
             connection.queue.clear()

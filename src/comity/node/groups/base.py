@@ -85,9 +85,9 @@ class GroupHandle:
         self.closed_reason = ""
         """The error message with which all commands are rejected, or "" while the group is open."""
         self.admission_epoch = STALE
-        """The `NodeContext.moment` for which `cached_rejections` was computed, or `STALE`."""
+        """The `NodeContext.admission_epoch` for which `cached_rejections` was computed, or `STALE`."""
         self.cached_rejections: tuple[bytes | None, ...] = (None,) * 5
-        """The cached rejection for each class of command, indexed by `CommandInfo.does`."""
+        """The cached rejection for each class of command, indexed by `CommandInfo.admission_class`."""
 
     def close(self, reason: str) -> None:
         """Reject all commands with the error message `reason`. An empty reason reopens the group."""

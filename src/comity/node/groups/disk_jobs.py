@@ -5,7 +5,7 @@ applied index. A sync makes the flushed data durable, after which the WAL may be
 One job runs at a time, so the engine has a single writer.
 
 A job that fails for lack of disk space or file descriptors is retried until it succeeds. Meanwhile the WAL
-may run ahead of the engine, see `DiskHealth.behind`. Only corruption stops the node.
+may run ahead of the engine, see `DiskHealth.engine_stalled_reason`. Only corruption stops the node.
 """
 
 from __future__ import annotations

@@ -217,7 +217,7 @@ class Relay(msgspec.Struct, frozen=True, array_like=True):
     # Whether these are internal commands, such as those that copy migrating keys.
     importing: bool = False
     # Whether the sender can try another replica if the receiver is lagging.
-    choosy: bool = False
+    can_fail_over: bool = False
     # The W3C `traceparent` of the request, if it is traced.
     trace: Word = ""
 
