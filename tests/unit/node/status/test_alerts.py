@@ -48,9 +48,14 @@ BROKEN = Verdict(
 
 def found(now: NodeStatus, before: NodeStatus = HEALTHY, **others: Any) -> set[str]:
     """Return the name and subject of each alert that fires for two statuses taken 10 s apart."""
-    given: dict[str, Any] = {"members": (1,), "sights": {1: now}, "before": {1: before}, "ahead_ms": {1: 0}}
+    given: dict[str, Any] = {
+        "members": (1,),
+        "statuses": {1: now},
+        "previous": {1: before},
+        "ahead_ms": {1: 0},
+    }
     rest = {
-        "passed_s": {1: 10.0},
+        "elapsed_s": {1: 10.0},
         "wall_s": 1e6,
         "names": {0: "default", 7: "orders"},
         "commands_waiting": 1000,
