@@ -63,7 +63,7 @@ def test_skipped_turns_would_produce_no_output(seed: int, monkeypatch: pytest.Mo
 
         return then
 
-    monkeypatch.setattr(Process, "stimulus", audited(Process.stimulus))
+    monkeypatch.setattr(Process, "deliver", audited(Process.deliver))
     monkeypatch.setattr(Process, "_wake", audited(Process._wake))
     bounds, options = CONFIGURATIONS[seed % len(CONFIGURATIONS)]
     case = case_of(seed, nodes=3, duration_ms=2000, per_second=200)

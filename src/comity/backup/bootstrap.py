@@ -189,12 +189,12 @@ async def _load_batch(shell: AsyncioDriver, served: GroupHandle, commands: list[
     replies: list[bytes] = []
     answered = asyncio.Event()
 
-    def told(some: list[bytes]) -> None:
+    def on_replies(some: list[bytes]) -> None:
         replies.extend(some)
         if len(replies) >= len(commands):
             answered.set()
 
-    refusal = shell.deliver(submit, served, commands, told, new_session(served.context))
+    refusal = shell.deliver(submit, served, commands, on_replies, new_session(served.context))
     while not (refusal or answered.is_set()):
         refusal = (shell.fatal or shell.host.disk.reason).encode()
         with suppress(TimeoutError):

@@ -78,20 +78,20 @@ class BackupCapture:
         }
         fetched = {number: log.position[1] for number, log in self._logs.items()}
         request = GetCatalogue(self.packer.run, self._next_version, fetched, self.progress())
-        told: dict[str, Greeting] = self.nodes.request(
+        greetings: dict[str, Greeting] = self.nodes.request(
             same_request(self.nodes.connect_to(addresses), request), Greeting, POLL_TIMEOUT_S
         )
-        self._known |= {at: each.node for at, each in told.items()}
-        ours = {at: each for at, each in told.items() if each.run == self.packer.run}
-        self.dismissed = not ours if told else self.dismissed
+        self._known |= {at: each.node for at, each in greetings.items()}
+        ours = {at: each for at, each in greetings.items() if each.run == self.packer.run}
+        self.dismissed = not ours if greetings else self.dismissed
         return ours
 
-    def _update_groups(self, told: Collection[Greeting]) -> None:
-        newest = max(told, key=lambda each: (each.version, each.groups is not None))
+    def _update_groups(self, greetings: Collection[Greeting]) -> None:
+        newest = max(greetings, key=lambda each: (each.version, each.groups is not None))
         self._addresses = newest.addresses
         if newest.groups is None:
             return
-        known = [self._groups, *(each.groups or {} for each in told)]  # Not every node has each charter.
+        known = [self._groups, *(each.groups or {} for each in greetings)]  # Not every node has each charter.
         fixed = {number: group for groups in known for number, group in groups.items() if group.fixed}
         self._next_version, self._groups = newest.version + 1, fixed | newest.groups
         self._logs = {
@@ -116,7 +116,7 @@ class BackupCapture:
         standings = self._barrier(present)
         cut_ms = nodes.wall_ms() + 1
         for number, log in self._logs.items():
-            of_group = {at: told[number] for at, told in standings.items() if number in told}
+            of_group = {at: positions[number] for at, positions in standings.items() if number in positions}
             by_node = {present[at].node: standing for at, standing in of_group.items()}
             log.set_target(
                 barrier_position(self._groups[number], by_node, alone=len(self._logs) == 1), of_group
@@ -137,7 +137,7 @@ class BackupCapture:
         recent = [
             standings.get(at, {}) for at, each in after.items() if each.version + 1 >= self._next_version
         ]
-        if unknown := any(told.keys() - self._logs.keys() for told in recent):
+        if unknown := any(positions.keys() - self._logs.keys() for positions in recent):
             self._next_version -= 1
         if unknown or not (standings and lives):
             self.last_error = "nodes are responding too slowly, or keyspaces are being created or dropped"
@@ -156,10 +156,10 @@ class BackupCapture:
         held = dict.fromkeys(present, True)
         if len(self._logs) > 1:
             held = self.nodes.request(same_request(present, PauseWrites()), bool, BARRIER_TIMEOUT_S)
-        told = self.nodes.request(
+        replies = self.nodes.request(
             same_request(present, ResumeWrites()), dict[int, LogPosition], POLL_TIMEOUT_S
         )
-        return {at: standings for at, standings in told.items() if held.get(at)}
+        return {at: standings for at, standings in replies.items() if held.get(at)}
 
     def _fetch(self) -> None:
         """Fetch every log up to its target position, pausing only briefly for uncommitted entries."""
@@ -170,10 +170,10 @@ class BackupCapture:
             wanted: dict[str, dict[int, tuple[Position, int]]] = defaultdict(dict)
             for log in behind:
                 wanted[log.sources[0]][log.number] = log.position, log.goal[1]
-            told: dict[str, Fetched] = self.nodes.request(
+            fetched: dict[str, Fetched] = self.nodes.request(
                 {at: Fetch(each) for at, each in wanted.items()}, Fetched
             )
-            answers = [told.get(log.sources[0], {}).get(log.number, []) for log in behind]
+            answers = [fetched.get(log.sources[0], {}).get(log.number, []) for log in behind]
             for log, entries in zip(behind, answers, strict=True):
                 log.on_entries(entries)
             if all(entries == [] for entries in answers):

@@ -64,23 +64,25 @@ class RegisterCopy:
     def follow(self, group: Group, holders: Sequence[str], until_s: float) -> None:
         """Pack the keys that have changed. `holders` has the replicas' addresses, longest-serving first."""
         self._poll_counts.update(holders)
-        told = self.nodes.request(
+        changed_keys = self.nodes.request(
             {at: Changed(self.number, self._poll_counts[at]) for at in holders}, list[bytes] | None
         )
-        self._lost_changes.update(at for at, keys in told.items() if keys is None)
-        known = told.keys() - self._lost_changes
-        self.answered = set(told)
-        self._queue_keys({key for keys in told.values() for key in keys or ()}, known, len(group.nodes))
+        self._lost_changes.update(at for at, keys in changed_keys.items() if keys is None)
+        known = changed_keys.keys() - self._lost_changes
+        self.answered = set(changed_keys)
+        self._queue_keys(
+            {key for keys in changed_keys.values() for key in keys or ()}, known, len(group.nodes)
+        )
         self._needed = len(group.nodes) - (min(group.holders, len(group.nodes)) - 1) // 2
-        self._replicas = list(told) if len(told) >= self._needed else []
+        self._replicas = list(changed_keys) if len(changed_keys) >= self._needed else []
         if self._replicas:
             self._lost_changes.clear()
         if (self._replicas and len(known) < self._needed) or len(self._pending_keys) > MAX_PENDING_KEYS:
             self.base, self.snapshot, self._pending_keys = None, FullScan(self.packer.start_pack()), {}
-        if told and (self._reader not in told or len(known) < len(told)):
-            self._reader = self._reader if self._reader in told else next(iter(told))
+        if changed_keys and (self._reader not in changed_keys or len(known) < len(changed_keys)):
+            self._reader = self._reader if self._reader in changed_keys else next(iter(changed_keys))
             # Earlier reads may have been stale, or completed by a replica that has lost its list of changes.
-            if group.level != LINEARIZABLE or len(known) < len(told):
+            if group.level != LINEARIZABLE or len(known) < len(changed_keys):
                 self.snapshot = FullScan(self.packer.start_pack())
         while self._replicas and self._pending_keys and self._read() and self.nodes.now_s() < until_s:
             pass
@@ -138,14 +140,14 @@ class RegisterCopy:
             return self._read()
         assert self.snapshot is not None
         request = ScanKeys(self.number, self.snapshot.position or bytes(8))
-        told: list[KeyPage] = list(
+        pages: list[KeyPage] = list(
             self.nodes.request(same_request(self._replicas, request), KeyPage).values()
         )
-        if len(told) < self._needed:
+        if len(pages) < self._needed:
             self._replicas = []
             return 0
-        end = self.snapshot.position = min((end for _, end in told if end is not None), default=None)
+        end = self.snapshot.position = min((end for _, end in pages if end is not None), default=None)
         self._pending_keys = {
-            key: None for keys, _ in told for place, key in keys if end is None or place < end
+            key: None for keys, _ in pages for place, key in keys if end is None or place < end
         }
         return KEY_COST_BYTES

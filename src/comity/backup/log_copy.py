@@ -117,10 +117,10 @@ class LogCopy:
         if not self.behind or self.nodes.now_s() < self._sampled_s + SAMPLE_INTERVAL_S:
             return False
         self._sampled_s = self.nodes.now_s()
-        for told in self.nodes.request(
+        for reply in self.nodes.request(
             {self.sources[0]: Sample(self.number)}, tuple[Position, bytes]
         ).values():
-            self.packer.add(DigestSample(self.number, *told), 0)
+            self.packer.add(DigestSample(self.number, *reply), 0)
         return True
 
     def _restart_from_snapshot(self) -> None:

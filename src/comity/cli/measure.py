@@ -232,7 +232,7 @@ class _Command:
         lost = ""
         try:
             with self.progress(count_simulations(plans, seeds)) as advance:
-                for each in measure_all(plans, seeds, jobs=self.jobs, backend=self.backend, tell=self.warn):
+                for each in measure_all(plans, seeds, jobs=self.jobs, backend=self.backend, notify=self.warn):
                     if each is None:
                         advance()
                     else:
@@ -305,7 +305,7 @@ class _Command:
             deadline_ms=deadline_ms,
             jobs=self.jobs,
             backend=self.backend,
-            tell=self.warn,
+            notify=self.warn,
         )
         try:
             with self.progress(count_failover_trials(kinds, topology, seeds)) as advance:

@@ -114,8 +114,8 @@ class ProxyConnection:
                 return resp.bulk(args[1])
             case [b"HELLO", b"2" | b"3" as version]:
                 self.protocol = 3 if version == b"3" else 2
-                told = {b"server": resp.bulk(b"comity"), b"proto": resp.integer(self.protocol)}
-                return resp.mapping([(resp.bulk(key), value) for key, value in told.items()], self.protocol)
+                hello = {b"server": resp.bulk(b"comity"), b"proto": resp.integer(self.protocol)}
+                return resp.mapping([(resp.bulk(key), value) for key, value in hello.items()], self.protocol)
             case [b"INFO", *_]:
                 return resp.bulk(b"loading:0\r\n")  # Some clients wait for that.
             case [b"WATCH", *_]:

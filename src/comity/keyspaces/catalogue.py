@@ -391,12 +391,12 @@ def with_alerts(
     catalogue: Catalogue,
     begun: Mapping[str, Alert] = {},
     ended: Collection[str] = (),
-    told: Collection[str] = (),
+    notified: Collection[str] = (),
 ) -> Catalogue:
-    """Add the alerts in `begun`, remove those in `ended`, and mark those in `told` as notified."""
+    """Add the alerts in `begun`, remove those in `ended`, and mark those in `notified` as notified."""
     alerts = {name: alert for name, alert in catalogue.alerts.items() if name not in ended}
     alerts = {
-        name: msgspec.structs.replace(alert, notified=alert.notified or name in told)
+        name: msgspec.structs.replace(alert, notified=alert.notified or name in notified)
         for name, alert in {**begun, **alerts}.items()
     }
     return msgspec.structs.replace(catalogue, alerts=alerts) if alerts != catalogue.alerts else catalogue

@@ -73,8 +73,8 @@ def with_desired_state(catalogue: Catalogue, name: str, wanted: DesiredState) ->
     known = catalogue.shard_maps().keys() | catalogue.desired.keys()
     if not wanted.drop and name not in known and len(known) >= MAX_KEYSPACES:
         raise KeyspaceError(f"the cluster has reached the limit of {MAX_KEYSPACES} keyspaces; drop one first")
-    wishes = {**catalogue.desired, name: wanted}
-    return replace(catalogue, desired=wishes, errors=_without(catalogue.errors, name))
+    desired_states = {**catalogue.desired, name: wanted}
+    return replace(catalogue, desired=desired_states, errors=_without(catalogue.errors, name))
 
 
 def abort(catalogue: Catalogue, name: str, error: str) -> Catalogue:

@@ -42,7 +42,7 @@ def count_simulations(plans: Sequence[Plan], seeds: Sequence[int]) -> int:
 
 
 def measure_all(
-    plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Notify = silent
+    plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", notify: Notify = silent
 ) -> Iterator[Measurement | None]:
     """Yield None for each finished simulation, then each plan's results in order.
 
@@ -54,7 +54,7 @@ def measure_all(
     tasks = [(position, plan, seed) for seed in (None, *seeds) for position, plan in enumerate(plans)]
     unfinished: Unfinished | None = None
     try:
-        for position, found in spread(_measured, tasks, jobs=jobs, backend=backend, notify=tell):
+        for position, found in spread(_measured, tasks, jobs=jobs, backend=backend, notify=notify):
             if isinstance(found, str):
                 raise MeasurementFailed(found)
             if isinstance(found, RoundTripCounts):
@@ -89,7 +89,7 @@ def measure_failovers(
     deadline_ms: int,
     jobs: int,
     backend: str = "loky",
-    tell: Notify = silent,
+    notify: Notify = silent,
 ) -> Iterator[FailoverTrial | list[FailoverSummary]]:
     """Yield each failover trial as it ends, then the summaries in the order of `kinds`. Raises
     `Unfinished`.
@@ -102,7 +102,7 @@ def measure_failovers(
         for victim in range(1, len(topology.nodes) + 1)
     ]
     hits: list[FailoverTrial] = []
-    for each in spread(_failover_trial, tasks, jobs=jobs, backend=backend, notify=tell):
+    for each in spread(_failover_trial, tasks, jobs=jobs, backend=backend, notify=notify):
         hits.append(each)
         yield each
     order = [kind.name for kind in kinds]

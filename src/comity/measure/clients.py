@@ -75,7 +75,7 @@ class ProbeConnection(RespConnection):
         self.sample = sample
         self._done = done
         greeting = b""
-        if not self.connection or self.life != self.cluster.processes[self.node].life:
+        if not self.connection or self.generation != self.cluster.processes[self.node].generation:
             self.open(f"probe{self.node}")
             self._skip = 0
             if self.level:

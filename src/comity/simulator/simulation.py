@@ -119,7 +119,7 @@ def _create_as_previous_release(cluster: Cluster) -> None:
     while (leader := cluster.leader()) is None or leader.host is None or not leader.host.control.ready:
         cluster.world.run_until(cluster.world.now_ns + STEP_NS)
     change = leader.host.control.change
-    leader.stimulus(leader.life, change, edit, NAME, lambda now: NAME in now.keyspaces, lambda _: None)
+    leader.deliver(leader.generation, change, edit, NAME, lambda now: NAME in now.keyspaces, lambda _: None)
 
 
 class Simulation:

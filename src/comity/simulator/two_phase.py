@@ -127,10 +127,10 @@ class _Scenario:
 
     def write(self, then: Callable[[], None]) -> None:
         """Simulate a durable write by the coordinator, and call `then` unless it crashes first."""
-        life = self.incarnation
+        incarnation = self.incarnation
 
         def written() -> None:
-            if self.incarnation == life:
+            if self.incarnation == incarnation:
                 then()
 
         self.world.after(self._random_ns(*WRITE_MS), written)

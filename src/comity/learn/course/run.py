@@ -128,9 +128,9 @@ class Run:
     def boot(self, node: int, *more: Any, step: Step | None = None) -> None:
         """Create a node. The report shows this only if `step` is given or the constructor has effects."""
         given, life = (node, len(self.nodes), *more), f"{node} {self.number}"
-        told = step or Step(node, "starts")
-        self.call(node, "__init__", self.entry, given, self.networked, self.saved[node], life, step=told)
-        if not step and not told.effects:
+        boot_step = step or Step(node, "starts")
+        self.call(node, "__init__", self.entry, given, self.networked, self.saved[node], life, step=boot_step)
+        if not step and not boot_step.effects:
             self.steps.pop()
 
     def call(self, node: int, method: str, *arguments: Any, step: Step | None = None) -> Any:

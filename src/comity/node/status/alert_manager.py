@@ -141,7 +141,7 @@ class AlertManager:
         if self._changing or not (raised or ended or notified):
             return
         self._changing = True
-        edit = partial(with_alerts, begun=raised, ended=ended, told=notified)
+        edit = partial(with_alerts, begun=raised, ended=ended, notified=notified)
 
         def done(reply: bytes) -> None:
             self._changing = False

@@ -87,7 +87,7 @@ class ByzantineSimulation(Simulation):
                 charter, version=charter.version + 1, clients={**charter.clients, "new": bytes(32)}
             )
             data = msgspec.json.encode(following.signed(secret_of("operator")))
-            process.stimulus(process.life, log.core.submit_signed, AMENDMENT, data)
+            process.deliver(process.generation, log.core.submit_signed, AMENDMENT, data)
 
     def _usurp(self, fault: Fault) -> None:
         """Make a Byzantine node lead the metadata group, and repeat its attack until an honest node is
@@ -102,11 +102,11 @@ class ByzantineSimulation(Simulation):
         if leader is None or (host := leader.host) is None:
             return
         if leader.number != fault.nodes[0]:
-            leader.stimulus(
-                leader.life, host.administer, "default", TransferLeadership(fault.nodes[0]), _ignore
+            leader.deliver(
+                leader.generation, host.administer, "default", TransferLeadership(fault.nodes[0]), _ignore
             )
         elif host.control.ready:
-            leader.stimulus(leader.life, ABUSES[fault.amount], host)
+            leader.deliver(leader.generation, ABUSES[fault.amount], host)
 
     def _restore_members(self) -> bool:
         return False

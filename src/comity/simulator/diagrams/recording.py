@@ -168,14 +168,14 @@ class _Recorder:
         self.styles = [*cluster.trial.diagram_styles, *DRAWN]
         cluster.network.on_frame = self._frame
         network = cluster.network
-        cut, mend, heal = network.cut, network.mend, network.heal
+        cut, reconnect, heal = network.cut, network.reconnect, network.heal
 
         def cut_one(source: int, target: int) -> None:
             cut(source, target)
             self._update_isolations()
 
-        def mended(source: int, target: int) -> None:
-            mend(source, target)
+        def reconnect_one(source: int, target: int) -> None:
+            reconnect(source, target)
             self._update_isolations()
 
         def healed() -> None:
@@ -183,7 +183,7 @@ class _Recorder:
             self._update_isolations()
 
         network.cut = cut_one  # type: ignore[method-assign]
-        network.mend = mended  # type: ignore[method-assign]
+        network.reconnect = reconnect_one  # type: ignore[method-assign]
         network.heal = healed  # type: ignore[method-assign]
         cluster.watchers.append(self._watch_replica)
         event = cluster.event

@@ -318,11 +318,11 @@ class Nemesis:
         process = self.cluster.processes[fault.nodes[0]]
         if process.paused or process.host is None:
             return None
-        life, reconnect = process.life, self._isolate(fault)
+        generation, reconnect = process.generation, self._isolate(fault)
         process.pause()
 
         def resume() -> None:
-            if process.paused and process.life == life:
+            if process.paused and process.generation == generation:
                 process.clock.resume(fault.duration_ms * MILLISECOND_NS)
                 process.resume()
             self.world.after(100 * MILLISECOND_NS, reconnect)
@@ -388,7 +388,7 @@ class Nemesis:
             return all(group.nodes == wanted for group in catalogue.groups_of(NAME))
 
         change = leader.host.control.change
-        leader.stimulus(leader.life, change, edit, f"the move of {NAME}", holds, _ignore_reply)
+        leader.deliver(leader.generation, change, edit, f"the move of {NAME}", holds, _ignore_reply)
 
     def _found(self, fault: Fault) -> None:
         """Create a keyspace that takes over keys already stored in `default`."""
@@ -433,7 +433,7 @@ class Nemesis:
                 wished, name, host.keyspaces.controller.candidate_nodes, host.control.local_worker
             )
 
-        leader.stimulus(leader.life, host.control.change, edit, name, lambda _: True, _ignore_reply)
+        leader.deliver(leader.generation, host.control.change, edit, name, lambda _: True, _ignore_reply)
 
     def _follower(self, node: int) -> int:
         """Return `node`, or the next node if `node` is the leader. A follower rejoins quickly after
@@ -524,7 +524,7 @@ class Nemesis:
     def _administer(self, operation: Operation) -> None:
         leader = self.cluster.leader()
         if leader is not None and leader.host is not None:
-            leader.stimulus(leader.life, leader.host.administer, "default", operation, _ignore)
+            leader.deliver(leader.generation, leader.host.administer, "default", operation, _ignore)
 
 
 def _add_references(counts: dict[Key, int], keys: Sequence[Key]) -> Callable[[], None]:

@@ -54,7 +54,7 @@ def empty_disk(cluster: Cluster, fault: Fault) -> Callable[[], None] | None:
     for process in processes:
         process.crash()
     victim.volume.unmounted = (victim.volume.name, victim.disk, victim.engine)
-    victim.volume.name = f"empty disk of {victim.number} in life {victim.life}"
+    victim.volume.name = f"empty disk of {victim.number} in life {victim.generation}"
     victim.disk, victim.engine = Disk(SeededRng(cluster.case.seed, victim.volume.name)), MemoryEngine()
     cluster.event(victim.number, "disk lost")
     for process in processes:

@@ -114,13 +114,13 @@ class Cluster(Environment):
         self._next_process += 1
         return self._next_process
 
-    def send_bytes(self, process: Process, life: int, connection: int, data: bytes) -> None:
+    def send_bytes(self, process: Process, generation: int, connection: int, data: bytes) -> None:
         """Deliver bytes from a client to its node after a fixed delay, which preserves their order."""
-        self.world.after(CLIENT_DELAY_NS, self._arrive, process, life, connection, data)
+        self.world.after(CLIENT_DELAY_NS, self._arrive, process, generation, connection, data)
 
-    def _arrive(self, process: Process, life: int, connection: int, data: bytes) -> None:
+    def _arrive(self, process: Process, generation: int, connection: int, data: bytes) -> None:
         if process.host is not None:
-            process.stimulus(life, process.host.client_input.on_data, connection, data)
+            process.deliver(generation, process.host.client_input.on_data, connection, data)
 
     def recorder_for(self, level: str, key: str) -> Recorder:
         """Return the recorder for operations on `key` at a consistency level below linearizable."""

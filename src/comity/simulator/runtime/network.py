@@ -32,7 +32,7 @@ class Machine(Protocol):
     """The interface through which the network notifies a node."""
 
     number: int
-    life: int
+    generation: int
     """Counts the node's starts and crashes. Events addressed to an earlier value are dropped."""
     listening: bool
 
@@ -40,16 +40,16 @@ class Machine(Protocol):
     def directory(self) -> str:
         """The name of the node's data directory; "" in cases without a lost disk."""
 
-    def frame_arrived(self, life: int, source: int, envelopes: Sequence[Envelope]) -> None:
+    def frame_arrived(self, generation: int, source: int, envelopes: Sequence[Envelope]) -> None:
         """Handle a frame from a peer."""
 
-    def link_made(self, life: int, peer: int) -> None:
+    def link_made(self, generation: int, peer: int) -> None:
         """Handle the outgoing connection to `peer` being established."""
 
-    def link_lost(self, life: int, peer: int, refused: bool) -> None:
+    def link_lost(self, generation: int, peer: int, refused: bool) -> None:
         """Handle the loss of the outgoing connection to `peer`."""
 
-    def introduced(self, life: int, peer: int, incarnation: int, directory: str = "") -> None:
+    def introduced(self, generation: int, peer: int, incarnation: int, directory: str = "") -> None:
         """Handle the handshake of an incoming connection from `peer`."""
 
     def objection(self, peer: int, incarnation: int, directory: str) -> str:
@@ -195,7 +195,7 @@ class Network:
         if self.on_frame is not None:
             self.on_frame(link.source, link.target, world.now_ns, arrival, envelopes)
         target = self.processes[link.target]
-        world.at(arrival, target.frame_arrived, target.life, link.source, envelopes)
+        world.at(arrival, target.frame_arrived, target.generation, link.source, envelopes)
 
     # -- connections
 
@@ -222,17 +222,25 @@ class Network:
                 self._drop(link)
                 if link.cuts or self.links[target, source].cuts:
                     self.world.after(
-                        LINK_TIMEOUT_NS, self.processes[source].link_lost, self._life(source), target, False
+                        LINK_TIMEOUT_NS,
+                        self.processes[source].link_lost,
+                        self._generation(source),
+                        target,
+                        False,
                     )
                     self._redial(link, LINK_TIMEOUT_NS)
                 else:
                     self.world.after(
-                        link.latency_ns, self.processes[source].link_lost, self._life(source), target, True
+                        link.latency_ns,
+                        self.processes[source].link_lost,
+                        self._generation(source),
+                        target,
+                        True,
                     )
                     self._redial(link, REDIAL_NS)
 
-    def _life(self, number: int) -> int:
-        return self.processes[number].life
+    def _generation(self, number: int) -> int:
+        return self.processes[number].generation
 
     def _drop(self, link: Link) -> None:
         link.up = False
@@ -254,21 +262,23 @@ class Network:
         if link.cuts or self.links[link.target, link.source].cuts:
             self._redial(link, REDIAL_NS)
         elif not target.listening:
-            source.link_lost(source.life, link.target, True)
+            source.link_lost(source.generation, link.target, True)
             self._redial(link, REDIAL_NS)
-        elif source.directory and (reason := target.objection(link.source, source.life, source.directory)):
+        elif source.directory and (
+            reason := target.objection(link.source, source.generation, source.directory)
+        ):
             source.link_refused(link.target, reason)
             self._redial(link, REDIAL_NS)
         else:
             link.up = True
             link.dialled = False
-            source.link_made(source.life, link.target)
-            target.introduced(target.life, link.source, source.life, source.directory)
+            source.link_made(source.generation, link.target)
+            target.introduced(target.generation, link.source, source.generation, source.directory)
 
     # -- faults
 
     def cut(self, source: int, target: int) -> None:
-        """Cut the link from `source` to `target`. Cuts nest: each needs its own `mend`."""
+        """Cut the link from `source` to `target`. Cuts nest: each needs its own `reconnect`."""
         link = self.links[source, target]
         link.cuts += 1
         for broken in (link, self.links[target, source]):
@@ -282,7 +292,7 @@ class Network:
                     broken.generation,
                 )
 
-    def mend(self, source: int, target: int) -> None:
+    def reconnect(self, source: int, target: int) -> None:
         """Undo one `cut` of a link."""
         link = self.links[source, target]
         link.cuts = max(0, link.cuts - 1)
@@ -293,7 +303,7 @@ class Network:
             return
         self._drop(link)
         source = self.processes[link.source]
-        source.link_lost(source.life, link.target, False)
+        source.link_lost(source.generation, link.target, False)
         self._redial(link, REDIAL_NS)
 
     def partition(self, side: Sequence[int]) -> Callable[[], None]:
@@ -306,11 +316,11 @@ class Network:
         for pair in pairs:
             self.cut(*pair)
 
-        def mend() -> None:
+        def reconnect() -> None:
             for pair in pairs:
-                self.mend(*pair)
+                self.reconnect(*pair)
 
-        return mend
+        return reconnect
 
     def heal(self) -> None:
         """End all network faults."""

@@ -67,7 +67,7 @@ SMALL_OPTIONS: dict[str, Any] = {
 class Process:
     """A node's machine (disk and clock), and the process running on it, if any.
 
-    `life` counts starts and crashes, so that events scheduled for an earlier process are dropped.
+    `generation` counts starts and crashes, so that events scheduled for an earlier process are dropped.
     """
 
     def __init__(self, environment: Environment, number: int) -> None:
@@ -89,7 +89,7 @@ class Process:
         self.engine = MemoryEngine()
         self.volume = Volume(self.case, number)
         self.host: Host | None = None
-        self.life = 0
+        self.generation = 0
         self.listening = False
         self.paused = False
         self.permanently_failed = False
@@ -123,7 +123,7 @@ class Process:
         """
         if self.host is not None or self.permanently_failed:
             return
-        self.life += 1
+        self.generation += 1
         damaged = set(self.disk.damaged)
         try:
             journal = WriteAheadLog.recover(self.disk.segments(), self.disk.written)
@@ -206,7 +206,7 @@ class Process:
         """Kill the process at once. Unsynced writes may be lost, torn or misdirected."""
         if self.host is None:
             return
-        self.life += 1
+        self.generation += 1
         self.host = None
         self.listening = False
         self.paused = False
@@ -262,9 +262,9 @@ class Process:
         if self.host is not None and not self.paused:
             clients, number = self.host.client_input, self.environment.new_connection(None)
             request = resp.array([resp.bulk(word.encode()) for word in words])
-            self.stimulus(self.life, clients.on_connect, number, "operator")
-            self.stimulus(self.life, clients.on_data, number, request)
-            self.stimulus(self.life, clients.on_disconnect, number)
+            self.deliver(self.generation, clients.on_connect, number, "operator")
+            self.deliver(self.generation, clients.on_data, number, request)
+            self.deliver(self.generation, clients.on_disconnect, number)
 
     # -- input events
 
@@ -272,15 +272,15 @@ class Process:
         assert self.host is not None
         self.host.set_time(*self.clock.read(self.world.now_ns))
 
-    def stimulus(self, life: int, action: Callable[..., object], *arguments: Any) -> None:
-        """Deliver an input event by calling `action`, unless the process of that `life` is gone. Queue it if
+    def deliver(self, generation: int, action: Callable[..., object], *arguments: Any) -> None:
+        """Deliver an input event by calling `action`, unless `generation` is stale. Queue the event while
         paused.
         """
         host = self.host
-        if life != self.life or host is None:
+        if generation != self.generation or host is None:
             return
         if self.paused:
-            self._backlog.append((self.stimulus, (life, action, *arguments)))
+            self._backlog.append((self.deliver, (generation, action, *arguments)))
             return
         host.set_time(*self.clock.read(self.world.now_ns))
         try:
@@ -295,21 +295,21 @@ class Process:
             else:
                 self._schedule_wake()
 
-    def frame_arrived(self, life: int, source: int, envelopes: Sequence[Envelope]) -> None:
+    def frame_arrived(self, generation: int, source: int, envelopes: Sequence[Envelope]) -> None:
         if self.host is not None:
             self.world.trace(envelopes[0][2])
-            self.stimulus(life, self.host.peer_input.frame, source, envelopes)
+            self.deliver(generation, self.host.peer_input.frame, source, envelopes)
 
-    def link_made(self, life: int, peer: int) -> None:
+    def link_made(self, generation: int, peer: int) -> None:
         if self.host is not None:
-            self.stimulus(life, self.host.peers.link_up, peer, self.environment.formats[peer])
+            self.deliver(generation, self.host.peers.link_up, peer, self.environment.formats[peer])
 
-    def introduced(self, life: int, peer: int, incarnation: int, directory: str = "") -> None:
+    def introduced(self, generation: int, peer: int, incarnation: int, directory: str = "") -> None:
         hello = (peer, f"node{peer}:1", incarnation, directory, self.environment.formats[peer])
         if self.host is not None:
             if not self.paused:
                 self.volume.on_handshake(peer, self.disk)
-            self.stimulus(life, self.host.peers.introduced, *hello)
+            self.deliver(generation, self.host.peers.introduced, *hello)
 
     def objection(self, peer: int, incarnation: int, directory: str) -> str:
         return (
@@ -318,11 +318,11 @@ class Process:
 
     def link_refused(self, peer: int, reason: str) -> None:
         if self.host is not None:
-            self.stimulus(self.life, self.host.peers.refused, peer, reason)
+            self.deliver(self.generation, self.host.peers.refused, peer, reason)
 
-    def link_lost(self, life: int, peer: int, refused: bool) -> None:
+    def link_lost(self, generation: int, peer: int, refused: bool) -> None:
         if self.host is not None:
-            self.stimulus(life, self.host.peers.link_down, peer, refused)
+            self.deliver(generation, self.host.peers.link_down, peer, refused)
 
     # -- turns
 
@@ -330,13 +330,15 @@ class Process:
         if not self._turn_due:
             self._turn_due = True
             busy_ns = max(0, self.processor.busy_until_ns - self.world.now_ns) if self.processor else 0
-            self.world.after(busy_ns + self._duration_ns("turn", self._loop_us, 1), self._turn, self.life)
+            self.world.after(
+                busy_ns + self._duration_ns("turn", self._loop_us, 1), self._turn, self.generation
+            )
 
-    def _turn(self, life: int) -> None:
-        if life != self.life or self.host is None:
+    def _turn(self, generation: int) -> None:
+        if generation != self.generation or self.host is None:
             return
         if self.paused:
-            self._backlog.append((self._turn, (life,)))
+            self._backlog.append((self._turn, (generation,)))
             return
         self._turn_due = False
         self._update_clock()
@@ -361,7 +363,7 @@ class Process:
         if self.processor is not None:
             self.processor.charge_turn(self.world.now_ns, self.host.router)
         self._perform(turn)
-        if life != self.life:
+        if generation != self.generation:
             return
         if self.host.stopped:
             restart = self.restart_when_stopped
@@ -386,10 +388,10 @@ class Process:
         if (voted and "voter" in triggers) or (leads and "young-leader" in triggers):
             delay = self.stream.between(300, 14_000) * MICROSECOND_NS
             down = self.stream.pick((2, 5, 20, 150, 400)) * MILLISECOND_NS
-            self.world.after(delay, self._triggered_crash, self.life, down)
+            self.world.after(delay, self._triggered_crash, self.generation, down)
 
-    def _triggered_crash(self, life: int, down_ns: int) -> None:
-        if life == self.life and self.host is not None and not self.environment.healed:
+    def _triggered_crash(self, generation: int, down_ns: int) -> None:
+        if generation == self.generation and self.host is not None and not self.environment.healed:
             self.crash("crash at a delicate moment")
             self.world.after(down_ns, self.boot)
 
@@ -411,10 +413,10 @@ class Process:
         for number, work in turn.tasks:
             work()
             assert self.host is not None
-            self.world.after(MICROSECOND_NS, self.stimulus, self.life, self.host.on_task_done, number)
+            self.world.after(MICROSECOND_NS, self.deliver, self.generation, self.host.on_task_done, number)
         for call in turn.engine_calls:
             faulty = bool(self.case.faults) and not self.environment.healed
-            self.environment.backend_link.send(call, partial(self.stimulus, self.life), faulty=faulty)
+            self.environment.backend_link.send(call, partial(self.deliver, self.generation), faulty=faulty)
         if turn.links is not None:
             self.environment.network.set_peers(self.number, list(turn.links))
 
@@ -461,10 +463,10 @@ class Process:
         due = max(self.clock.virtual_time_of(self.host.deadline_ns), self.world.now_ns)
         if self._wake_ns < 0 or due < self._wake_ns:
             self._wake_ns = due
-            self.world.at(due, self._woken, self.life, due)
+            self.world.at(due, self._woken, self.generation, due)
 
-    def _woken(self, life: int, due: int) -> None:
-        if life != self.life or due != self._wake_ns:
+    def _woken(self, generation: int, due: int) -> None:
+        if generation != self.generation or due != self._wake_ns:
             return
         self._wake_ns = -1
         self._wake()
@@ -497,43 +499,43 @@ class Process:
         if not self.disk.full:
             self.disk.reserve_bytes = RESERVE_BYTES
             if self.host is not None:
-                self.stimulus(self.life, self.host.disk.on_space_restored)
+                self.deliver(self.generation, self.host.disk.on_space_restored)
 
     def _begin_write(self, write: WalWrite) -> None:
         assert self.host is not None
         if not self.disk.fits(write):
-            self.stimulus(self.life, self.host.on_wal_failed, write.sequence, NO_SPACE)
-            self.world.after(DISK_RETRY_NS, self._retry_write, self.life, write)
+            self.deliver(self.generation, self.host.on_wal_failed, write.sequence, NO_SPACE)
+            self.world.after(DISK_RETRY_NS, self._retry_write, self.generation, write)
             return
         if self.disk.full:
-            self.stimulus(self.life, self.host.disk.on_space_low, NO_SPACE)
+            self.deliver(self.generation, self.host.disk.on_space_low, NO_SPACE)
         self.world.trace(write.data)
         self.disk.begin(write)
         delay = self._duration_ns("sync", self.case.settings.fsync_us, self.disk.slow)
-        self.world.after(delay, self._written, self.life)
+        self.world.after(delay, self._written, self.generation)
 
-    def _retry_write(self, life: int, write: WalWrite) -> None:
-        if life == self.life and self.host is not None:
+    def _retry_write(self, generation: int, write: WalWrite) -> None:
+        if generation == self.generation and self.host is not None:
             self._begin_write(write)
 
-    def _written(self, life: int) -> None:
+    def _written(self, generation: int) -> None:
         # A write completes even while the process is paused. After a crash, `Disk.crash` has settled it.
-        if life != self.life or self.host is None:
+        if generation != self.generation or self.host is None:
             return
         write = self.disk.complete()
-        self.stimulus(life, self.host.on_wal_written, write.sequence)
+        self.deliver(generation, self.host.on_wal_written, write.sequence)
 
     def _begin_job(self, job: Job) -> None:
         delay = self._duration_ns("job", self.case.settings.job_us, self.disk.slow)
         late = self.stream.chance(self.case.settings.job_late)
         if not late:
             job.run()
-        self.world.after(delay, self._job_done, self.life, job, late)
+        self.world.after(delay, self._job_done, self.generation, job, late)
 
-    def _job_done(self, life: int, job: Job, run: bool) -> None:
-        if life != self.life or self.host is None:
+    def _job_done(self, generation: int, job: Job, run: bool) -> None:
+        if generation != self.generation or self.host is None:
             return
         if run:
             job.run()
         check_readable(self.engine, self.host.config.formats, self.number)
-        self.stimulus(life, self.host.on_job_done, job.number)
+        self.deliver(generation, self.host.on_job_done, job.number)

@@ -19,7 +19,7 @@ class RespConnection(ABC):
         self.node = node
         self.connection = 0
         """The connection's ID, or 0 while disconnected."""
-        self.life = 0
+        self.generation = 0
         """The generation of the node's process at connect time. A restarted node ignores older ones."""
         self._reader = _new_reader()
 
@@ -34,13 +34,15 @@ class RespConnection(ABC):
         process = self.cluster.processes[self.node]
         assert process.host is not None
         self.connection = self.cluster.new_connection(self)
-        self.life = process.life
+        self.generation = process.generation
         self._reader = _new_reader()
-        process.stimulus(self.life, process.host.client_input.on_connect, self.connection, client_address)
+        process.deliver(
+            self.generation, process.host.client_input.on_connect, self.connection, client_address
+        )
 
     def write(self, data: bytes) -> None:
         """Send encoded commands to the node."""
-        self.cluster.send_bytes(self.cluster.processes[self.node], self.life, self.connection, data)
+        self.cluster.send_bytes(self.cluster.processes[self.node], self.generation, self.connection, data)
 
     def parse_replies(self, data: bytes) -> Iterator[Any]:
         """Yield the replies that `data` completes, with strings decoded."""
@@ -55,7 +57,7 @@ class RespConnection(ABC):
         process = self.cluster.processes[self.node]
         self.cluster.forget_connection(self.connection)
         if process.host is not None:
-            process.stimulus(self.life, process.host.client_input.on_disconnect, self.connection)
+            process.deliver(self.generation, process.host.client_input.on_disconnect, self.connection)
         self.disconnected()
 
     @abstractmethod

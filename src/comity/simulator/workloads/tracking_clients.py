@@ -75,14 +75,14 @@ class TrackingClient(RespConnection):
         if process.host is None:
             return
         visitor = self.cluster.new_connection(self)
-        process.stimulus(self.life, process.host.client_input.on_connect, visitor, f"visitor{self.node}")
-        self.cluster.send_bytes(process, self.life, visitor, encode("BLPOP", "nothing", 0))
-        self.cluster.world.after(TICK_NS // 2, self._disconnect_visitor, process, self.life, visitor)
+        process.deliver(self.generation, process.host.client_input.on_connect, visitor, f"visitor{self.node}")
+        self.cluster.send_bytes(process, self.generation, visitor, encode("BLPOP", "nothing", 0))
+        self.cluster.world.after(TICK_NS // 2, self._disconnect_visitor, process, self.generation, visitor)
 
-    def _disconnect_visitor(self, process: Process, life: int, visitor: int) -> None:
+    def _disconnect_visitor(self, process: Process, generation: int, visitor: int) -> None:
         self.cluster.forget_connection(visitor)
         if process.host is not None:
-            process.stimulus(life, process.host.client_input.on_disconnect, visitor)
+            process.deliver(generation, process.host.client_input.on_disconnect, visitor)
 
     def disconnected(self) -> None:
         """Clear the cache, because invalidations stop with the connection."""

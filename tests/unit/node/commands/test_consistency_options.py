@@ -24,9 +24,9 @@ def _run_commands(*commands: tuple[str | int, ...]) -> list[Any]:
     cluster.send_reply = lambda connection, data: reader.feed(data)  # type: ignore[method-assign]
     process = cluster.processes[1]
     assert process.host is not None
-    process.stimulus(process.life, process.host.client_input.on_connect, 77, "test")
+    process.deliver(process.generation, process.host.client_input.on_connect, 77, "test")
     for command in commands:
-        process.stimulus(process.life, process.host.client_input.on_data, 77, encode(*command))
+        process.deliver(process.generation, process.host.client_input.on_data, 77, encode(*command))
         for _ in range(100):
             cluster.world.run_until(cluster.world.now_ns + SECOND_NS // 10)
             reply = reader.gets()

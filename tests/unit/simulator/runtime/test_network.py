@@ -18,22 +18,22 @@ class Machine:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.life = 1
+        self.generation = 1
         self.listening = True
         self.directory = ""
         self.frames: list[tuple[int, bytes | memoryview]] = []
         self.links: list[tuple[str, int]] = []
 
-    def frame_arrived(self, life: int, source: int, envelopes: Sequence[Envelope]) -> None:
+    def frame_arrived(self, generation: int, source: int, envelopes: Sequence[Envelope]) -> None:
         self.frames.append((source, envelopes[0][2]))
 
-    def link_made(self, life: int, peer: int) -> None:
+    def link_made(self, generation: int, peer: int) -> None:
         self.links.append(("up", peer))
 
-    def link_lost(self, life: int, peer: int, refused: bool) -> None:
+    def link_lost(self, generation: int, peer: int, refused: bool) -> None:
         self.links.append(("refused" if refused else "lost", peer))
 
-    def introduced(self, life: int, peer: int, incarnation: int, directory: str) -> None:
+    def introduced(self, generation: int, peer: int, incarnation: int, directory: str) -> None:
         self.links.append(("introduced", peer))
 
 
@@ -88,7 +88,7 @@ def test_one_way_cut_drops_frames_and_breaks_link_after_timeout() -> None:
     assert ("lost", 2) not in one.links
     loop.run_until(loop.now_ns + 4 * SECOND_NS)
     assert ("lost", 2) in one.links
-    network.mend(1, 2)
+    network.reconnect(1, 2)
     loop.run_until(loop.now_ns + SECOND_NS)
     assert one.links[-1] in (("up", 2), ("introduced", 2))
     network.send(1, 2, [(0, 0, b"again")])

@@ -21,8 +21,8 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
     node = SimpleNamespace(
         listening=True,
         host=SimpleNamespace(client_input=SimpleNamespace(connected=None)),
-        life=1,
-        stimulus=lambda *_: None,
+        generation=1,
+        deliver=lambda *_: None,
     )
     cluster: Any = SimpleNamespace(
         world=SimpleNamespace(now_ns=0, after=lambda *_: None),

@@ -54,15 +54,15 @@ class Generals(Run):
         self.steps.append(heading)
         said = {node: self._bit(node, "speak", round_, silent=True, step=heading) for node in self.bits}
         heading.effects = [each for each in heading.effects if each.startswith("prints")]
-        told = {}
+        forged = {}
         for traitor in self.nodes:
             if faces := self.lies.get((round_, traitor)):
-                told[traitor] = faces, len(self.steps)
+                forged[traitor] = faces, len(self.steps)
                 words = ", ".join(f"{bit} to node {node}" for node, bit in faces.items())
                 self.steps.append(Step(traitor, f"sends {words}", "fault"))
         for node in self.bits:
-            heard = [told[each][0].get(node) if each in told else said.get(each) for each in self.nodes]
-            causes = [step for faces, step in told.values() if node in faces]
+            heard = [forged[each][0].get(node) if each in forged else said.get(each) for each in self.nodes]
+            causes = [step for faces, step in forged.values() if node in faces]
             step = Step(node, f"sent {said[node]}; hear({round_}, {heard})", "receive", causes)
             self.call(node, "hear", round_, heard, step=step)
 

@@ -108,8 +108,8 @@ class Histories(Run):
                     break
                 state = after
             else:
-                told = (self.operations[each.index][1] for each in order)
-                return ", in the order " + ", ".join(f"{_named(o)} started at {o['start']}" for o in told)
+                ordered = (self.operations[each.index][1] for each in order)
+                return ", in the order " + ", ".join(f"{_named(o)} started at {o['start']}" for o in ordered)
         return ""
 
     def finish(self) -> None:

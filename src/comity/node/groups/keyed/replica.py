@@ -320,10 +320,10 @@ class KeyedReplica(KeyedReplicaBase):
             return
         mark = part.trace.context
         self.marks.append((self.context.now_ns, mark))
-        told = messages.encode(messages.Traced(0, mark.traceparent()))
+        encoded = messages.encode(messages.Traced(0, mark.traceparent()))
         for node in self.core.current.nodes:
             if node != self.context.node:
-                self.context.send(node, self.number, messages.KIND_TRACED, told)
+                self.context.send(node, self.number, messages.KIND_TRACED, encoded)
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """Handle a trace mark for the next WAL record, or a message about a key listing or a clock."""

@@ -154,8 +154,8 @@ class LogReplica(LogReplicaBase):
 
     def key_size(self, key: bytes) -> int:
         """Return the size of a key as MEMORY USAGE reports it, or 0 if the key does not exist."""
-        (told,) = self.machine.read([[b"MEMORY", b"USAGE", key]], 2)
-        return int(told[1:-2]) if told[:1] == b":" else 0
+        (reply,) = self.machine.read([[b"MEMORY", b"USAGE", key]], 2)
+        return int(reply[1:-2]) if reply[:1] == b":" else 0
 
     def advance_session(self, connection: Connection) -> None:
         seen = connection.tokens.get(self.number, b"")
@@ -359,13 +359,13 @@ class LogReplica(LogReplicaBase):
 
     def administer(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
 
-        def told(outcome: Outcome) -> None:
+        def on_outcome(outcome: Outcome) -> None:
             self.admin_operations -= 1
             done(outcome)
 
         self.admin_operations += 1
         request = self.context.next_request_id()
-        self.core_callbacks[request] = told
+        self.core_callbacks[request] = on_outcome
         self.core.administer(self.context.now_ns, request, operation)
         self.context.dirty[self.key] = None
 

@@ -39,11 +39,11 @@ class EntryTracer:
         step = self.spans.begin_shared("entry", requests, keyspace=log.name, index=index)
         self._track(index, Entry(step.context, step))
         self.spans.trace_wal_write(step.context, log.name)
-        told = messages.encode(Traced(index, step.context.traceparent()))
+        encoded = messages.encode(Traced(index, step.context.traceparent()))
         members = log.core.members
         for node in members.everyone() if members.outgoing or members.learners else members.voters:
             if node != context.node:
-                context.send(node, log.number, messages.KIND_TRACED, told)
+                context.send(node, log.number, messages.KIND_TRACED, encoded)
 
     def on_traced(self, body: bytes | memoryview) -> None:
         """Start tracing an entry that the leader has marked as traced."""
