@@ -20,7 +20,7 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
     numbers = iter(range(100))
     node = SimpleNamespace(
         listening=True,
-        host=SimpleNamespace(client_input=SimpleNamespace(connected=None)),
+        host=SimpleNamespace(client_input=SimpleNamespace(on_connect=None)),
         generation=1,
         deliver=lambda *_: None,
     )
