@@ -14,6 +14,8 @@ markdown_extensions:
   - pymdownx.superfences
   - toc:
       permalink: true
+hooks:
+  - tools/docs/source_links.py
 validation:
   omitted_files: warn
   absolute_links: warn
@@ -119,5 +121,6 @@ nav:
       - Benchmarks: reference/benchmarks.md
       - Test evidence: reference/test-evidence.md
   - Contributing:
+      - Life of a command: contributing/life-of-a-command.md
       - Source guide: contributing/source-guide.md
       - Design decisions: decisions/README.md

@@ -1,0 +1,77 @@
+"""The pages in docs/contributing name only code that exists, and the site drops their source links."""
+
+import ast
+import functools
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from tools.docs.source_links import SOURCE_LINK, on_page_markdown
+
+ROOT = Path(__file__).parents[3]
+SOURCE = ROOT / "src" / "comity"
+PAGES = ROOT / "docs" / "contributing"
+LIFE, GUIDE = PAGES / "life-of-a-command.md", PAGES / "source-guide.md"
+
+
+@functools.cache
+def definitions(path):
+    """Return a module's classes and functions, and the methods and fields of its classes as `Class.name`."""
+    names = set()
+    for node in ast.parse(path.read_text()).body:
+        if isinstance(node, ast.ClassDef | ast.FunctionDef):
+            names.add(node.name)
+        for member in node.body if isinstance(node, ast.ClassDef) else ():
+            if isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef):
+                names.add(f"{node.name}.{member.name}")
+            elif isinstance(member, ast.AnnAssign):
+                names.add(f"{node.name}.{ast.unparse(member.target)}")
+    return names
+
+
+def test_linked_names_are_defined_in_the_linked_files():
+    links = [(text.strip("`"), PAGES / target) for text, target in SOURCE_LINK.findall(LIFE.read_text())]
+    assert links
+    assert [path for _, path in links if not path.exists()] == []
+    assert [name for name, path in links if "/" not in name and name not in definitions(path)] == []
+
+
+@pytest.mark.parametrize("page", [LIFE, GUIDE], ids=lambda page: page.name)
+def test_named_methods_exist(page):
+    sources = {path: path.read_text() for path in SOURCE.rglob("*.py")}
+    named = re.findall(r"`([A-Z][a-z]\w*)\.(\w+)`", page.read_text())
+    assert named
+    missing = [
+        f"{owner}.{name}"
+        for owner, name in named
+        if not any(
+            f"{owner}.{name}" in definitions(path)
+            for path, text in sources.items()
+            if f"class {owner}" in text
+        )
+    ]
+    assert missing == []
+
+
+def test_paths_in_the_source_guide_exist():
+    paths = re.findall(r"`(\w+/[\w/.]*)`", GUIDE.read_text())
+    assert paths
+    assert [path for path in paths if not (SOURCE / path).exists() and not (ROOT / path).exists()] == []
+
+
+def on_site(markdown):
+    file = SimpleNamespace(abs_src_path=str(LIFE), src_uri=LIFE.name)
+    return on_page_markdown(markdown, page=SimpleNamespace(file=file))
+
+
+def test_hook_replaces_source_links_and_keeps_other_links(caplog):
+    assert on_site("[a](a.md), [`Host`](../../src/comity/node/host.py#L1)") == "[a](a.md), `Host`"
+    assert caplog.records == []
+
+
+def test_hook_warns_about_a_missing_source_file(caplog):
+    on_site("[`Gone`](../../src/comity/gone.py)")
+    (record,) = caplog.records
+    assert (record.name.partition(".")[0], record.levelname) == ("mkdocs", "WARNING")
+    assert "gone.py" in record.getMessage()
