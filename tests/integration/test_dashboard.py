@@ -96,7 +96,7 @@ def test_operator_transfers_keyspace_leadership(tmp_path: Path) -> None:
             WebDriverWait(browser, 10.0).until(lambda driver: driver.find_elements(*lead))[0].click()
             wait_for_text(browser, "Node ID:")
             successor = 2 if leader() == 3 else 3
-            browser.find_element(By.NAME, "said").send_keys(str(successor))
+            browser.find_element(By.NAME, "value").send_keys(str(successor))
             browser.find_element(By.XPATH, "//button[. = 'Confirm']").click()
             # A node that has just started is not eligible as leader yet.
             WebDriverWait(browser, 30.0).until(lambda _: leader() == successor)

@@ -1,32 +1,32 @@
 // Time-series charts of the last few minutes, with markers for events.
 
-import { count, element, milliseconds } from "./page.js";
+import { formatCount, element, formatMilliseconds } from "./page.js";
 
-const KEPT = 600;
+const MAX_POINTS = 600;
 const HEIGHT = 130;
 
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 
 const COLOURS = ["--first", "--second"];
-const legend = (name, at) => element("span", { style: { color: `var(${COLOURS[at]})` } }, ` ${name}`);
+const legend = (name, index) => element("span", { style: { color: `var(${COLOURS[index]})` } }, ` ${name}`);
 
 class Chart {
-  constructor(parent, title, names, tell) {
-    this.tell = tell;
+  constructor(parent, title, names, format) {
+    this.format = format;
     this.data = [[], ...names.map(() => [])];
-    this.now = element("strong", {}, "–");
-    this.figure = element("figure", {}, element("figcaption", {}, element("span", {}, title, names.length > 1 && names.map(legend)), this.now));
+    this.latest = element("strong", {}, "–");
+    this.figure = element("figure", {}, element("figcaption", {}, element("span", {}, title, names.length > 1 && names.map(legend)), this.latest));
     this.names = names;
     parent.append(this.figure);
     new ResizeObserver(() => this.plot?.setSize({ width: this.figure.clientWidth - 20, height: HEIGHT })).observe(this.figure);
   }
 
-  add(at, values, marks) {
-    this.marks = marks;
-    this.data[0].push(at);
-    values.forEach((value, which) => this.data[which + 1].push(value));
-    if (this.data[0].length > KEPT) this.data.forEach((series) => series.shift());
-    this.now.textContent = this.tell(values[values.length - 1]);
+  add(time, values, markers) {
+    this.markers = markers;
+    this.data[0].push(time);
+    values.forEach((value, index) => this.data[index + 1].push(value));
+    if (this.data[0].length > MAX_POINTS) this.data.forEach((series) => series.shift());
+    this.latest.textContent = this.format(values[values.length - 1]);
     if (!this.plot) this.draw();
     else if (!document.hidden) this.plot.setData(this.data);
   }
@@ -45,23 +45,23 @@ class Chart {
         cursor: { y: false },
         axes: [
           { ...axis, size: 24, space: 75, values: (_, times) => times.map((time) => new Date(1000 * time).toLocaleTimeString("en-GB")) },
-          { ...axis, size: 52, values: (_, values) => values.map(this.tell) },
+          { ...axis, size: 52, values: (_, values) => values.map(this.format) },
         ],
         scales: { y: { range: (_, low, high) => [0, (high || 1) * 1.1] } },
-        series: [{}, ...this.names.map((label, at) => ({ label, stroke: strokes[at], width: 1.5 }))],
-        hooks: { draw: [(plot) => this.mark(plot)] },
+        series: [{}, ...this.names.map((label, index) => ({ label, stroke: strokes[index], width: 1.5 }))],
+        hooks: { draw: [(plot) => this.drawMarkers(plot)] },
       },
       this.data,
       this.figure,
     );
   }
 
-  mark(plot) {
+  drawMarkers(plot) {
     const { ctx, bbox } = plot;
     ctx.save();
     ctx.strokeStyle = colour("--bad");
     ctx.setLineDash([3, 3]);
-    for (const time of this.marks ?? []) {
+    for (const time of this.markers ?? []) {
       const x = plot.valToPos(time, "x", true);
       if (x < bbox.left || x > bbox.left + bbox.width) continue;
       ctx.beginPath();
@@ -75,15 +75,15 @@ class Chart {
 
 export class Charts {
   constructor(parent) {
-    this.rate = new Chart(parent, "Throughput (ops/s)", ["all"], (value) => (value === null ? "–" : count(value)));
-    this.latency = new Chart(parent, "Latency,", ["median", "p99"], milliseconds);
-    this.sync = new Chart(parent, "WAL fsync latency, p99", ["p99"], milliseconds);
+    this.rate = new Chart(parent, "Throughput (ops/s)", ["all"], (value) => (value === null ? "–" : formatCount(value)));
+    this.latency = new Chart(parent, "Latency,", ["median", "p99"], formatMilliseconds);
+    this.sync = new Chart(parent, "WAL fsync latency, p99", ["p99"], formatMilliseconds);
   }
 
-  add(at, { rate, median, p99, sync }, marks) {
-    this.rate.add(at, [rate], marks);
-    this.latency.add(at, [median, p99], marks);
-    this.sync.add(at, [sync], marks);
+  add(time, { rate, median, p99, sync }, markers) {
+    this.rate.add(time, [rate], markers);
+    this.latency.add(time, [median, p99], markers);
+    this.sync.add(time, [sync], markers);
   }
 
   redraw() {

@@ -2,91 +2,91 @@
 
 import { commandName } from "./page.js";
 
-/** Returns the latency in milliseconds at quantile `share`, or null without samples. `buckets` has a count
+/** Returns the latency in milliseconds at `quantile`, or null without samples. `buckets` has a count
  * for each of `edges`, and one for larger values. */
-export function percentile(buckets, edges, share) {
-  const all = buckets.reduce((sum, each) => sum + each, 0);
-  let left = share * all;
-  if (!all) return null;
-  for (let at = 0; at < edges.length; at++) {
-    if (left <= buckets[at]) {
-      const low = at ? edges[at - 1] : 0;
-      return (low + (edges[at] - low) * (left / buckets[at])) / 1e6;
+export function percentile(buckets, edges, quantile) {
+  const samples = buckets.reduce((total, item) => total + item, 0);
+  let remaining = quantile * samples;
+  if (!samples) return null;
+  for (let index = 0; index < edges.length; index++) {
+    if (remaining <= buckets[index]) {
+      const low = index ? edges[index - 1] : 0;
+      return (low + (edges[index] - low) * (remaining / buckets[index])) / 1e6;
     }
-    left -= buckets[at];
+    remaining -= buckets[index];
   }
   return edges[edges.length - 1] / 1e6;
 }
 
-export const sum = (lists) => lists.reduce((total, list) => list.map((each, at) => each + (total[at] ?? 0)), []);
+export const sumLists = (lists) => lists.reduce((total, list) => list.map((item, index) => item + (total[index] ?? 0)), []);
 
-const size = (buckets) => buckets.reduce((total, each) => total + each, 0);
+const sampleCount = (buckets) => buckets.reduce((total, item) => total + item, 0);
 
 /** Computes one node's rates between two of its samples. */
-function between(before, now, seconds) {
-  const change = (list, old = []) => list.map((each, at) => Math.max(0, each - (old[at] ?? 0)));
+function ratesBetween(before, now, seconds) {
+  const delta = (list, old = []) => list.map((item, index) => Math.max(0, item - (old[index] ?? 0)));
   const commands = {};
   for (const [name, counts] of Object.entries(now.latency)) {
-    const buckets = change(counts, before.latency[name]).slice(1);
-    if (size(buckets)) commands[name] = { rate: size(buckets) / seconds, buckets };
+    const buckets = delta(counts, before.latency[name]).slice(1);
+    if (sampleCount(buckets)) commands[name] = { rate: sampleCount(buckets) / seconds, buckets };
   }
-  const known = new Map(before.groups.map((group) => [group.number, group.commands ?? 0]));
-  const total = (errors) => Object.values(errors).reduce((all, each) => all + each, 0);
+  const previousCounts = new Map(before.groups.map((group) => [group.number, group.commands ?? 0]));
+  const total = (errors) => Object.values(errors).reduce((accumulated, item) => accumulated + item, 0);
   return {
     commands,
-    rate: Object.values(commands).reduce((all, each) => all + each.rate, 0),
-    buckets: sum(Object.values(commands).map((each) => each.buckets)),
-    sync: change(now.sync, before.sync).slice(1),
+    rate: Object.values(commands).reduce((accumulated, item) => accumulated + item.rate, 0),
+    buckets: sumLists(Object.values(commands).map((item) => item.buckets)),
+    sync: delta(now.sync, before.sync).slice(1),
     errors: Math.max(0, total(now.errors) - total(before.errors)) / seconds,
     busy: Math.max(0, now.spent_ns - before.spent_ns) / 1e9 / seconds,
     groups: new Map(
       now.groups.map((group) => [
         group.number,
-        Math.max(0, (group.commands ?? 0) - (known.get(group.number) ?? 0)) / seconds,
+        Math.max(0, (group.commands ?? 0) - (previousCounts.get(group.number) ?? 0)) / seconds,
       ]),
     ),
   };
 }
 
-export class Figures {
+export class Rates {
   /** The per-second rates of each node. */
   nodes = new Map();
   #before = new Map();
 
-  take(cluster) {
-    for (const { node, sight, age_ms: age } of cluster.nodes) {
-      const at = cluster.at_ms - age;
+  update(cluster) {
+    for (const { node, sight: status, age_ms: age } of cluster.nodes) {
+      const atMs = cluster.at_ms - age;
       const before = this.#before.get(node);
-      if (!sight || age > 5000) this.nodes.delete(node);
-      if (!sight || (before && at - before.at < 200)) continue;
-      this.#before.set(node, { at, sight });
-      if (before?.sight.incarnation === sight.incarnation)
-        this.nodes.set(node, between(before.sight, sight, (at - before.at) / 1000));
+      if (!status || age > 5000) this.nodes.delete(node);
+      if (!status || (before && atMs - before.atMs < 200)) continue;
+      this.#before.set(node, { atMs, status });
+      if (before?.status.incarnation === status.incarnation)
+        this.nodes.set(node, ratesBetween(before.status, status, (atMs - before.atMs) / 1000));
     }
   }
 
   /** Returns the totals over all nodes. */
-  all() {
+  totals() {
     const nodes = [...this.nodes.values()];
-    const add = (what) => nodes.reduce((total, each) => total + each[what], 0);
-    return { rate: add("rate"), errors: add("errors"), buckets: sum(nodes.map((each) => each.buckets).filter(size)), sync: sum(nodes.map((each) => each.sync)) };
+    const add = (field) => nodes.reduce((total, item) => total + item[field], 0);
+    return { rate: add("rate"), errors: add("errors"), buckets: sumLists(nodes.map((item) => item.buckets).filter(sampleCount)), sync: sumLists(nodes.map((item) => item.sync)) };
   }
 
   /** Returns [name, {rate, buckets}] for each command, summed over all nodes. */
   commands() {
-    const found = {};
+    const byName = {};
     for (const node of this.nodes.values()) {
       for (const [name, { rate, buckets }] of Object.entries(node.commands)) {
-        const known = (found[commandName(name)] ??= { rate: 0, buckets: [] });
-        known.rate += rate;
-        known.buckets = sum([known.buckets, buckets]);
+        const entry = (byName[commandName(name)] ??= { rate: 0, buckets: [] });
+        entry.rate += rate;
+        entry.buckets = sumLists([entry.buckets, buckets]);
       }
     }
-    return Object.entries(found).sort(([, one], [, other]) => other.rate - one.rate);
+    return Object.entries(byName).sort(([, a], [, b]) => b.rate - a.rate);
   }
 
   /** Returns a group's commands per second, summed over all nodes. */
-  of(group) {
+  groupRate(group) {
     return [...this.nodes.values()].reduce((total, node) => total + (node.groups.get(group) ?? 0), 0);
   }
 }

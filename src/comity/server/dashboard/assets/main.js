@@ -1,56 +1,56 @@
 // Polls a node for the cluster's status and renders it.
 
 import { Charts } from "./charts.js";
-import { Figures, percentile } from "./figures.js";
-import { element, show } from "./page.js";
+import { Rates, percentile } from "./figures.js";
+import { element, patchChildren } from "./page.js";
 import * as views from "./views.js";
 
-const PAUSE_MS = 1000;
-const KEPT_EVENTS = 3000;
-const MARKED = new Set(["peer lost", "quorum lost", "promise broken"]);
+const POLL_INTERVAL_MS = 1000;
+const MAX_EVENTS = 3000;
+const CHART_EVENTS = new Set(["peer lost", "quorum lost", "promise broken"]);
 
-const known = { trace: null, cluster: null, figures: new Figures(), events: [], error: "", filter: { text: "", level: false } };
+const state = { trace: null, cluster: null, clusterRates: new Rates(), events: [], error: "", filter: { text: "", level: false } };
 const $ = (id) => document.getElementById(id);
 const charts = new Charts($("charts"));
-let heard = 0;
+let eventCursor = 0;
 
 // -- rendering
 
 function render() {
-  const [wanted, trace] = location.hash.slice(1).split("/");
-  const name = views[wanted] ? wanted : "overview";
-  if (known.trace?.name !== trace) known.trace = null;
+  const [requestedView, trace] = location.hash.slice(1).split("/");
+  const name = views[requestedView] ? requestedView : "overview";
+  if (state.trace?.name !== trace) state.trace = null;
   for (const link of document.querySelectorAll("nav a")) {
     if (link.hash === `#${name}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
   $("charts").hidden = name !== "overview";
-  if (!known.cluster) return;
-  const found = views.troubles(known);
-  const worst = found.some(({ kind }) => kind === "bad") ? "bad" : found.length ? "warn" : "";
-  const size = known.cluster.nodes.length;
+  if (!state.cluster) return;
+  const problems = views.findProblems(state);
+  const worst = problems.some(({ kind }) => kind === "bad") ? "bad" : problems.length ? "warn" : "";
+  const size = state.cluster.nodes.length;
   $("state").className = worst;
-  show($("state"), found.length ? found[0].text : `${size} of ${size} ${size > 1 ? "nodes" : "node"} healthy`);
+  patchChildren($("state"), problems.length ? problems[0].text : `${size} of ${size} ${size > 1 ? "nodes" : "node"} healthy`);
   const item = ({ kind, text, remedy }) =>
     element("li", {}, element("span", { class: kind }, text), remedy && element("div", { class: "faint" }, remedy));
-  const list = found.length > 0 && element("ul", { class: "troubles" }, found.map(item));
-  const body = element("div", {}, name === "events" && tools(), list, views[name]({ ...known, act }));
-  show($("view"), body);
-  const { node, user, anybody } = known.cluster;
-  const open = "Read-only: authentication is disabled.";
-  const who = user ? `Logged in as ${user}.` : anybody ? open : "";
-  show($("foot"), `Served by node ${node}. ${who}`);
+  const list = problems.length > 0 && element("ul", { class: "problems" }, problems.map(item));
+  const body = element("div", {}, name === "events" && eventFilters(), list, views[name]({ ...state, keyspaceActions }));
+  patchChildren($("view"), body);
+  const { node, user, anybody: anonymous } = state.cluster;
+  const readOnlyNotice = "Read-only: authentication is disabled.";
+  const loginStatus = user ? `Logged in as ${user}.` : anonymous ? readOnlyNotice : "";
+  patchChildren($("foot"), `Served by node ${node}. ${loginStatus}`);
 }
 
-function tools() {
+function eventFilters() {
   const change = (name, value) => {
-    known.filter[name] = value;
+    state.filter[name] = value;
     render();
   };
   const text = element("input", { type: "search", placeholder: "Search", "aria-label": "Search events" });
   text.oninput = () => change("text", text.value);
-  const level = element("button", { type: "button", "aria-pressed": String(known.filter.level) }, "Warnings and errors only");
-  level.onclick = () => change("level", !known.filter.level);
+  const level = element("button", { type: "button", "aria-pressed": String(state.filter.level) }, "Warnings and errors only");
+  level.onclick = () => change("level", !state.filter.level);
   return element("div", { class: "tools" }, text, level);
 }
 
@@ -58,22 +58,22 @@ function tools() {
 async function fetchTrace() {
   const [view, name] = location.hash.slice(1).split("/");
   if (view !== "traces" || !name) return;
-  const answer = await fetch(`${location.origin}/trace?id=${encodeURIComponent(name)}`);
-  if (answer.ok) known.trace = { name, steps: await answer.json() };
+  const response = await fetch(`${location.origin}/trace?id=${encodeURIComponent(name)}`);
+  if (response.ok) state.trace = { name, spans: await response.json() };
 }
 
 // -- user actions
 
-async function ask(text, label, words, check = () => "") {
-  const dialog = $("question");
-  const field = label && element("input", { name: "said", required: true, autocomplete: "off" });
-  const said = element("p", { class: "bad", role: "alert" });
+async function confirmAction(text, label, buildArgs, validate = () => "") {
+  const dialog = $("confirmation");
+  const field = label && element("input", { name: "value", required: true, autocomplete: "off" });
+  const errorMessage = element("p", { class: "bad", role: "alert" });
   const form = element(
     "form",
     { method: "dialog" },
     element("p", {}, text),
     field && element("label", {}, `${label} `, field),
-    said,
+    errorMessage,
     element(
       "div",
       { class: "tools" },
@@ -84,90 +84,90 @@ async function ask(text, label, words, check = () => "") {
   form.onsubmit = async (event) => {
     if (event.submitter.value !== "yes") return;
     event.preventDefault();
-    const objection = check(field?.value);
-    if (objection) {
-      said.textContent = objection;
+    const validationError = validate(field?.value);
+    if (validationError) {
+      errorMessage.textContent = validationError;
       return;
     }
-    const answer = await fetch(`${location.origin}/keyspaces`, {
+    const response = await fetch(`${location.origin}/keyspaces`, {
       method: "POST",
       headers: { "Content-Type": "application/json" },
-      body: JSON.stringify({ words: words(field?.value) }),
+      body: JSON.stringify({ words: buildArgs(field?.value) }),
     });
-    if (answer.ok) dialog.close();
-    else said.textContent = (await answer.json()).error;
+    if (response.ok) dialog.close();
+    else errorMessage.textContent = (await response.json()).error;
   };
   dialog.replaceChildren(form);
   dialog.showModal();
 }
 
-const act = {
-  divide: (name, shards) =>
-    ask(`Keyspace ${name} has ${shards} shard${shards > 1 ? "s" : ""}. It stays online during resharding.`, "New number of shards:", (said) => ["ALTER", name, "SHARDS", said]),
-  lead: (name) =>
-    ask(`Transfer leadership of keyspace ${name} to a node that holds a replica.`, "Node ID:", (said) => ["LEAD", name, said]),
+const keyspaceActions = {
+  reshard: (name, shards) =>
+    confirmAction(`Keyspace ${name} has ${shards} shard${shards > 1 ? "s" : ""}. It stays online during resharding.`, "New number of shards:", (input) => ["ALTER", name, "SHARDS", input]),
+  transferLeader: (name) =>
+    confirmAction(`Transfer leadership of keyspace ${name} to a node that holds a replica.`, "Node ID:", (input) => ["LEAD", name, input]),
   drop: (name) =>
-    ask(`Keyspace ${name} and all its keys will be deleted.`, "Type the keyspace name to confirm:", () => ["DROP", name, "DELETE"], (said) =>
-      said === name ? "" : `The name does not match. Type ${name} to confirm.`,
+    confirmAction(`Keyspace ${name} and all its keys will be deleted.`, "Type the keyspace name to confirm:", () => ["DROP", name, "DELETE"], (input) =>
+      input === name ? "" : `The name does not match. Type ${name} to confirm.`,
     ),
 };
 
 // -- polling
 
-function take(cluster) {
-  known.cluster = cluster;
-  known.figures.take(cluster);
-  if (cluster.heard < heard) known.events = []; // The node restarted and resends all events.
-  heard = cluster.heard;
+function onClusterStatus(cluster) {
+  state.cluster = cluster;
+  state.clusterRates.update(cluster);
+  if (cluster.heard < eventCursor) state.events = []; // The node restarted and resends all events.
+  eventCursor = cluster.heard;
   if (cluster.events.length) {
     // Timestamps are strings of equal length, so they sort as text.
-    known.events = [...known.events, ...cluster.events]
-      .sort((one, other) => (one.at < other.at ? -1 : 1))
-      .slice(-KEPT_EVENTS);
+    state.events = [...state.events, ...cluster.events]
+      .sort((a, b) => (a.at < b.at ? -1 : 1))
+      .slice(-MAX_EVENTS);
   }
-  const { rate, buckets, sync } = known.figures.all();
+  const { rate, buckets, sync } = state.clusterRates.totals();
   const edges = cluster.edges_ns;
-  const marks = new Set(known.events.filter((event) => MARKED.has(event.name)).map((event) => event.at / 1e9));
-  if (known.figures.nodes.size)
+  const markers = new Set(state.events.filter((event) => CHART_EVENTS.has(event.name)).map((event) => event.at / 1e9));
+  if (state.clusterRates.nodes.size)
     charts.add(
       cluster.at_ms / 1000,
       { rate, median: percentile(buckets, edges, 0.5), p99: percentile(buckets, edges, 0.99), sync: percentile(sync, edges, 0.99) },
-      marks,
+      markers,
     );
 }
 
-async function follow() {
-  const began = performance.now();
+async function poll() {
+  const startMs = performance.now();
   try {
-    const answer = await fetch(`${location.origin}/cluster?since=${heard}`, { signal: AbortSignal.timeout(10_000) });
-    if (!answer.ok) throw new Error((await answer.json()).error);
-    take(await answer.json());
+    const response = await fetch(`${location.origin}/cluster?since=${eventCursor}`, { signal: AbortSignal.timeout(10_000) });
+    if (!response.ok) throw new Error((await response.json()).error);
+    onClusterStatus(await response.json());
     await fetchTrace();
-    known.error = "";
+    state.error = "";
   } catch (error) {
-    known.error = `Cannot reach this node: ${error.message}`;
+    state.error = `Cannot reach this node: ${error.message}`;
     $("state").className = "bad";
-    show($("state"), known.error);
+    patchChildren($("state"), state.error);
   }
   render();
-  const took = performance.now() - began;
+  const elapsedMs = performance.now() - startMs;
   // Poll a large cluster less often, but repeat the first poll soon because it lacks some nodes.
-  setTimeout(follow, known.figures.nodes.size ? Math.max(PAUSE_MS - took, 10 * took) : 300);
+  setTimeout(poll, state.clusterRates.nodes.size ? Math.max(POLL_INTERVAL_MS - elapsedMs, 10 * elapsedMs) : 300);
 }
 
 // -- theme
 
-function choose(theme) {
+function setTheme(theme) {
   document.documentElement.dataset.theme = theme;
   charts.redraw();
 }
 
 const dark = matchMedia("(prefers-color-scheme: dark)");
-choose(localStorage.theme ?? (dark.matches ? "dark" : "light"));
-dark.onchange = () => localStorage.theme ?? choose(dark.matches ? "dark" : "light");
+setTheme(localStorage.theme ?? (dark.matches ? "dark" : "light"));
+dark.onchange = () => localStorage.theme ?? setTheme(dark.matches ? "dark" : "light");
 $("theme").onclick = () => {
   localStorage.theme = document.documentElement.dataset.theme === "dark" ? "light" : "dark";
-  choose(localStorage.theme);
+  setTheme(localStorage.theme);
 };
 
 window.onhashchange = () => {
@@ -175,4 +175,4 @@ window.onhashchange = () => {
   fetchTrace().then(render, () => {}); // The next poll reports an unreachable node.
 };
 render();
-follow();
+poll();

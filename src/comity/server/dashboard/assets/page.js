@@ -1,56 +1,56 @@
 // DOM helpers: creating elements, updating the page in place, and formatting.
 
-const DRAWN = new Set(["svg", "defs", "marker", "path", "line", "text"]);
+const SVG_TAGS = new Set(["svg", "defs", "marker", "path", "line", "text"]);
 
 /** Creates an element. Strings are never parsed as HTML, because they may come from clients. */
-export function element(tag, given = {}, ...children) {
-  const kind = DRAWN.has(tag) ? "http://www.w3.org/2000/svg" : "http://www.w3.org/1999/xhtml";
-  const made = document.createElementNS(kind, tag);
-  for (const [name, value] of Object.entries(given)) {
-    if (name.startsWith("on")) made[name] = value;
-    else if (name === "style") for (const [key, text] of Object.entries(value)) made.style.setProperty(key, text);
-    else if (value !== undefined && value !== false) made.setAttribute(name, value === true ? "" : value);
+export function element(tag, attributes = {}, ...children) {
+  const namespace = SVG_TAGS.has(tag) ? "http://www.w3.org/2000/svg" : "http://www.w3.org/1999/xhtml";
+  const created = document.createElementNS(namespace, tag);
+  for (const [name, value] of Object.entries(attributes)) {
+    if (name.startsWith("on")) created[name] = value;
+    else if (name === "style") for (const [key, text] of Object.entries(value)) created.style.setProperty(key, text);
+    else if (value !== undefined && value !== false) created.setAttribute(name, value === true ? "" : value);
   }
-  made.append(...kept(children));
-  return made;
+  created.append(...flattenChildren(children));
+  return created;
 }
 
 /** Flattens children and drops the empty ones, as left by `condition && element(...)`. */
-const kept = (parts) => parts.flat(Infinity).filter((part) => part !== null && part !== undefined && part !== false && part !== "");
+const flattenChildren = (parts) => parts.flat(Infinity).filter((part) => part !== null && part !== undefined && part !== false && part !== "");
 
-/** Updates a parent's children to match `wanted`, reusing unchanged nodes so that selection, focus and
+/** Updates a parent's children to match `desired`, reusing unchanged nodes so that selection, focus and
  * expanded state survive. */
-export function show(parent, ...wanted) {
-  const nodes = kept(wanted).map((each) => (each instanceof Node ? each : document.createTextNode(each)));
-  nodes.forEach((node, at) => {
-    const there = parent.childNodes[at];
-    if (!there) parent.append(node);
-    else if (!become(there, node)) there.replaceWith(node);
+export function patchChildren(parent, ...desired) {
+  const nodes = flattenChildren(desired).map((child) => (child instanceof Node ? child : document.createTextNode(child)));
+  nodes.forEach((node, index) => {
+    const existing = parent.childNodes[index];
+    if (!existing) parent.append(node);
+    else if (!patchNode(existing, node)) existing.replaceWith(node);
   });
   while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
 }
 
-function become(there, wanted) {
-  if (there.nodeName !== wanted.nodeName) return false;
-  if (there.nodeType === Node.TEXT_NODE) {
-    if (there.data !== wanted.data) there.data = wanted.data;
+function patchNode(existing, desired) {
+  if (existing.nodeName !== desired.nodeName) return false;
+  if (existing.nodeType === Node.TEXT_NODE) {
+    if (existing.data !== desired.data) existing.data = desired.data;
     return true;
   }
-  for (const { name } of [...there.attributes]) {
-    if (!wanted.hasAttribute(name) && name !== "open") there.removeAttribute(name);
+  for (const { name } of [...existing.attributes]) {
+    if (!desired.hasAttribute(name) && name !== "open") existing.removeAttribute(name);
   }
-  for (const { name, value } of wanted.attributes) {
-    if (there.getAttribute(name) !== value) there.setAttribute(name, value);
+  for (const { name, value } of desired.attributes) {
+    if (existing.getAttribute(name) !== value) existing.setAttribute(name, value);
   }
-  there.onclick = wanted.onclick;
-  show(there, ...wanted.childNodes);
+  existing.onclick = desired.onclick;
+  patchChildren(existing, ...desired.childNodes);
   return true;
 }
 
 /** Creates a table. Each column is [heading, function from row to cell, whether it is numeric]. */
 export function table(columns, rows) {
-  const cell = (row, [heading, tell, number], first) =>
-    element(first ? "th" : "td", { "data-label": heading, class: number && "number" }, element("span", {}, tell(row)));
+  const cell = (row, [heading, renderCell, numeric], isHeader) =>
+    element(isHeader ? "th" : "td", { "data-label": heading, class: numeric && "number" }, element("span", {}, renderCell(row)));
   return element(
     "div",
     { class: "wide" },
@@ -60,36 +60,36 @@ export function table(columns, rows) {
       element(
         "thead",
         {},
-        element("tr", {}, columns.map(([heading, , number]) => element("th", { class: number && "number" }, heading))),
+        element("tr", {}, columns.map(([heading, , numeric]) => element("th", { class: numeric && "number" }, heading))),
       ),
       element(
         "tbody",
         {},
         rows.length
-          ? rows.map((row) => element("tr", {}, columns.map((column, at) => cell(row, column, at === 0))))
+          ? rows.map((row) => element("tr", {}, columns.map((column, index) => cell(row, column, index === 0))))
           : element("tr", {}, element("td", { class: "faint", colspan: columns.length }, "None")),
       ),
     ),
   );
 }
 
-export const count = (value) => Math.round(value).toLocaleString("en");
+export const formatCount = (value) => Math.round(value).toLocaleString("en");
 
-export function milliseconds(value) {
+export function formatMilliseconds(value) {
   if (value === null) return "–";
   return value < 10 ? `${value.toFixed(1)} ms` : value < 1000 ? `${Math.round(value)} ms` : `${(value / 1000).toFixed(1)} s`;
 }
 
-export function bytes(value) {
+export function formatBytes(value) {
   if (!value) return "–";
   const power = Math.min(4, Math.floor(Math.log2(value) / 10));
   return `${(value / 2 ** (10 * power)).toFixed(power > 2 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
-export function duration(seconds) {
-  for (const [size, name] of [[86400, "day"], [3600, "hour"], [60, "minute"]]) {
-    const found = Math.floor(seconds / size);
-    if (found) return `${found} ${name}${found > 1 ? "s" : ""}`;
+export function formatDuration(seconds) {
+  for (const [unitSeconds, name] of [[86400, "day"], [3600, "hour"], [60, "minute"]]) {
+    const amount = Math.floor(seconds / unitSeconds);
+    if (amount) return `${amount} ${name}${amount > 1 ? "s" : ""}`;
   }
   return `${Math.floor(seconds)} s`;
 }
@@ -104,4 +104,4 @@ export const commandName = (name) => (/^comity\.(?!at\b|siblings\b|token\b|quoru
 export const shownFields = (fields) =>
   Object.entries(fields).map(([name, value]) => (name === "keyspace" || name === "group" ? ["keyspace", shardName(value)] : [name, value]));
 
-export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB");
+export const formatTime = (ms) => new Date(ms).toLocaleTimeString("en-GB");

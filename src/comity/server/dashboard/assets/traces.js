@@ -1,81 +1,81 @@
 // Renders a trace: a timeline of its spans, and a diagram of the calls between nodes.
 
-import { clock, commandName, element, milliseconds, shownFields, table } from "./page.js";
+import { formatTime, commandName, element, formatMilliseconds, shownFields, table } from "./page.js";
 
-const MOST = 60;
-const DISK = "WAL write";
+const MAX_RECENT_TRACES = 60;
+const WAL_WRITE = "WAL write";
 
 /** Returns the spans in tree order, each with its depth. */
-function tree(steps) {
-  const known = new Set(steps.map(({ span }) => span));
-  const parts = Map.groupBy(steps, ({ parent }) => (known.has(parent) ? parent : ""));
-  const below = (parent, depth) =>
-    (parts.get(parent) ?? []).flatMap((step) => [{ ...step, depth }, ...below(step.span, depth + 1)]);
-  return below("", 0);
+function inTreeOrder(spans) {
+  const spanIds = new Set(spans.map((span) => span.span));
+  const childrenByParent = Map.groupBy(spans, ({ parent }) => (spanIds.has(parent) ? parent : ""));
+  const descendants = (parent, depth) =>
+    (childrenByParent.get(parent) ?? []).flatMap((span) => [{ ...span, depth }, ...descendants(span.span, depth + 1)]);
+  return descendants("", 0);
 }
 
 /** Returns the time range that the spans cover. */
-function extent(steps) {
-  const from = Math.min(...steps.map((step) => step.began_us));
-  const until = Math.max(...steps.map((step) => step.began_us + step.took_us));
+function timeRange(spans) {
+  const from = Math.min(...spans.map((span) => span.began_us));
+  const until = Math.max(...spans.map((span) => span.began_us + span.took_us));
   return { from, length: Math.max(1, until - from) };
 }
 
-function waterfall(steps) {
-  const { from, length } = extent(steps);
-  const bar = ({ name, began_us: began, took_us: took, failed }) =>
+function waterfall(spans) {
+  const { from, length } = timeRange(spans);
+  const bar = ({ name, began_us: startUs, took_us: durationUs, failed }) =>
     element("span", { class: "time" }, element("span", {
-      class: failed ? "bar failed" : name === DISK ? "bar disk" : "bar",
-      style: { "--from": `${(100 * (began - from)) / length}%`, "--length": `${(100 * took) / length}%` },
+      class: failed ? "bar failed" : name === WAL_WRITE ? "bar disk" : "bar",
+      style: { "--from": `${(100 * (startUs - from)) / length}%`, "--length": `${(100 * durationUs) / length}%` },
     }));
-  const about = ({ fields, failed }) =>
+  const details = ({ fields, failed }) =>
     [failed, ...shownFields(fields).map(([name, value]) => `${name} ${value}`)].filter(Boolean).join(", ");
   return table(
     [
-      ["Span", (step) => element("span", { class: "step", style: { "--depth": `${step.depth}` } }, commandName(step.name))],
+      ["Span", (span) => element("span", { class: "step", style: { "--depth": `${span.depth}` } }, commandName(span.name))],
       ["Node", ({ node }) => `${node}`, true],
-      ["Start", ({ began_us: began }) => milliseconds((began - from) / 1000), true],
-      ["Duration", ({ took_us: took }) => milliseconds(took / 1000), true],
+      ["Start", ({ began_us: startUs }) => formatMilliseconds((startUs - from) / 1000), true],
+      ["Duration", ({ took_us: durationUs }) => formatMilliseconds(durationUs / 1000), true],
       ["Timeline", bar],
-      ["Details", (step) => element("span", { class: "faint" }, about(step))],
+      ["Details", (span) => element("span", { class: "faint" }, details(span))],
     ],
-    tree(steps),
+    inTreeOrder(spans),
   );
 }
 
 /** Draws a space-time diagram: one line per node, and an arrow for each call between nodes. */
-function diagram(steps) {
-  const nodes = [...new Set(steps.map(({ node }) => node))].sort((one, other) => one - other);
-  const { from, length } = extent(steps);
-  const [margin, width, apart] = [80, 900, 60];
+function diagram(spans) {
+  const nodes = [...new Set(spans.map(({ node }) => node))].sort((a, b) => a - b);
+  const { from, length } = timeRange(spans);
+  const [margin, width, laneHeight] = [80, 900, 60];
   const x = (us) => margin + (width * (us - from)) / length;
-  const y = (node) => 30 + apart * nodes.indexOf(node);
-  const of = new Map(steps.map((step) => [step.span, step]));
+  const y = (node) => 30 + laneHeight * nodes.indexOf(node);
+  const byId = new Map(spans.map((span) => [span.span, span]));
   const lines = nodes.map((node) => [
     element("line", { class: "life", x1: margin, x2: margin + width, y1: y(node), y2: y(node) }),
     element("text", { x: 8, y: y(node) + 5 }, `node ${node}`),
   ]);
-  const bars = steps.map((step) =>
+  const bars = spans.map((span) =>
     element("line", {
-      class: step.name === DISK ? "work disk" : "work",
-      x1: x(step.began_us),
-      x2: Math.max(x(step.began_us) + 2, x(step.began_us + step.took_us)),
-      y1: y(step.node) + (step.name === DISK ? 8 : 0),
-      y2: y(step.node) + (step.name === DISK ? 8 : 0),
+      class: span.name === WAL_WRITE ? "work disk" : "work",
+      x1: x(span.began_us),
+      x2: Math.max(x(span.began_us) + 2, x(span.began_us + span.took_us)),
+      y1: y(span.node) + (span.name === WAL_WRITE ? 8 : 0),
+      y2: y(span.node) + (span.name === WAL_WRITE ? 8 : 0),
     }),
   );
-  const arrows = steps.flatMap((step) => {
-    const cause = of.get(step.parent);
-    if (!cause || cause.node === step.node) return [];
+  const arrows = spans.flatMap((span) => {
+    const parentSpan = byId.get(span.parent);
+    if (!parentSpan || parentSpan.node === span.node) return [];
     // An apply span is caused by the end of its parent; any other span by the start.
-    const left = cause.began_us + (step.name === "apply" ? cause.took_us : 0);
-    return element("line", { class: "message", x1: x(Math.min(left, step.began_us)), x2: x(step.began_us), y1: y(cause.node), y2: y(step.node), "marker-end": "url(#arrow)" });
+    const sentUs = parentSpan.began_us + (span.name === "apply" ? parentSpan.took_us : 0);
+    return element("line", { class: "message", x1: x(Math.min(sentUs, span.began_us)), x2: x(span.began_us), y1: y(parentSpan.node), y2: y(span.node), "marker-end": "url(#arrow)" });
   });
   const arrow = element("marker", { id: "arrow", viewBox: "0 0 8 8", refX: 8, refY: 4, markerWidth: 7, markerHeight: 7, orient: "auto" }, element("path", { d: "M0 0 8 4 0 8z" }));
   const label = "Timeline of the request's spans on each node";
   return element(
     "svg",
-    { class: "diagram", viewBox: `0 0 ${margin + width + 10} ${apart * nodes.length + 10}`, role: "img", "aria-label": label },
+    { class: "diagram", viewBox: `0 0 ${margin + width + 10} ${laneHeight * nodes.length + 10}`, role: "img", "aria-label": label },
     element("defs", {}, arrow),
     lines,
     bars,
@@ -84,27 +84,27 @@ function diagram(steps) {
 }
 
 export function traces({ cluster, trace }) {
-  const requests = cluster.nodes.flatMap(({ sight }) => sight?.requests ?? []).sort((one, other) => other.began_us - one.began_us);
+  const requests = cluster.nodes.flatMap(({ sight }) => sight?.requests ?? []).sort((a, b) => b.began_us - a.began_us);
   const link = ({ trace: id, name }) => element("a", { href: `#traces/${id}` }, element("code", {}, commandName(name)));
-  const chosen = trace && [
+  const selected = trace && [
     element("h2", {}, "Trace ", element("code", {}, trace.name)),
-    trace.steps.length
-      ? [diagram(trace.steps), waterfall(trace.steps)]
+    trace.spans.length
+      ? [diagram(trace.spans), waterfall(trace.spans)]
       : element("p", { class: "faint" }, "Trace not found. Each node keeps only its last 4,096 spans."),
   ];
   return [
-    chosen,
+    selected,
     element("h2", {}, "Recent traces"),
     table(
       [
         ["Command", link],
-        ["Time", ({ began_us: began }) => clock(began / 1000)],
-        ["Duration", ({ took_us: took }) => milliseconds(took / 1000), true],
+        ["Time", ({ began_us: startUs }) => formatTime(startUs / 1000)],
+        ["Duration", ({ took_us: durationUs }) => formatMilliseconds(durationUs / 1000), true],
         ["Node", ({ node }) => `${node}`, true],
         ["Error", ({ failed }) => element("span", { class: "bad" }, failed)],
         ["Client", ({ fields }) => fields.client],
       ],
-      requests.slice(0, MOST),
+      requests.slice(0, MAX_RECENT_TRACES),
     ),
   ];
 }
