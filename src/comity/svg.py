@@ -56,9 +56,9 @@ def _attribute(value: str | float) -> str:
     return escape(value, {'"': "&quot;"}) if isinstance(value, str) else f"{round(value, 2):.10g}"
 
 
-def _escaped(words: str) -> str:
+def _escaped(content: str) -> str:
     """Escape text for XML, replacing characters that XML forbids with U+FFFD."""
-    return escape(_NOT_XML.sub("\ufffd", words))
+    return escape(_NOT_XML.sub("\ufffd", content))
 
 
 def _tooltip(tooltip: str) -> list[Markup]:
@@ -80,9 +80,9 @@ def path(d: str, tooltip: str = "", **style: str | float) -> Markup:
     return element("path", *_tooltip(tooltip), d=d, **style)
 
 
-def text(x: float, y: float, words: str, kind: str = "", anchor: str = "", **style: str | float) -> Markup:
+def text(x: float, y: float, content: str, kind: str = "", anchor: str = "", **style: str | float) -> Markup:
     """Return a text element with the CSS class `kind`. `anchor` may be "middle" or "end"."""
-    return element("text", words, x=x, y=y, class_=kind, text_anchor=anchor, **style)
+    return element("text", content, x=x, y=y, class_=kind, text_anchor=anchor, **style)
 
 
 def document(
@@ -96,10 +96,10 @@ def document(
     """Return a complete SVG document on a rounded card. `style` extends `STYLE`, and `dark` extends
     `DARK`.
     """
-    sheet = STYLE + style
+    stylesheet = STYLE + style
     lines = [
         element("title", title),
-        f"<style>{sheet}\n{_dark_mode_rules(sheet, {**DARK, **dark})}</style>",
+        f"<style>{stylesheet}\n{_dark_mode_rules(stylesheet, {**DARK, **dark})}</style>",
         rect(0.5, 0.5, width - 1, height - 1, rx=10, fill="#fff", stroke="#dee2e6"),
         *parts,
     ]
@@ -109,13 +109,13 @@ def document(
     return element("svg", inside, xmlns="http://www.w3.org/2000/svg", viewBox=view, **size, role="img") + "\n"
 
 
-def _dark_mode_rules(sheet: str, dark: Mapping[str, str]) -> str:
+def _dark_mode_rules(stylesheet: str, dark: Mapping[str, str]) -> str:
     """Return the dark-mode CSS: every rule with a mapped colour, and rules for grey fills and strokes."""
 
     def darkened(rule: str) -> str:
         return _COLOUR.sub(lambda colour: dark.get(colour[0], colour[0]), rule)
 
-    rules = [darkened(rule) for rule in _RULE.findall(sheet) if darkened(rule) != rule]
+    rules = [darkened(rule) for rule in _RULE.findall(stylesheet) if darkened(rule) != rule]
     for light, ink in DARK.items():
         rules += [f'[fill="{light}"]{{fill:{ink}}}', f'[stroke="{light}"]{{stroke:{ink}}}']
     return f"@media(prefers-color-scheme:dark){{{''.join(rules)}}}"

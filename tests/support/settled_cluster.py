@@ -11,7 +11,7 @@ def settled_cluster(cluster: Cluster) -> Cluster:
     """Complete the peer handshakes, and run the cluster until it has a leader and uses the newest format."""
     for one, host in cluster.hosts.items():
         for other in cluster.hosts.keys() - {one}:
-            assert host.peers.introduced(other, "", 1, "", SUPPORTED) == ""
+            assert host.peers.on_handshake(other, "", 1, "", SUPPORTED) == ""
     cluster.elect()
     cluster.run(1000)
     assert cluster.hosts[1].context.format == SUPPORTED.newest

@@ -122,8 +122,8 @@ class Archive:
         pack = self._read(str(name), Pack)
         if pack is None:
             raise DamageError(f"{self.url}/{name} is missing")
-        if objection := SUPPORTED.unsupported_reason(pack.format, f"{self.url}/{name}"):
-            raise BackupError(objection)
+        if rejection := SUPPORTED.unsupported_reason(pack.format, f"{self.url}/{name}"):
+            raise BackupError(rejection)
         return pack
 
     def packs(self, names: Sequence[PackName]) -> Iterator[Pack]:

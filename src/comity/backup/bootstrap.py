@@ -128,12 +128,12 @@ async def _bootstrap(
         await node.close()
     node = Node(settings, lambda *_, **__: None)
     try:
-        shell = await node.open(listen=False)
+        driver = await node.open(listen=False)
         await node.wait_until_ready()
         counts, total = dict.fromkeys(image.shard_maps, 0), sum(map(image.count, image.shard_maps))
         for name in image.shard_maps:
             for keys, commands in _batches(image, name):
-                await _load_batch(shell, shell.host.router.route_key(commands[0][1]), commands)
+                await _load_batch(driver, driver.host.router.route_key(commands[0][1]), commands)
                 counts[name] += keys
                 advance(sum(counts.values()), total)
         await node.stop()
@@ -183,8 +183,8 @@ def _batches(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[bytes
         yield keys, commands
 
 
-async def _load_batch(shell: AsyncioDriver, served: GroupHandle, commands: list[list[bytes]]) -> None:
-    if is_lattice(served.protocol):
+async def _load_batch(driver: AsyncioDriver, group: GroupHandle, commands: list[list[bytes]]) -> None:
+    if is_lattice(group.protocol):
         commands = [each for args in commands for each in as_element_commands(args)]
     replies: list[bytes] = []
     answered = asyncio.Event()
@@ -194,13 +194,13 @@ async def _load_batch(shell: AsyncioDriver, served: GroupHandle, commands: list[
         if len(replies) >= len(commands):
             answered.set()
 
-    refusal = shell.deliver(submit, served, commands, on_replies, new_session(served.context))
+    refusal = driver.deliver(submit, group, commands, on_replies, new_session(group.context))
     while not (refusal or answered.is_set()):
-        refusal = (shell.fatal or shell.host.disk.reason).encode()
+        refusal = (driver.fatal or driver.host.disk.reason).encode()
         with suppress(TimeoutError):
             await asyncio.wait_for(answered.wait(), 1.0)
     if refusal := refusal or next((reply for reply in replies if reply[:1] == b"-"), b""):
         raise BackupError(
-            f"keyspace {served.name.partition(':')[0]} rejected the restored keys: "
+            f"keyspace {group.name.partition(':')[0]} rejected the restored keys: "
             f"{refusal.decode(errors='replace').strip()}"
         )

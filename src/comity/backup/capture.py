@@ -113,11 +113,11 @@ class BackupCapture:
             return nodes.now_s() > self._last_complete_s + PARTIAL_AFTER_S
         self._update_groups(present.values())
         since_ms = nodes.wall_ms()
-        standings = self._barrier(present)
+        positions = self._barrier(present)
         cut_ms = nodes.wall_ms() + 1
         for number, log in self._logs.items():
-            of_group = {at: positions[number] for at, positions in standings.items() if number in positions}
-            by_node = {present[at].node: standing for at, standing in of_group.items()}
+            of_group = {at: positions[number] for at, positions in positions.items() if number in positions}
+            by_node = {present[at].node: log_position for at, log_position in of_group.items()}
             log.set_target(
                 barrier_position(self._groups[number], by_node, alone=len(self._logs) == 1), of_group
             )
@@ -132,14 +132,14 @@ class BackupCapture:
         self._fetch()
         # A restarted node may have reused an index for another entry, and a new group may have keys.
         after = self.poll_nodes()
-        lives = all(at in after and after[at].incarnation == present[at].incarnation for at in standings)
+        lives = all(at in after and after[at].incarnation == present[at].incarnation for at in positions)
         # A partitioned node may still list groups that were deleted.
         recent = [
-            standings.get(at, {}) for at, each in after.items() if each.version + 1 >= self._next_version
+            positions.get(at, {}) for at, each in after.items() if each.version + 1 >= self._next_version
         ]
         if unknown := any(positions.keys() - self._logs.keys() for positions in recent):
             self._next_version -= 1
-        if unknown or not (standings and lives):
+        if unknown or not (positions and lives):
             self.last_error = "nodes are responding too slowly, or keyspaces are being created or dropped"
             return False
         if any((each.groups or {}).keys() - self._groups.keys() for each in after.values()):
@@ -159,7 +159,7 @@ class BackupCapture:
         replies = self.nodes.request(
             same_request(present, ResumeWrites()), dict[int, LogPosition], POLL_TIMEOUT_S
         )
-        return {at: standings for at, standings in replies.items() if held.get(at)}
+        return {at: log_positions for at, log_positions in replies.items() if held.get(at)}
 
     def _fetch(self) -> None:
         """Fetch every log up to its target position, pausing only briefly for uncommitted entries."""

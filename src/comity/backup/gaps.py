@@ -28,9 +28,9 @@ def cut_off_replicas(group: Group, answered: Collection[Greeting]) -> tuple[int,
         return tuple(sorted(absent)) if 0 < group.write_quorum <= len(absent) else ()
     broken = {
         frozenset((node, peer))
-        for node, heard in present.items()
+        for node, reachable in present.items()
         for peer in present
-        if heard is not None and peer != node and peer not in heard
+        if reachable is not None and peer != node and peer not in reachable
     }
     while broken:  # Blame as few nodes as possible: first the one with the most broken links.
         worst = max(present, key=lambda node: (sum(node in link for link in broken), node))

@@ -94,15 +94,15 @@ class Image:
 
     def resolve_transactions(self) -> None:
         """Resolve in-doubt transactions: commit if all participants prepared or one committed, else abort."""
-        ledgers = {number: machine.context.txns for number, machine in self.machines.items()}
+        txn_tables = {number: machine.context.txns for number, machine in self.machines.items()}
         votes = {
-            name: vote.participants for ledger in ledgers.values() for name, vote in ledger.votes.items()
+            name: vote.participants for ledger in txn_tables.values() for name, vote in ledger.votes.items()
         }
         self.undecided = len(votes)
         for name, participants in votes.items():
-            known = [number for number in participants if number in ledgers]
-            voted = [number for number in known if name in ledgers[number].votes]
-            outcomes = [ledgers[number].outcomes.get(name) for number in known]
+            known = [number for number in participants if number in txn_tables]
+            voted = [number for number in known if name in txn_tables[number].votes]
+            outcomes = [txn_tables[number].outcomes.get(name) for number in known]
             committed = len(voted) == len(participants) or any(each and each.committed for each in outcomes)
             for number in voted:
                 apply_commands(self.machines[number], [encode_decide(name, participants, committed, 0)])

@@ -61,11 +61,11 @@ class RegisterCopy:
         self._recent: deque[tuple[float, set[bytes]]] = deque()
         """The keys reported to each recent `follow`, with its time."""
 
-    def follow(self, group: Group, holders: Sequence[str], until_s: float) -> None:
-        """Pack the keys that have changed. `holders` has the replicas' addresses, longest-serving first."""
-        self._poll_counts.update(holders)
+    def follow(self, group: Group, replicas: Sequence[str], until_s: float) -> None:
+        """Pack the keys that have changed. `replicas` has the replicas' addresses, longest-serving first."""
+        self._poll_counts.update(replicas)
         changed_keys = self.nodes.request(
-            {at: Changed(self.number, self._poll_counts[at]) for at in holders}, list[bytes] | None
+            {at: Changed(self.number, self._poll_counts[at]) for at in replicas}, list[bytes] | None
         )
         self._lost_changes.update(at for at, keys in changed_keys.items() if keys is None)
         known = changed_keys.keys() - self._lost_changes
@@ -90,7 +90,7 @@ class RegisterCopy:
             self.base, self.snapshot = Base(self.snapshot.first), None
         self.exact = self.base is not None and bool(self._replicas) and not self._pending_keys
 
-    def _queue_keys(self, reported: set[bytes], known: set[str], holders: int) -> None:
+    def _queue_keys(self, reported: set[bytes], known: set[str], replica_count: int) -> None:
         """Queue the reported keys, and the recent ones whose last change may never be reported.
 
         Holder A accepts a write and reports the key. The backup reads the old value from B and C. Then B
@@ -101,7 +101,7 @@ class RegisterCopy:
         if self._known - known:
             again = [keys for _, keys in recent]
         else:  # A holder that this process cannot reach may still serve its peers.
-            again = [self._last] if len(known) < holders else []
+            again = [self._last] if len(known) < replica_count else []
         for keys in (reported, *again):
             self._pending_keys.update(dict.fromkeys(sorted(keys)))
         self._known, self._last = known, reported

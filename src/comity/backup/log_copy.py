@@ -16,17 +16,17 @@ SAMPLE_INTERVAL_S = 10.0
 STALL_TIMEOUT_S = 5.0
 
 
-def barrier_position(group: Group, standings: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
+def barrier_position(group: Group, positions: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
     """Return where a log ended at the barrier, given its replicas' reports, or None if that is uncertain.
 
     Enough replicas must report that one has every committed entry, and the longest log must have no entry
     proposed after the barrier. With `alone` there is no other log, so any instant will do.
     """
-    if not standings:
+    if not positions:
         return None
-    best = max(standings.values(), key=lambda each: (each.end, each.still))
-    majorities = [2 * len(standings.keys() & set(voters)) > len(voters) for voters in best.voters]
-    enough = all(majorities) if majorities else any(node in standings for node in group.nodes)
+    best = max(positions.values(), key=lambda each: (each.end, each.still))
+    majorities = [2 * len(positions.keys() & set(voters)) > len(voters) for voters in best.voters]
+    enough = all(majorities) if majorities else any(node in positions for node in group.nodes)
     return best.end if enough and (best.still or alone) else None
 
 
@@ -73,14 +73,14 @@ class LogCopy:
         """Whether the copy is restorable and ends exactly at the last barrier."""
         return self.base is not None and self.position == self._barrier
 
-    def set_target(self, end: Position | None, standings: Mapping[str, LogPosition]) -> None:
+    def set_target(self, end: Position | None, positions: Mapping[str, LogPosition]) -> None:
         """Set the position to fetch up to: `end`, or else the highest that any replica has applied."""
         # Former replicas keep their logs but never advance.
-        recent = [at for at, each in standings.items() if each.end >= self.position]
-        self._replicas = sorted(recent, key=lambda at: (standings[at].leads, -standings[at].applied[1]))
+        recent = [at for at, each in positions.items() if each.end >= self.position]
+        self._replicas = sorted(recent, key=lambda at: (positions[at].leads, -positions[at].applied[1]))
         self._missed = False
         self.sources = list(self._replicas)
-        self._applied = max((each.applied for each in standings.values()), default=self.position)
+        self._applied = max((each.applied for each in positions.values()), default=self.position)
         self._barrier, self.goal = end, end or self._applied
         if end is not None and end[0] > self.position[0] and end[1] <= self.position[1]:
             # An asynchronous primary failed and lost entries that are already packed.
@@ -155,11 +155,11 @@ class LogCopy:
         """Fetch the next snapshot chunk, and return its size in bytes."""
         renewal, now_s = self.snapshot, self.nodes.now_s()
         assert renewal is not None
-        holders = self._replicas
-        if not renewal.cursor and renewal.source not in holders:
-            renewal.source, renewal.stuck_s = holders[0], 0.0
+        replicas = self._replicas
+        if not renewal.cursor and renewal.source not in replicas:
+            renewal.source, renewal.stuck_s = replicas[0], 0.0
         elif renewal.stuck_s and now_s >= renewal.stuck_s + STALL_TIMEOUT_S:
-            renewal.source = min([at for at in holders if at > renewal.source] or holders)
+            renewal.source = min([at for at in replicas if at > renewal.source] or replicas)
             renewal.cursor, renewal.stuck_s = b"", 0.0
         request = ReadSnapshot(
             self.number, renewal.cursor, renewal.index if renewal.cursor else renewal.min_index

@@ -12,7 +12,7 @@ from comity.backup.image import Image
 from comity.keyspaces.catalogue import DEFAULT
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
-from comity.store.commands.migration import TAKE, as_element_commands, parts
+from comity.store.commands.migration import IMPORT_PART, as_element_commands, parts
 from comity.store.layout import Cell
 from comity.store.state_machine import StateMachine
 from comity.store.types.elements import HASH_BYTES
@@ -24,15 +24,15 @@ MAX_STRING_BYTES = 15 << 20
 
 def definition_of(image: Image, keyspace: str) -> list[str]:
     """Return the KEYSPACE CREATE arguments that reproduce a keyspace's definition."""
-    shards, words = image.shard_maps[keyspace], []
+    shards, args = image.shard_maps[keyspace], []
     for group in image.catalogue.groups_of(keyspace)[:1]:
-        words += ["REPLICATION", group.replication, "CONSISTENCY", group.level]
-        words += [
+        args += ["REPLICATION", group.replication, "CONSISTENCY", group.level]
+        args += [
             word for name, value in group.options.items() for word in ("OPTION", name, str(value).lower())
         ]
     if shards.partition != WHOLE:
-        words += ["PARTITION", shards.partition]
-    return [*words, "SHARDS", str(len(shards.groups))] if shards.partition == SLOTS else words
+        args += ["PARTITION", shards.partition]
+    return [*args, "SHARDS", str(len(shards.groups))] if shards.partition == SLOTS else args
 
 
 def source_keyspaces(image: Image, keyspace: str) -> list[str]:
@@ -69,7 +69,7 @@ def _commands(machine: StateMachine, old: bytes, key: bytes, cell: Cell) -> Iter
     else:
         for part in parts(value):
             part.trees = [each for each in part.trees if not each[0]]
-            yield from as_element_commands([TAKE, key, b"0", msgspec.msgpack.encode(part)])
+            yield from as_element_commands([IMPORT_PART, key, b"0", msgspec.msgpack.encode(part)])
         for places, times in value.trees[1].spans() if value.kind is HASH and value.trees[1:] else ():
             for place, at_ms in zip(places, times, strict=True):
                 yield [b"HPEXPIREAT", key, b"%d" % at_ms, b"FIELDS", b"1", place[HASH_BYTES:]]

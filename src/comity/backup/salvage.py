@@ -22,7 +22,7 @@ from comity.replica import Committed
 from comity.replica.logged.log import Log
 from comity.server.config import ServerConfig
 from comity.server.node import Node
-from comity.store.commands.migration import GIVE, decode_give_reply
+from comity.store.commands.migration import EXPORT_KEY, decode_give_reply
 from comity.store.engines import Engine
 from comity.store.keyed_store import CLIENT
 from comity.store.state_machine import StateMachine
@@ -47,8 +47,8 @@ def open_offline(settings: ServerConfig) -> Iterator[Host]:
         host = node.open_offline(DriverHooks(on_replica_created=_apply_all))
         host.set_time(0, time.time_ns() // 1_000_000)
         _apply_all(host.default)
-        for served in host.router.replicas.values():
-            _apply_all(served)
+        for replica in host.router.replicas.values():
+            _apply_all(replica)
         host.start()
         if reason := next(iter(host.router.unsupported.values()), ""):
             raise BackupError(f"{reason.partition(':')[0]}: pass its source with --protocol")
@@ -57,13 +57,13 @@ def open_offline(settings: ServerConfig) -> Iterator[Host]:
         asyncio.run(node.close())
 
 
-def _apply_all(served: Replica) -> None:
-    if not served.has_log:
+def _apply_all(replica: Replica) -> None:
+    if not replica.has_log:
         return
-    log, machine = getattr(served.core, "log", None), served.machine
+    log, machine = getattr(replica.core, "log", None), replica.machine
     if not isinstance(log, Log):
         raise BackupError(
-            f"cannot read the log of {served.name}, because {served.protocol.name} does not use a "
+            f"cannot read the log of {replica.name}, because {replica.protocol.name} does not use a "
             "DurableLog; restore from a backup with `comity restore`"
         )
     for index, entry in enumerate(log.entries, log.base + 1):
@@ -71,8 +71,8 @@ def _apply_all(served: Replica) -> None:
             apply(machine, Committed(index, entry.term, entry.kind, entry.payload))
 
 
-def _length(served: LogReplicaBase) -> tuple[int, int]:
-    return served.machine.applied_term, served.machine.applied
+def _length(replica: LogReplicaBase) -> tuple[int, int]:
+    return replica.machine.applied_term, replica.machine.applied
 
 
 def most_recent_host(hosts: Sequence[Host]) -> Host:
@@ -100,7 +100,7 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
         group = image.groups[number]
         replicas = [host.router.replicas[number] for host in hosts if number in host.router.replicas]
         if group.holders:
-            replicas = [served for served in replicas if served.context.node in group.nodes]
+            replicas = [replica for replica in replicas if replica.context.node in group.nodes]
         index = stamp_ms = 0
         if not replicas:
             lost = "ALL data: no survivor has a replica"
@@ -117,7 +117,7 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
             lost = "writes after that entry" if filled else "ANY data: this replica was still catching up"
             if number and _may_be_cleared(image, machine):
                 lost += "; keys of any age that migrated to a keyspace unknown to the survivors"
-        nodes = tuple(served.context.node for served in replicas)
+        nodes = tuple(replica.context.node for replica in replicas)
         remains.append(SalvagedGroup(group.name, group.replication, nodes, index, stamp_ms, lost))
     image.resolve_transactions()
     return image, remains
@@ -128,19 +128,19 @@ def _may_be_cleared(image: Image, machine: StateMachine) -> bool:
     predates.
     """
     moves = image.catalogue.migrations.values()
-    sealed = any(move.stage == FROZEN and machine.group in move.retained_sources for move in moves)
+    frozen = any(move.stage == FROZEN and machine.group in move.retained_sources for move in moves)
     ahead = machine.frozen_version > image.catalogue.version
-    return sealed or (ahead and machine.group in image.shard_maps[DEFAULT].groups)
+    return frozen or (ahead and machine.group in image.shard_maps[DEFAULT].groups)
 
 
 def _merge_keyed_replicas(number: int, replicas: Sequence[Replica], engine: Engine) -> StateMachine:
     machine = StateMachine(number, engine, answers_for=NO_ORIGIN)
-    for served in reversed(replicas):
-        assert isinstance(served, KeyedReplica)
-        semantics = served.semantics
-        for _, name, cell in served.machine.peek_walk():
+    for replica in reversed(replicas):
+        assert isinstance(replica, KeyedReplica)
+        semantics = replica.semantics
+        for _, name, cell in replica.machine.peek_walk():
             if name[:1] == CLIENT:
-                reply = semantics.read([[GIVE, name[1:]]], name[1:], served.core.client_value(cell))
+                reply = semantics.read([[EXPORT_KEY, name[1:]]], name[1:], replica.core.client_value(cell))
                 apply_commands(machine, decode_give_reply(reply))
             if machine.dirty_bytes() > FLUSH_BYTES:
                 flush(machine)

@@ -49,9 +49,9 @@ class Service:
         spool: Spool,
         plan: Plan,
         verify: Callable[[], str],
-        say: Callable[[str], None],
+        report: Callable[[str], None],
     ) -> None:
-        self.nodes, self.spool, self.plan, self.verify, self.say = nodes, spool, plan, verify, say
+        self.nodes, self.spool, self.plan, self.verify, self.report = nodes, spool, plan, verify, report
         self.capture = BackupCapture(nodes, seeds, Packer(run, spool.add), self.progress)
         self.stopping = False
         self._renew_s = time.monotonic() + plan.snapshot_s
@@ -96,7 +96,7 @@ class Service:
             while spool.size and time.monotonic() < until_s:
                 time.sleep(PAUSE_S)
             if spool.size:
-                self.say(f"{spool.size:,} bytes remain in {spool.path}; the next start uploads them")
+                self.report(f"{spool.size:,} bytes remain in {spool.path}; the next start uploads them")
         finally:
             spool.close()
 
@@ -121,9 +121,9 @@ class Service:
             try:
                 if old := expired(list(archive.listing()), horizon_ms, self.capture.packer.run):
                     archive.target.delete([str(name) for name in old])
-                    self.say(f"removed {len(old):,} expired segments")
+                    self.report(f"removed {len(old):,} expired segments")
             except BackupError as error:
-                self.say(f"could not remove expired segments: {error}")
+                self.report(f"could not remove expired segments: {error}")
 
     def _verify(self) -> None:
         while self.plan.verify_s:
@@ -131,7 +131,7 @@ class Service:
             if not self.spool.newest_ms:
                 continue
             self._verify_error = self.verify()
-            self.say(self._verify_error or "verified")
+            self.report(self._verify_error or "verified")
             if self._verify_error:
                 self._renew_s = 0.0
             else:

@@ -22,7 +22,7 @@ def _contents(image: Image, keyspace: str, now_ms: int) -> Iterator[tuple[bytes,
             yield key, (expires_ms, value)
             continue
         if value.kind is not HASH:
-            yield key, (value.kind.number, msgspec.msgpack.encode(value.facts))
+            yield key, (value.kind.number, msgspec.msgpack.encode(value.metadata))
         for tree in value.trees[:1] if value.kind is HASH else value.trees:
             for places, values in tree.spans():
                 for place, held in zip_longest(places, values):

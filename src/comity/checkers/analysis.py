@@ -282,12 +282,12 @@ def is_informative(operation: Operation, semantics: Semantics) -> bool:
 def _summary(models: dict[str, Status], holds: list[str]) -> str:
     open_ones = [name for name, status in models.items() if status is Status.UNKNOWN]
     broken = [name for name, status in models.items() if status is Status.VIOLATION]
-    words = [f"the history is {' and '.join(holds)}" if holds else "no requested model holds"]
+    phrases = [f"the history is {' and '.join(holds)}" if holds else "no requested model holds"]
     if broken:
-        words.append(f"it is not {', '.join(broken)}")
+        phrases.append(f"it is not {', '.join(broken)}")
     if open_ones:
-        words.append(f"a limit was reached before {', '.join(open_ones)} could be decided")
-    return "; ".join(words)
+        phrases.append(f"a limit was reached before {', '.join(open_ones)} could be decided")
+    return "; ".join(phrases)
 
 
 def _is_plain(data_type: str | DataType) -> bool:

@@ -74,7 +74,7 @@ def _chunks(objects: Objects, count: int) -> list[Objects]:
     chunks: list[dict[Hashable, Sequence[Operation]]] = [{} for _ in range(min(count, len(objects)))]
     sizes = [0] * len(chunks)
     for key in sorted(objects, key=lambda key: len(objects[key]), reverse=True):
-        least = sizes.index(min(sizes))
-        chunks[least][key] = objects[key]
-        sizes[least] += len(objects[key])
+        smallest = sizes.index(min(sizes))
+        chunks[smallest][key] = objects[key]
+        sizes[smallest] += len(objects[key])
     return [dict(reversed(chunk.items())) for chunk in chunks]

@@ -11,7 +11,7 @@ import typer
 
 from comity.cli import detached
 from comity.cli.options import Config, Engine, RaftLogs, Sources, Wanted
-from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE, LocalCluster, say
+from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE, LocalCluster, print_status
 from comity.ops.local.data_dir import DISK_KEY, LOG, current_node_id, node_directories, supervisor_pid
 from comity.ops.login import Login, use
 
@@ -95,7 +95,7 @@ def up(
     if detach:
         raise typer.Exit(_detach(context, data))
     if engine == "memory":
-        say("the memory engine loses all data when a node stops")
+        print_status("the memory engine loses all data when a node stops")
     _check(config, keyspaces, keyspace, protocol)
     shared = ["--engine", engine]
     if keyspaces:
@@ -129,10 +129,10 @@ def up(
 def _detach(context: typer.Context, data: Path) -> int:
     """Rerun this command in the background with the same options, and return the exit code."""
     if context.params["stop_with_parent"]:
-        say("--detach and --stop-with-parent cannot be combined; pass only one")
+        print_status("--detach and --stop-with-parent cannot be combined; pass only one")
         return USAGE
     if process := supervisor_pid(data):
-        say(
+        print_status(
             f"the cluster in {data} is already running (process {process}); stop it with `comity "
             f"down --data {data}`"
         )
@@ -159,9 +159,9 @@ def _charter(directory: Path, name: str, numbers: list[int], host: str, base_por
     members = ",".join(f"{node}={host}:{port + 100}/{host}:{port}" for node, port in ports.items())
     try:
         path = create_charter(directory, name, members)
-        say(f"signed {path}; clients sign with {directory / 'client-app.key'}")
+        print_status(f"signed {path}; clients sign with {directory / 'client-app.key'}")
     except (ValueError, OSError) as error:
-        say(f"--byzantine, with --nodes {len(numbers)}: {error}")
+        print_status(f"--byzantine, with --nodes {len(numbers)}: {error}")
         raise typer.Exit(USAGE) from None
 
 
@@ -185,15 +185,15 @@ def _secrets(data: Path, numbers: list[int], host: str) -> Path:
             if not any((data / f"node-{node}").exists() for node in numbers):
                 pki_dir.write(data / DISK_KEY, token_hex(32).encode())
             else:
-                say(
+                print_status(
                     "if this cluster already has users, the generated password will not work; write the "
                     f"admin password to {path / pki_dir.PASSWORD}"
                 )
         if not (data / DISK_KEY).exists():
-            say(f"the data in {data} is NOT encrypted at rest, because it was created without a key")
+            print_status(f"the data in {data} is NOT encrypted at rest, because it was created without a key")
         password = (path / pki_dir.PASSWORD).read_text(encoding="ascii")
     except (SettingsError, OSError) as error:
-        say(str(error))
+        print_status(str(error))
         raise typer.Exit(USAGE) from None
     use(Login(True, pki_dir.ADMIN, password, str(path / tls.AUTHORITY)))
     return path
@@ -216,12 +216,12 @@ def _check(
         settings = load(config, flags)
         protocols, load_errors = with_outside(settings.protocol)
         for load_error in load_errors:
-            say(f"skipped a protocol that failed to load: {load_error}")
+            print_status(f"skipped a protocol that failed to load: {load_error}")
         for name, table in settings.keyspace.items():
             if table.get("replication", "raft").lower() not in protocols:
                 raise SettingsError(f"keyspace {name!r} needs that protocol; fix it, or remove the keyspace")
     except SettingsError as error:
-        say(str(error).replace(" from the command line", ""))
+        print_status(str(error).replace(" from the command line", ""))
         raise typer.Exit(USAGE) from None
 
 
@@ -236,7 +236,7 @@ def _numbers(data: Path, engine: str, wanted: int | None) -> list[int]:
     if engine == "memory" or not begun:
         return list(range(1, (wanted or 3) + 1))
     if wanted is not None and wanted != len(found):
-        say(
+        print_status(
             f"ignoring --nodes {wanted}: {data} already holds a cluster with nodes "
             f"{', '.join(map(str, sorted(found)))}; use `comity member` to change its membership"
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from comity.client.commands import Request, Words
+from comity.client.commands import CommandArgs, Request
 from comity.client.errors import (
     DEFINITE_FAILURES,
     INDETERMINATE,
@@ -51,22 +51,22 @@ class Call:
         self.transaction, self.pinned = transaction, pinned
         self.replies: list[Any] = []
         """The final replies. An error reply is stored as an exception."""
-        self.writes = [request for request in requests if not request.facts.idempotent]
+        self.writes = [request for request in requests if not request.info.idempotent]
         self.has_request_ids = bool(self.writes) and not pinned and self._can_use_request_ids()
         self.sent = False
         """Whether the current attempt may have reached a node."""
         self.outcome_unknown = False
         """Whether an earlier attempt may have been executed."""
-        self._words: list[Words] = []
+        self._args: list[CommandArgs] = []
 
     def _can_use_request_ids(self) -> bool:
         if self.transaction:
             return all(
-                each.keyspace.logged if each.keys else each.facts.idempotent and not each.facts.accesses_data
+                each.keyspace.logged if each.keys else each.info.idempotent and not each.info.accesses_data
                 for each in self.requests
             )
         for each in self.writes:
-            if not (each.facts.takes_request_id and each.keyspace.logged and each.group is not None):
+            if not (each.info.takes_request_id and each.keyspace.logged and each.group is not None):
                 return False
         return len(self.requests) == 1 or (
             len(self.writes) <= MAX_DEDUPLICATED_WRITES and not self._reads_before_it_writes()
@@ -76,9 +76,9 @@ class Call:
         """Return True if a retried read could observe a write that comes later in the same pipeline."""
         written: set[bytes] = set()
         for each in reversed(self.requests):
-            if not each.facts.idempotent:
+            if not each.info.idempotent:
                 written.update(each.keys)
-            elif written and each.facts.accesses_data and not (each.keys and written.isdisjoint(each.keys)):
+            elif written and each.info.accesses_data and not (each.keys and written.isdisjoint(each.keys)):
                 return True
         return False
 
@@ -90,23 +90,23 @@ class Call:
     @property
     def blocks(self) -> bool:
         """Whether the call contains a blocking command."""
-        return not self.transaction and any(each.facts.blocks for each in self.requests)
+        return not self.transaction and any(each.info.blocks for each in self.requests)
 
-    def commands_to_send(self, numbers: RequestIds) -> list[Words]:
+    def commands_to_send(self, numbers: RequestIds) -> list[CommandArgs]:
         """Return the commands to send. Every attempt uses the same request IDs."""
-        if self._words:
-            return self._words
+        if self._args:
+            return self._args
         if self.transaction:
             number = numbers.next(TRANSACTION_SCOPE) if self.has_request_ids else ()
-            self._words = [("MULTI",), *(each.words for each in self.requests), (*number, "EXEC")]
+            self._args = [("MULTI",), *(each.args for each in self.requests), (*number, "EXEC")]
         else:
-            self._words = [
-                numbers.next(each.group) + each.words
-                if self.has_request_ids and each.facts.takes_request_id and each.group is not None
-                else each.words
+            self._args = [
+                numbers.next(each.group) + each.args
+                if self.has_request_ids and each.info.takes_request_id and each.group is not None
+                else each.args
                 for each in self.requests
             ]
-        return self._words
+        return self._args
 
     # -- after an attempt
 
@@ -146,9 +146,9 @@ class Call:
             return None
         if not self.transaction:
             self.replies += replies[:at]
-            self.requests, self._words = self.requests[at:], self._words[at:]
+            self.requests, self._args = self.requests[at:], self._args[at:]
         if not self.outcome_unknown and (forgotten or self._rejects_request_id(error)):
-            self.has_request_ids, self._words = not self._rejects_request_id(error), []
+            self.has_request_ids, self._args = not self._rejects_request_id(error), []
         return error
 
     def _is_inconclusive(self, reply: object) -> bool:
@@ -173,7 +173,7 @@ class Call:
         if self.transaction:
             return isinstance(replies[0], Exception)  # Without MULTI each command was on its own.
         later = zip(self.requests[at:], replies[at:], strict=True)
-        return any(not each.facts.idempotent and not self._is_inconclusive(reply) for each, reply in later)
+        return any(not each.info.idempotent and not self._is_inconclusive(reply) for each, reply in later)
 
     def failure(self, error: Exception) -> Exception:
         """Return the exception that the application sees when the call ends with `error`."""
@@ -183,7 +183,7 @@ class Call:
         what = (
             "the transaction"
             if self.transaction
-            else repr(self.writes[0].words[0])
+            else repr(self.writes[0].args[0])
             if alone
             else "the pipeline"
         )

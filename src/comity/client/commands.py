@@ -16,7 +16,7 @@ IDEMPOTENT_COMMANDS = frozenset(
 BLOCKING_COMMANDS = frozenset({"WAIT", "WAITAOF"})
 """Commands that block although the server does not flag them `blocking`."""
 
-Words = tuple[Any, ...]
+CommandArgs = tuple[Any, ...]
 
 
 class CommandInfo(NamedTuple):
@@ -42,8 +42,8 @@ UNKNOWN = CommandInfo()
 class Request(NamedTuple):
     """One command, with its keys and the group that stores them."""
 
-    words: Words
-    facts: CommandInfo
+    args: CommandArgs
+    info: CommandInfo
     keys: list[bytes]
     keyspace: Keyspace
     """The keyspace of the first key."""
@@ -68,42 +68,42 @@ class CommandRouter:
     def learn(self, entries: Iterable[Sequence[Any]]) -> None:
         """Load the table from the reply to COMMAND."""
         for name, _, flags, first, last, step, *_ in entries:
-            words, title = set(map(str_if_bytes, flags)), str_if_bytes(name).upper()
+            flag_names, title = set(map(str_if_bytes, flags)), str_if_bytes(name).upper()
             self._known[title] = CommandInfo(
-                idempotent="readonly" in words or title in IDEMPOTENT_COMMANDS,
-                takes_request_id="write" in words and words.isdisjoint({"noscript", "blocking"}),
-                accesses_data=not words.isdisjoint({"readonly", "write", "movablekeys"})
+                idempotent="readonly" in flag_names or title in IDEMPOTENT_COMMANDS,
+                takes_request_id="write" in flag_names and flag_names.isdisjoint({"noscript", "blocking"}),
+                accesses_data=not flag_names.isdisjoint({"readonly", "write", "movablekeys"})
                 or title in ("EXEC", "COMITY.AT"),
-                blocks="blocking" in words or title in BLOCKING_COMMANDS,
+                blocks="blocking" in flag_names or title in BLOCKING_COMMANDS,
                 alters_keyspace=title == "KEYSPACE",
                 keys=slice(first, last + 1 or None, step)
-                if first and "movablekeys" not in words
+                if first and "movablekeys" not in flag_names
                 else slice(0),
             )
         self.learned = True
 
-    def request(self, words: Words, raw: bool = False) -> Request:
+    def request(self, args: CommandArgs, raw: bool = False) -> Request:
         """Find the keys of a command, and their group."""
-        facts = self._known.get(words[0])
+        facts = self._known.get(args[0])
         if facts is None:
-            title = str_if_bytes(words[0])
-            words = (*title.split(), *words[1:])  # redis-py gives a sub-command in the first word.
+            title = str_if_bytes(args[0])
+            args = (*title.split(), *args[1:])  # redis-py gives a sub-command in the first word.
             facts = self._known.get(title.partition(" ")[0].upper(), UNKNOWN)
         members = self.members
-        keys = [bytes(self._encode(key)) for key in words[facts.keys]]
+        keys = [bytes(self._encode(key)) for key in args[facts.keys]]
         if not keys:
-            return Request(words, facts, keys, members.default, None, raw)
+            return Request(args, facts, keys, members.default, None, raw)
         keyspace = members.keyspace_of(keys[0])
         group: int | None = keyspace.shards.group_of(keys[0])
         if len(keys) > 1 and any(members.keyspace_of(key).shards.group_of(key) != group for key in keys):
             group = None
-        return Request(words, facts, keys, keyspace, group, raw)
+        return Request(args, facts, keys, keyspace, group, raw)
 
     def choose_node(self, request: Request) -> Member:
         """Return the node to try first: the leader, unless any replica can serve the read by itself."""
         keyspace, key = request.keyspace, request.keys[0] if request.keys else b""
         group = keyspace.shards.group_of(key) if request.group is None else request.group
         led = keyspace.logged and (self.level or keyspace.level) == LINEARIZABLE
-        if request.keys and request.facts.idempotent and not led:
+        if request.keys and request.info.idempotent and not led:
             return self.members.choose(key, keyspace.replicas.get(group, ()))
         return self.members.leader(keyspace, group, key)

@@ -76,7 +76,7 @@ class TopologyRefresher:
         A partitioned node reports all others as down, so a node that sees a majority is preferred.
         """
         members, hints = self.members, self.members.hints
-        most, settled = -1, False
+        max_up, settled = -1, False
         for member in sorted(members.all_nodes(), key=lambda member: (member.unavailable, member.suspected)):
             suspect = member.suspected or (member.unreachable and member.name in members.known)
             if settled and (member.down or not (suspect or self._loads)):
@@ -87,8 +87,8 @@ class TopologyRefresher:
             nodes, keyspaces = routes
             up = sum(node[-1] for node in nodes)
             settled = 2 * up > len(nodes) or not nodes
-            if up > most:
-                most = up
+            if up > max_up:
+                max_up = up
                 members.update(nodes, keyspaces)
                 members.hints_followed = hints
                 self._refreshed = True

@@ -12,7 +12,7 @@ from redis.client import NEVER_DECODE
 from redis.utils import str_if_bytes
 
 from comity.client.call import Call
-from comity.client.commands import CommandRouter, Request, Words
+from comity.client.commands import CommandArgs, CommandRouter, Request
 from comity.client.discovery import TopologyRefresher
 from comity.client.errors import TRANSIENT_ERRORS, NotDoneError, reply_code
 from comity.client.failover import MIN_TIMEOUT_S, FailoverMixin
@@ -89,11 +89,11 @@ class CommandExecutor:
     # -- entry points
 
     async def command(
-        self, words: Words, options: Mapping[str, Any], parse: Parse, own: FailoverMixin | None
+        self, args: CommandArgs, options: Mapping[str, Any], parse: Parse, own: FailoverMixin | None
     ) -> Any:
         """Execute one command, on the dedicated connection `own` if given and otherwise on a pooled one."""
         retry_state = await self.begin()
-        request = self.commands.request(words, NEVER_DECODE in options)
+        request = self.commands.request(args, NEVER_DECODE in options)
         if own is not None:
             return await parse(await self._execute_on_dedicated(request, own, retry_state))
         if self.near is not None and options.keys() <= {"keys"} and self.near.is_cacheable(request):
@@ -104,9 +104,9 @@ class CommandExecutor:
             (reply,) = await self.execute(Call((request,)), connection, retry_state)
         finally:
             self.pool.release(connection)
-            if not request.facts.blocks:
+            if not request.info.blocks:
                 member.record_latency(time.monotonic() - began_s)
-        if request.facts.alters_keyspace:
+        if request.info.alters_keyspace:
             self.members.mark_outdated()
         return await parse(reply)
 
@@ -116,7 +116,7 @@ class CommandExecutor:
         """Execute a command on a dedicated connection, tracking any WATCH or MULTI that the application
         sends.
         """
-        name = str_if_bytes(request.words[0]).upper()
+        name = str_if_bytes(request.args[0]).upper()
         tied = connection.queuing or connection.watching
         try:
             (reply,) = await self.execute(Call((request,), pinned=tied), connection, retry_state)
@@ -134,7 +134,7 @@ class CommandExecutor:
         self, near: NearCache, request: Request, parse: Parse, retry_state: RetryState
     ) -> Any:
         """Serve a read from the near cache, or fetch and cache it over the cache's connection."""
-        if (answer := near.lookup(request.words)) is not MISSING:
+        if (answer := near.lookup(request.args)) is not MISSING:
             return answer
         connection = await self._near_pool.acquire(
             self.commands.choose_node(request), retry_state.left_s(), moves=False
@@ -142,7 +142,7 @@ class CommandExecutor:
         try:
             if connection.is_open() and not await connection.has_pending_input():
                 near.mark_fresh()
-                if (answer := near.lookup(request.words)) is not MISSING:
+                if (answer := near.lookup(request.args)) is not MISSING:
                     return answer
             version = self.session.version
             (reply,) = await self.execute(Call((request,)), connection, retry_state)
@@ -262,8 +262,8 @@ class CommandExecutor:
             self.members.mark_outdated()
         while True:
             connection.select_address()
-            door = connection.member.connect_permits
-            if door.acquire(blocking=False):
+            permits = connection.member.connect_permits
+            if permits.acquire(blocking=False):
                 break
             if retry_state.left_s() <= 0:
                 raise redis.TimeoutError(f"Timeout connecting to {connection.member.name}")
@@ -271,7 +271,7 @@ class CommandExecutor:
         try:
             await connection.open(retry_state)
         finally:
-            door.release()
+            permits.release()
 
     async def _send(
         self, call: Call, connection: FailoverMixin, retry_state: RetryState, tokens: Tokens | None = None
@@ -297,11 +297,11 @@ class CommandExecutor:
     def _needs_tokens(self, requests: Sequence[Request]) -> bool:
         members, level = self.members, self.options.level
         if level:
-            return level not in TOKENLESS_LEVELS and any(request.facts.accesses_data for request in requests)
+            return level not in TOKENLESS_LEVELS and any(request.info.accesses_data for request in requests)
         if members.outdated and members.levels:
-            return any(request.facts.accesses_data for request in requests)
+            return any(request.info.accesses_data for request in requests)
         return not members.levels <= TOKENLESS_LEVELS and any(
-            request.facts.accesses_data
+            request.info.accesses_data
             if request.group is None
             else members.keyspace_of(request.keys[0]).level not in TOKENLESS_LEVELS
             for request in requests

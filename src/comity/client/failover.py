@@ -10,7 +10,7 @@ import redis
 
 from comity.client import adapter
 from comity.client.call import Call
-from comity.client.commands import Words
+from comity.client.commands import CommandArgs
 from comity.client.errors import reply_code
 from comity.client.near_cache import NearCache
 from comity.client.request_ids import RequestIds
@@ -115,7 +115,7 @@ class FailoverMixin:
                 await self.dial()
         finally:
             self.socket_connect_timeout = usual
-        greeting: list[Words] = [("COMITY.CONSISTENCY", self.level)] if self.level else []
+        greeting: list[CommandArgs] = [("COMITY.CONSISTENCY", self.level)] if self.level else []
         if self.near is not None:
             self.near.clear()
             adapter.return_invalidations(self)
@@ -150,16 +150,16 @@ class FailoverMixin:
         """
         assert self.current_call is not None
         call, retry_state = self.current_call
-        silence_s, doubt_s = retry_state.options.socket_timeout or float("inf"), SUSPECT_AFTER_S
+        silence_s, suspect_after_s = retry_state.options.socket_timeout or float("inf"), SUSPECT_AFTER_S
         while True:
-            within_s = max(MIN_TIMEOUT_S, min(doubt_s, silence_s, retry_state.left_s()))
+            within_s = max(MIN_TIMEOUT_S, min(suspect_after_s, silence_s, retry_state.left_s()))
             try:
                 reply = await self.read(raw, within_s)
             except redis.TimeoutError:
                 silence_s -= within_s
                 if call.sent and call.blocks and not self.member.unavailable:
                     retry_state.reset_deadline()
-                    doubt_s = BLOCKED_SUSPECT_AFTER_S
+                    suspect_after_s = BLOCKED_SUSPECT_AFTER_S
                 self.members.suspect(self.member)
                 leaves = (call.retryable or not call.sent) and self.members.should_leave(self.member)
                 if leaves or silence_s <= 0 or retry_state.left_s() <= 0:

@@ -96,7 +96,7 @@ class Lease:
         self.number = 0
         """The fencing token: higher than every earlier holder's. 0 before `acquire` and after `release`."""
         self._counter = f"{tagged}.number"
-        self._places = [f"{tagged}.{place}" for place in range(count)]
+        self._permit_keys = [f"{tagged}.{place}" for place in range(count)]
         self._label = holder.replace(" ", "_")
         self._owner = ""
         self._ends_s = 0.0
@@ -117,8 +117,8 @@ class Lease:
         began_s = elapsed_s()
         owner = f"{secrets.token_hex(8)} {self._label}".rstrip()
         while True:
-            asked_s = elapsed_s()
-            number, left_ms = self._run(ACQUIRE, [self._counter, *self._places], owner, self._lease_ms)
+            sent_s = elapsed_s()
+            number, left_ms = self._run(ACQUIRE, [self._counter, *self._permit_keys], owner, self._lease_ms)
             if number:
                 break
             rest_s = random.uniform(*PAUSE_S)
@@ -127,7 +127,7 @@ class Lease:
                 return False
             time.sleep(rest_s)
         self._owner, self.number = owner, number
-        self._count_from(asked_s)
+        self._count_from(sent_s)
         self._released = threading.Event()
         threading.Thread(target=self._renew, args=(self._released, owner), daemon=True).start()
         return True
@@ -137,16 +137,16 @@ class Lease:
         owner, self._owner, self.number = self._owner, "", 0
         self._released.set()
         # A retried release finds its slot already free, although the lease had not expired.
-        if not owner or not (self._run(KEEP, self._places, owner, 0) or elapsed_s() < self._ends_s):
+        if not owner or not (self._run(KEEP, self._permit_keys, owner, 0) or elapsed_s() < self._ends_s):
             raise NotHeldError(
                 f"lease {self.name!r} is not held: it expired, was released, or was never acquired"
             )
 
     def holders(self) -> list[str]:
         """Return the `holder` labels of the current holders."""
-        found = [value for value in self.client.mget(self._places) if value]
-        words = [value.decode() if isinstance(value, bytes) else str(value) for value in found]
-        return [" ".join(word.split(" ")[1:-1]) for word in words]
+        found = [value for value in self.client.mget(self._permit_keys) if value]
+        parts = [value.decode() if isinstance(value, bytes) else str(value) for value in found]
+        return [" ".join(word.split(" ")[1:-1]) for word in parts]
 
     def __enter__(self) -> Lease:
         self.acquire()
@@ -167,14 +167,14 @@ class Lease:
     def _lease_ms(self) -> int:
         return max(1, int(1000 * self.lease_s))
 
-    def _count_from(self, asked_s: float) -> None:
-        self._ends_s = asked_s + self.lease_s * (1 - DRIFT)
+    def _count_from(self, sent_s: float) -> None:
+        self._ends_s = sent_s + self.lease_s * (1 - DRIFT)
 
     def _renew(self, released: threading.Event, owner: str) -> None:
         while not released.wait(self.lease_s / RENEWALS):
-            asked_s = elapsed_s()
+            sent_s = elapsed_s()
             try:
-                kept = self._run(KEEP, self._places, owner, self._lease_ms)
+                kept = self._run(KEEP, self._permit_keys, owner, self._lease_ms)
             except redis.RedisError:
                 continue  # The next renewal may succeed before the lease expires.
             if released.is_set():
@@ -182,7 +182,7 @@ class Lease:
             if not kept:
                 self._ends_s = 0.0
                 return
-            self._count_from(asked_s)
+            self._count_from(sent_s)
 
     def _run(self, script: str, keys: list[str], *args: Any) -> Any:
         """Run an idempotent script, retrying connection errors for up to one lease period."""

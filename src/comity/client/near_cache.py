@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from comity.client.commands import Request, Words
+from comity.client.commands import CommandArgs, Request
 from comity.client.options import Options
 from comity.client.sessions import Session
 from comity.client.topology import LINEARIZABLE, ClusterTopology
@@ -50,8 +50,8 @@ class NearCache:
         self.size = 0
         """The memory that the cached requests and replies use, in bytes."""
         self._options, self._members, self._session, self._encoder = options, members, session, encoder
-        self._entries: OrderedDict[Words, _Entry] = OrderedDict()
-        self._requests: dict[bytes, set[Words]] = {}
+        self._entries: OrderedDict[CommandArgs, _Entry] = OrderedDict()
+        self._requests: dict[bytes, set[CommandArgs]] = {}
         """The cached requests for each key."""
         self._versions: dict[int | None, int] = {}
         """The session version that the node has caught up with, by group."""
@@ -65,7 +65,7 @@ class NearCache:
 
     def is_cacheable(self, request: Request) -> bool:
         """Return True if the reply to this request may be cached."""
-        if request.words[0] not in CACHEABLE_COMMANDS or len(request.keys) != 1 or self._members.outdated:
+        if request.args[0] not in CACHEABLE_COMMANDS or len(request.keys) != 1 or self._members.outdated:
             return False
         keyspace, key = self._members.keyspace_of(request.keys[0]), request.keys[0]
         if not keyspace.logged or (self._options.level or keyspace.level) == LINEARIZABLE:
@@ -75,15 +75,15 @@ class NearCache:
             recognised = self._encoder.encode(self._encoder.decode(key)) == key
         except UnicodeError:
             return False
-        return recognised and PLAIN.issuperset(map(type, request.words))
+        return recognised and PLAIN.issuperset(map(type, request.args))
 
-    def lookup(self, words: Words) -> Any:
+    def lookup(self, args: CommandArgs) -> Any:
         """Return the cached reply, or `MISSING` if there is none or it needs revalidation."""
         version = self._session.version
-        kept = self._entries.get(words)
+        kept = self._entries.get(args)
         if kept is None or self._versions.get(kept.group) != version or elapsed_s() > self._fresh_until_s:
             return MISSING
-        if self._entries.get(words) is not kept:
+        if self._entries.get(args) is not kept:
             return MISSING  # Another thread made the node catch up between the two checks above.
         self.hits += 1
         return kept.answer
@@ -106,13 +106,13 @@ class NearCache:
         self._last_reply_s = elapsed_s()
         self.mark_fresh()
         self._versions[request.group] = version
-        words, key = request.words, request.keys[0]
-        size = sys.getsizeof(answer) + sum(map(sys.getsizeof, words))
-        self._remove(words)
+        args, key = request.args, request.keys[0]
+        size = sys.getsizeof(answer) + sum(map(sys.getsizeof, args))
+        self._remove(args)
         if self._arriving != key or size > self._options.near_cache_bytes or not self.is_cacheable(request):
             return
-        self._entries[words] = _Entry(answer, key, request.group, size)
-        self._requests.setdefault(key, set()).add(words)
+        self._entries[args] = _Entry(answer, key, request.group, size)
+        self._requests.setdefault(key, set()).add(args)
         self.size += size
         while len(self._entries) > self._options.near_cache or self.size > self._options.near_cache_bytes:
             self._remove(next(iter(self._entries)))
@@ -126,17 +126,17 @@ class NearCache:
         for key in map(self._encoder.encode, keys):
             if key == self._arriving:
                 self._arriving = None
-            for words in list(self._requests.get(key, ())):
-                self._remove(words)
+            for args in list(self._requests.get(key, ())):
+                self._remove(args)
 
     def clear(self) -> None:
         self._entries, self._requests, self._versions = OrderedDict(), {}, {}
         self.size, self._arriving, self._layout = 0, None, self._members.layout_version
 
-    def _remove(self, words: Words) -> None:
-        kept = self._entries.pop(words, None)
+    def _remove(self, args: CommandArgs) -> None:
+        kept = self._entries.pop(args, None)
         if kept is not None:
             self.size -= kept.size
-            self._requests[kept.key].remove(words)
+            self._requests[kept.key].remove(args)
             if not self._requests[kept.key]:
                 del self._requests[kept.key]

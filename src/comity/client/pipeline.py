@@ -13,11 +13,11 @@ from redis.client import EMPTY_RESPONSE, NEVER_DECODE
 from redis.exceptions import ExecAbortError
 
 from comity.client.call import Call
-from comity.client.commands import Words
+from comity.client.commands import CommandArgs
 from comity.client.errors import UnknownOutcomeError
 from comity.client.executor import NO_ANSWER, CommandExecutor
 
-Queued = Sequence[tuple[Words, Mapping[str, Any]]]
+Queued = Sequence[tuple[CommandArgs, Mapping[str, Any]]]
 """The commands of a pipeline, each with redis-py's options for its reply."""
 
 
@@ -36,10 +36,10 @@ class PipelineMixin:
     async def convert(self, reply: Any, name: Any, options: Mapping[str, Any]) -> Any:
         """Turn the reply to a command into redis-py's result. Raises an error reply."""
 
-    async def run_now(self, words: Words, options: Mapping[str, Any]) -> Any:
+    async def run_now(self, args: CommandArgs, options: Mapping[str, Any]) -> Any:
         """Run one command without queuing it, as between WATCH and MULTI."""
-        (reply,) = await self.fetch([(words, options)], transaction=False)
-        return await self.convert(reply, words[0], options)
+        (reply,) = await self.fetch([(args, options)], transaction=False)
+        return await self.convert(reply, args[0], options)
 
     async def run_all(self, commands: Queued, *, transaction: bool, raise_on_error: bool) -> list[Any]:
         """Run the queued commands. The results and errors are those of redis-py's `Pipeline.execute`."""
@@ -47,9 +47,9 @@ class PipelineMixin:
         if transaction:
             return await self._transaction_results(commands, replies, raise_on_error)
         results = []
-        for (words, options), reply in zip(commands, replies, strict=True):
+        for (args, options), reply in zip(commands, replies, strict=True):
             try:
-                results.append(await self.convert(reply, words[0], options))
+                results.append(await self.convert(reply, args[0], options))
             except redis.ResponseError as error:
                 results.append(error)
         if raise_on_error:
@@ -85,10 +85,10 @@ class PipelineMixin:
         ]
         if raise_on_error:
             self.raise_first_error(commands, results)
-        for at, (words, options) in enumerate(commands):
-            if not isinstance(results[at], Exception) and words[0] in self.response_callbacks:
+        for at, (args, options) in enumerate(commands):
+            if not isinstance(results[at], Exception) and args[0] in self.response_callbacks:
                 wanted = {name: value for name, value in options.items() if name != "keys"}
-                result = self.response_callbacks[words[0]](results[at], **wanted)
+                result = self.response_callbacks[args[0]](results[at], **wanted)
                 results[at] = await result if inspect.isawaitable(result) else result
         return results
 

@@ -30,7 +30,7 @@ requests that may be stale.
 class QueuedCommand(NamedTuple):
     """A command that is waiting to be batched into a signed request."""
 
-    words: list[bytes]
+    args: list[bytes]
     protocol: Literal[2, 3]
     size: int
     until_s: float
@@ -53,16 +53,16 @@ class Quorum:
         self._verified: asyncio.Future[SignedReply] | None = None
         self._fresh_until_s = 0.0
 
-    def submit(self, words: list[bytes], protocol: Literal[2, 3]) -> asyncio.Future[bytes]:
+    def submit(self, args: list[bytes], protocol: Literal[2, 3]) -> asyncio.Future[bytes]:
         """Queue a command and return a future of its reply. Commands execute in submission order."""
         reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        size = sum(map(len, words)) + ARGUMENT_OVERHEAD * (len(words) + 1)
+        size = sum(map(len, args)) + ARGUMENT_OVERHEAD * (len(args) + 1)
         if size > self.max_bytes:
             reply.set_result(
                 resp.error(f"ERR command exceeds the limit of {self.max_bytes} bytes: nothing was done")
             )
         else:
-            self._waiting.append(QueuedCommand(words, protocol, size, time.monotonic() + self.call_s, reply))
+            self._waiting.append(QueuedCommand(args, protocol, size, time.monotonic() + self.call_s, reply))
             self._submitted.set()
         return reply
 
@@ -77,7 +77,7 @@ class Quorum:
                 fresh = time.monotonic() < min(self._fresh_until_s, until_s)
                 if fresh or await self._execute([], 2, until_s) is not None:
                     taken = self._next_batch()
-                    replies = await self._execute([each.words for each in taken], taken[0].protocol, until_s)
+                    replies = await self._execute([each.args for each in taken], taken[0].protocol, until_s)
                     replies = replies or [
                         self._error("INDETERMINATE", "the command may have been executed, or may still be")
                     ] * len(taken)
@@ -123,9 +123,10 @@ class Quorum:
         return self._verified.result().replies
 
     def _error(self, code: str, outcome: str) -> bytes:
-        said = "".join(f"; node {node}: {text}" for node, text in sorted(self.last_errors.items()))
+        details = "".join(f"; node {node}: {text}" for node, text in sorted(self.last_errors.items()))
         return resp.error(
-            f"{code} did not receive {self.charter.max_faulty + 1} matching replies in time: {outcome}{said}"
+            f"{code} did not receive {self.charter.max_faulty + 1} matching replies in time: "
+            f"{outcome}{details}"
         )
 
     async def _maintain_connection(self, node: int) -> None:
@@ -174,5 +175,5 @@ class Quorum:
             writer.transport.abort()
 
 
-def _packed(words: list[bytes]) -> bytes:
-    return resp.array([resp.bulk(word) for word in words])
+def _packed(args: list[bytes]) -> bytes:
+    return resp.array([resp.bulk(word) for word in args])

@@ -56,7 +56,7 @@ class Detector(abc.ABC):
 
     def __init__(self, node: NodeId, note: Callable[..., None] = _no_log) -> None:
         self.node = node
-        self.note = note
+        self.log_event = note
         self.dropped = 0
         self._send: list[Send] = []
         self._transitions: list[Transition] = []
@@ -147,11 +147,11 @@ class Detector(abc.ABC):
     def drop(self, why: str, sender: NodeId) -> None:
         """Count and log an ignored message."""
         self.dropped += 1
-        self.note("dropped", why=why, sender=sender)
+        self.log_event("dropped", why=why, sender=sender)
 
     def _change(self, node: NodeId, status: Status, incarnation: int) -> None:
         self._transitions.append(Transition(node, status, incarnation))
-        self.note(status.name.lower(), node=node, incarnation=incarnation)
+        self.log_event(status.name.lower(), node=node, incarnation=incarnation)
 
     def _broken(self, what: str) -> InvariantBroken:
         return InvariantBroken(f"detector of node {self.node}: {what}")

@@ -181,25 +181,26 @@ class GrayFailures:
             for target in fresh
             if source != target and self._one_way(fresh[source], fresh[target])
         ]
-        unheard: dict[NodeId, int] = {}
-        unhearing: dict[NodeId, int] = {}
+        broken_outgoing: dict[NodeId, int] = {}
+        broken_incoming: dict[NodeId, int] = {}
         for source, target in lost:
-            unheard[source] = unheard.get(source, 0) + 1
-            unhearing[target] = unhearing.get(target, 0) + 1
+            broken_outgoing[source] = broken_outgoing.get(source, 0) + 1
+            broken_incoming[target] = broken_incoming.get(target, 0) + 1
         links = len(fresh) - 1
-        mute = {node for node, count in unheard.items() if count >= 2 and 2 * count >= links}
-        deaf = {node for node, count in unhearing.items() if count >= 2 and 2 * count >= links}
+        mute = {node for node, count in broken_outgoing.items() if count >= 2 and 2 * count >= links}
+        deaf = {node for node, count in broken_incoming.items() if count >= 2 and 2 * count >= links}
         for node in sorted(mute):
             detail = (
-                f"its messages do not reach {unheard[node]} of {links} nodes, although it receives theirs"
+                f"its messages do not reach {broken_outgoing[node]} of {links} nodes, "
+                "although it receives theirs"
             )
-            seen[node, Reason.MUTE, 0] = (1000 * unheard[node], detail)
+            seen[node, Reason.MUTE, 0] = (1000 * broken_outgoing[node], detail)
         for node in sorted(deaf):
             detail = (
-                f"it receives no messages from {unhearing[node]} of {links} nodes, although they "
+                f"it receives no messages from {broken_incoming[node]} of {links} nodes, although they "
                 "receive its own"
             )
-            seen[node, Reason.DEAF, 0] = (1000 * unhearing[node], detail)
+            seen[node, Reason.DEAF, 0] = (1000 * broken_incoming[node], detail)
         for source, target in lost:
             if source not in mute and target not in deaf:
                 detail = (
@@ -210,11 +211,11 @@ class GrayFailures:
 
     def _one_way(self, source: Report, target: Report) -> bool:
         """Return True if `source` receives from `target` but its own messages do not arrive there."""
-        hears = source.heard.get(target.node)
-        if hears is None or hears > self.options.fresh_ns:
+        source_silence_ns = source.heard.get(target.node)
+        if source_silence_ns is None or source_silence_ns > self.options.fresh_ns:
             return False
-        heard = target.heard.get(source.node)
-        return heard is None or heard >= self.options.silent_ns
+        target_silence_ns = target.heard.get(source.node)
+        return target_silence_ns is None or target_silence_ns >= self.options.silent_ns
 
 
 def median_without(ordered: Iterable[int], one: int) -> int:

@@ -279,7 +279,7 @@ class Swim(Detector):
         self.incarnation = update.incarnation + 1
         self.updates.add(Update(self.node, Status.ALIVE, self.incarnation, self.node))
         self.health.degrade()
-        self.note("refuted", incarnation=self.incarnation, source=update.source)
+        self.log_event("refuted", incarnation=self.incarnation, source=update.source)
 
     def _apply_update(self, now_ns: int, update: Update) -> None:
         node, status = update.node, Status(update.status)
@@ -354,8 +354,12 @@ class Swim(Detector):
     def level(self, now_ns: int, node: NodeId) -> float:
         state = self.state(node)
         if state is Status.ALIVE:
-            asking = self.probe is not None and self.probe.target == node and bool(self.probe.helpers)
-            return 0.5 if asking and self.probe is not None and not self.probe.acknowledged else 0.0
+            probing_indirectly = (
+                self.probe is not None and self.probe.target == node and bool(self.probe.helpers)
+            )
+            return (
+                0.5 if probing_indirectly and self.probe is not None and not self.probe.acknowledged else 0.0
+            )
         suspicion = self._suspicions.get(node)
         if suspicion is None:
             return 2.0

@@ -48,10 +48,10 @@ class Frame:
 
     data: bytes
     kind: str
-    words: str = field(compare=False)
+    description: str = field(compare=False)
 
     def __repr__(self) -> str:
-        return self.words
+        return self.description
 
 
 @dataclass(frozen=True)

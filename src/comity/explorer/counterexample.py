@@ -53,11 +53,11 @@ def trace_lines(steps: Sequence[Step]) -> list[Line]:
     sent: dict[InputEvent, list[int]] = defaultdict(list)
     for number, step in enumerate(steps, 1):
         cause = step.event
-        words = f"{cause.node} {KINDS[cause.method][0].format(*cause.arguments)}"
+        description = f"{cause.node} {KINDS[cause.method][0].format(*cause.arguments)}"
         facts = [
             fact for fact in step.reaction.facts if not (isinstance(fact, Call) and fact.stage == INVOKED)
         ]
-        line = Line(cause.node.number, cause.method, words, list(map(str, facts)))
+        line = Line(cause.node.number, cause.method, description, list(map(str, facts)))
         if cause.method == RECEIVE:
             line.sender, line.sent_in = cause.arguments[0].number, next(iter(sent[cause]), 0)
             if step.cost == DUPLICATES:
@@ -83,8 +83,8 @@ def draw(title: str, nodes: int, lines: Sequence[Line], violation: str) -> str:
         colour = BLUE if line.facts and line.kind != CRASH else KINDS[line.kind][1]
         parts.append(circle(across[line.node], heights[-1], 5, line.words, fill=colour))
         parts.append(step_number(left, y + ROW, number))
-        for words, kind in ((line.words, ""), ("; ".join(line.facts), "fact")):
-            for row in wrap(words, COLUMNS, max_lines=3):
+        for label, kind in ((line.words, ""), ("; ".join(line.facts), "fact")):
+            for row in wrap(label, COLUMNS, max_lines=3):
                 y += ROW
                 parts.append(text(left, y, row, kind))
     for row in wrap(violation, COLUMNS - 10, max_lines=3):

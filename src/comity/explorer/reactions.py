@@ -205,8 +205,8 @@ class Reactions:
                 "data outside the node's state"
             )
         for place in range(1, len(self.renamings)):
-            twin, cause = self.local_images(local)[place], self.images(event)[place]
-            other = twin.reactions.setdefault(cause, self._compute(twin, cause))
+            symmetric, cause = self.local_images(local)[place], self.images(event)[place]
+            other = symmetric.reactions.setdefault(cause, self._compute(symmetric, cause))
             if self._image(own, place) != self._image(other, 0):
                 raise Asymmetric
         return own

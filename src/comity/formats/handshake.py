@@ -113,9 +113,9 @@ def prove(key: bytes, role: bytes, hello: Hello, challenge: Challenge) -> bytes:
 
     Only the leading fields are covered, because nodes older than format 2 do not know the later ones.
     """
-    said = msgspec.structs.astuple(hello)[:SIGNED_HELLO_FIELDS]
+    signed_fields = msgspec.structs.astuple(hello)[:SIGNED_HELLO_FIELDS]
     answered = msgspec.structs.astuple(challenge)[:SIGNED_CHALLENGE_FIELDS]
-    return hmac.digest(key, _encode((role, said, answered)), "sha256")
+    return hmac.digest(key, _encode((role, signed_fields, answered)), "sha256")
 
 
 def decode_hello(frame: Sequence[Message]) -> Hello:
@@ -151,11 +151,11 @@ def decode_rejection(frame: Sequence[Message]) -> str:
     return _read(_refusal, frame[0][2], "refusal")
 
 
-def _only(frame: Sequence[Message], kind: int, complaint: str) -> bytes | memoryview:
+def _only(frame: Sequence[Message], kind: int, error_text: str) -> bytes | memoryview:
     if reason := decode_rejection(frame):
         raise FrameError(reason)
     if len(frame) != 1 or frame[0][:2] != (0, kind):
-        raise FrameError(complaint)
+        raise FrameError(error_text)
     return frame[0][2]
 
 

@@ -23,15 +23,15 @@ def split_inline(line: bytes) -> list[bytes]:
     line = line.partition(b"\0")[0]
     if _SPECIAL.search(line) is None:
         return line.split()
-    words: list[bytes] = []
+    args: list[bytes] = []
     position = 0
     while True:
         while position < len(line) and line[position] in _BLANK:
             position += 1
         if position == len(line):
-            return words
+            return args
         word, position = _word(line, position)
-        words.append(word)
+        args.append(word)
 
 
 def _word(line: bytes, position: int) -> tuple[bytes, int]:

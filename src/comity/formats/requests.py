@@ -105,9 +105,9 @@ class RequestParser:
         if len(data) < self._short_bytes and not self._buffer and self.error is None:
             lines = data.split(b"\r\n")
             if lines[0] == _SHORT.get(len(lines)) and not lines[-1]:
-                words = lines[2::2]
-                if lines[1:-1:2] == [_LENGTHS[len(word)] for word in words]:
-                    return [words]  # The common case.
+                args = lines[2::2]
+                if lines[1:-1:2] == [_LENGTHS[len(word)] for word in args]:
+                    return [args]  # The common case.
         commands: list[list[bytes]] = []
         easy = data and data[-1] == _NEWLINE and not self._buffer and not _begins_long(data)
         if easy and self._parse_fast(data, commands):
@@ -216,15 +216,15 @@ class RequestParser:
         if end < 0:
             return -1
         self._searched = 0
-        words = split_inline(bytes(buffer[start:end]).removesuffix(b"\r"))
-        if len(words) > self.max_arguments:
+        args = split_inline(bytes(buffer[start:end]).removesuffix(b"\r"))
+        if len(args) > self.max_arguments:
             raise _error("too big inline request")
-        if words:
-            first = words[0].lower()
+        if args:
+            first = args[0].lower()
             if first == b"post" or first.startswith(b"host:"):
                 # Block cross-protocol attacks: a web page can make a browser POST commands to this port.
                 raise _error("the request is HTTP, and this is a Redis port")
-            commands.append(words)
+            commands.append(args)
         return end + 1
 
     def _array(self, buffer: bytes | bytearray, start: int, commands: list[list[bytes]]) -> int:
@@ -239,8 +239,8 @@ class RequestParser:
                 return self._no_header(buffer, start, start)
             position = header.end()
             count = int(header[1])
-            least = position - start + count * _MIN_ARGUMENT_BYTES
-            if count > self.max_arguments or least > limit or count < _MIN_COUNT:
+            min_bytes = position - start + count * _MIN_ARGUMENT_BYTES
+            if count > self.max_arguments or min_bytes > limit or count < _MIN_COUNT:
                 raise _error(
                     "unauthenticated multibulk length" if self.unauthenticated else "invalid multibulk length"
                 )
@@ -283,8 +283,8 @@ class RequestParser:
         first = position == start
         if position - start != self._position:
             self._position = self._searched = position - start
-        complaint = "too big mbulk count string" if first else "too big bulk count string"
-        end = self._line_end(buffer, start, position, b"\r", complaint)
+        error_text = "too big mbulk count string" if first else "too big bulk count string"
+        end = self._line_end(buffer, start, position, b"\r", error_text)
         if end < 0:
             return -1
         if first:
@@ -294,14 +294,16 @@ class RequestParser:
             raise _error(f"expected '$', got '{found}'")
         raise _error("invalid bulk length")
 
-    def _line_end(self, buffer: bytes | bytearray, start: int, line: int, stop: bytes, complaint: str) -> int:
+    def _line_end(
+        self, buffer: bytes | bytearray, start: int, line: int, stop: bytes, error_text: str
+    ) -> int:
         """Return the offset of the line terminator, or -1 if it has not arrived. Raise if the line is too
         long.
         """
         end = buffer.find(stop, start + self._searched)
         until = len(buffer) if end < 0 else end
         if until - line > LINE_BYTES:
-            raise _error(complaint)
+            raise _error(error_text)
         if end < 0 or (stop == b"\r" and end + 1 == len(buffer)):
             self._searched = until - start
             self._needed = len(buffer) - start + 1

@@ -402,10 +402,12 @@ def with_alerts(
     return msgspec.structs.replace(catalogue, alerts=alerts) if alerts != catalogue.alerts else catalogue
 
 
-def with_allowed_nodes(catalogue: Catalogue, name: str, homes: tuple[int, ...]) -> Catalogue:
+def with_allowed_nodes(catalogue: Catalogue, name: str, allowed_nodes: tuple[int, ...]) -> Catalogue:
     """Restrict a keyspace to these nodes. An empty tuple removes the restriction."""
     others = {other: nodes for other, nodes in catalogue.allowed_nodes.items() if other != name}
-    return msgspec.structs.replace(catalogue, allowed_nodes={**others, name: homes} if homes else others)
+    return msgspec.structs.replace(
+        catalogue, allowed_nodes={**others, name: allowed_nodes} if allowed_nodes else others
+    )
 
 
 def layout_of(catalogue: Catalogue) -> Layout:

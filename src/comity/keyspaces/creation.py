@@ -78,15 +78,15 @@ def checked_partition(protocol: AnyProtocol, partition: str, shards: int, ranges
             f"{protocol.name} does not support range partitioning, because it replicates each key "
             "independently; use PARTITION hash, or a log-replicated mode such as raft or chain"
         )
-    most = {WHOLE: 1, RANGE: min(ranges, MAX_SHARDS)}.get(partition, MAX_SHARDS)
-    if shards > most:
+    max_shards = {WHOLE: 1, RANGE: min(ranges, MAX_SHARDS)}.get(partition, MAX_SHARDS)
+    if shards > max_shards:
         more = (
             "; a range-partitioned keyspace starts with one shard and can be split once it has keys"
             if partition == RANGE
             else ""
         )
         raise KeyspaceError(
-            f"too many shards ({shards}): the maximum for {partition} partitioning is {most}{more}"
+            f"too many shards ({shards}): the maximum for {partition} partitioning is {max_shards}{more}"
         )
     return partition
 

@@ -159,17 +159,17 @@ def as_text(explained: Mapping[str, Any]) -> str:
     here = explained["at"][level]
     title = f"keyspace {explained['name']}" if explained["name"] else "a keyspace"
     foreign = explained["replication"] == ENGINE
-    holders = f"through {counted(replicas, 'node')}" if foreign else counted(replicas, "replica")
+    replicas_text = f"through {counted(replicas, 'node')}" if foreign else counted(replicas, "replica")
     lines = [
-        f"{title}: {explained['replication']}, {level}, {holders}",
+        f"{title}: {explained['replication']}, {level}, {replicas_text}",
         *_summary(explained, here),
         "",
         "details",
         *_row("mode", explained["summary"]),
     ]
     if explained["options"]:
-        words = ", ".join(f"{name} = {_shown(value)}" for name, value in explained["options"].items())
-        lines += _row("options", words)
+        options_text = ", ".join(f"{name} = {_shown(value)}" for name, value in explained["options"].items())
+        lines += _row("options", options_text)
     lines += _row("PACELC", _classes(explained, here))
     if foreign:
         lines += _engine(explained["engine"]) if "engine" in explained else []
@@ -278,14 +278,14 @@ def _shown(value: Any) -> str:
 
 
 def _classes(explained: Mapping[str, Any], here: Mapping[str, Any]) -> str:
-    words = {
+    labels = {
         "PC": "consistent during a partition",
         "PA": "available during a partition",
         "EC": "consistent otherwise",
         "EL": "low latency otherwise",
     }
     partition, otherwise = explained["pacelc"].split("/")
-    text = f"{explained['pacelc']}, {words[partition]}, {words[otherwise]}: {explained['reason']}"
+    text = f"{explained['pacelc']}, {labels[partition]}, {labels[otherwise]}: {explained['reason']}"
     weaker = [
         f"{explained['level']} {what} are {here[what]}"
         for what in ("reads", "writes")
@@ -313,8 +313,8 @@ def _costs(here: Mapping[str, Any]) -> str:
 
 def format_range(round_trips: RoundTrips | list[float]) -> str:
     """Format a (minimum, maximum) pair as "1" or "1 to 2"."""
-    least, most = round_trips
-    return f"{least:g}" if least == most else f"{least:g} to {most:g}"
+    low, high = round_trips
+    return f"{low:g}" if low == high else f"{low:g} to {high:g}"
 
 
 def _faults(explained: Mapping[str, Any]) -> str:
@@ -338,10 +338,10 @@ def _loss(explained: Mapping[str, Any]) -> str:
 
 
 def _served(side: Mapping[str, str]) -> str:
-    words = {"yes": "{} served", "no": "{} rejected", "some": "{} sometimes served"}
+    templates = {"yes": "{} served", "no": "{} rejected", "some": "{} sometimes served"}
     if side["reads"] == side["writes"]:
-        return words[side["reads"]].format("reads and writes")
-    return ", ".join(words[side[what]].format(what) for what in ("reads", "writes"))
+        return templates[side["reads"]].format("reads and writes")
+    return ", ".join(templates[side[what]].format(what) for what in ("reads", "writes"))
 
 
 def _failover_time(explained: Mapping[str, Any]) -> str:

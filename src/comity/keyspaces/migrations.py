@@ -87,12 +87,12 @@ def abort(catalogue: Catalogue, name: str, error: str) -> Catalogue:
         catalogue = without_groups(catalogue, move.targets)
         if catalogue.desired.get(name, move.desired) != move.desired:
             return replace(catalogue, migrations=_without(catalogue.migrations, name))
-    troubles = {**_without(catalogue.errors, name), name: error}
+    errors = {**_without(catalogue.errors, name), name: error}
     return replace(
         catalogue,
         desired=_without(catalogue.desired, name),
         migrations=_without(catalogue.migrations, name),
-        errors=dict(list(troubles.items())[-MAX_KEYSPACES:]),
+        errors=dict(list(errors.items())[-MAX_KEYSPACES:]),
     )
 
 
@@ -275,16 +275,18 @@ def cut_over(catalogue: Catalogue, name: str, floors: Mapping[int, tuple[bytes, 
         key: replace(group, floor=floors.get(group.number, ())) if group.number in move.targets else group
         for key, group in catalogue.keyspaces.items()
     }
-    asked = _without(catalogue.requested_shards, name) if move.after is None else catalogue.requested_shards
+    requested = (
+        _without(catalogue.requested_shards, name) if move.after is None else catalogue.requested_shards
+    )
     if move.after is not None and move.desired.part is None:
-        asked = {**asked, name: move.desired.shards}
+        requested = {**requested, name: move.desired.shards}
     over = replace(move, stage=CLEARING, since=catalogue.version + 1, after=None, targets=())
     done = catalogue.desired.get(name) == move.desired
     return replace(
         with_allowed_nodes(catalogue, name, () if move.after is None else move.desired.allowed_nodes),
         keyspaces=keyspaces,
         shards=shards,
-        requested_shards=asked,
+        requested_shards=requested,
         dropped_with_keys=(
             *(other for other in catalogue.dropped_with_keys if other != name),
             *([name] if move.desired.keep_keys else []),

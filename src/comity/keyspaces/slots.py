@@ -43,11 +43,11 @@ def slot_map(catalogue: Catalogue, members: Sequence[int], living: Collection[in
     front of the same list, so redirections end.
     """
     shards = primary_shard_map(catalogue)
-    holders = {group.number: group.nodes for group in catalogue.keyspaces.values()}
+    nodes_by_group = {group.number: group.nodes for group in catalogue.keyspaces.values()}
     evenly = initial_shards(HASH, range(len(members))).slots()
     found: list[SlotRange] = []
     for first, last, number in shards.slots() if shards is not None else [(0, SLOTS - 1, 0)]:
-        nodes = tuple(node for node in holders.get(number, ()) if node in living and node in members)
+        nodes = tuple(node for node in nodes_by_group.get(number, ()) if node in living and node in members)
         if shards is not None and nodes:
             found.append(SlotRange(first, last, nodes))
             continue

@@ -68,17 +68,17 @@ class _LoadedCluster(MeasuredCluster):
         self.written = 0
         self.connections: dict[int, list[ProbeConnection]] = {node: [] for node in self.processes}
 
-    def execute(self, *words: str | int) -> None:
+    def execute(self, *args: str | int) -> None:
         """Run a command on node 1 and wait for it. Raises `ViolationFound` if it fails or times out."""
         sample = Sample(kind=WRITE, node=1, key="", sent_ns=self.world.now_ns)
-        ProbeConnection(self, 1, "").send(sample, encode(*words), _ignore)
+        ProbeConnection(self, 1, "").send(sample, encode(*args), _ignore)
         for _ in range(600):
             if sample.ended_ns >= 0:
                 break
             self.pass_time(100)
         if sample.outcome != OK:
             answer = sample.answer or "no answer"
-            raise ViolationFound("liveness", f"{' '.join(map(str, words))}: {answer}")
+            raise ViolationFound("liveness", f"{' '.join(map(str, args))}: {answer}")
 
     def write(self, node: int) -> None:
         """Write the next key through `node`, and schedule the following write."""

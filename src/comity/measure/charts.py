@@ -22,21 +22,21 @@ STALE_COLOURS = {"minority": "#c2255c", "majority": "#845ef7"}
 
 
 class Axis(msgspec.Struct, frozen=True, kw_only=True):
-    """A horizontal axis from `least` to `most`: linear if `least` is 0, otherwise logarithmic."""
+    """A horizontal axis from `low` to `high`: linear if `low` is 0, otherwise logarithmic."""
 
     x: float
     width: float
-    least: float
-    most: float
+    low: float
+    high: float
     ticks: tuple[float, ...]
     unit: str
 
     def at(self, value: float) -> float:
         """Return the x coordinate of `value`, clamped to the axis."""
-        value = min(max(value, self.least), self.most)
-        if not self.least:
-            return self.x + self.width * value / self.most
-        return self.x + self.width * math.log(value / self.least) / math.log(self.most / self.least)
+        value = min(max(value, self.low), self.high)
+        if not self.low:
+            return self.x + self.width * value / self.high
+        return self.x + self.width * math.log(value / self.low) / math.log(self.high / self.low)
 
     def draw(self, top: float, bottom: float) -> Iterable[Markup]:
         """Yield the grid lines, tick labels and unit."""
@@ -53,9 +53,9 @@ def pacelc(measured: Sequence[Measurement], promises: Mapping[str, Guarantees], 
     """
     bottom = TOP + ROW * len(measured)
     latency = _logarithmic(LEFT, 300, 0.1, 3_000, "median latency per region (ms, log scale)")
-    served = Axis(x=590, width=190, least=0, most=100, ticks=(0, 50, 100), unit="% of requests")
+    availability = Axis(x=590, width=190, low=0, high=100, ticks=(0, 50, 100), unit="% of requests")
     stale = _logarithmic(842, 220, 10, 100_000, "age of the stalest read (ms, log scale)")
-    parts = [*latency.draw(TOP, bottom), *served.draw(TOP, bottom), *stale.draw(TOP, bottom)]
+    parts = [*latency.draw(TOP, bottom), *availability.draw(TOP, bottom), *stale.draw(TOP, bottom)]
     first = measured[0]
     title = f"PACELC, measured: {first.replicas} replicas, topology {first.topology}"
     parts += [
@@ -79,7 +79,7 @@ def pacelc(measured: Sequence[Measurement], promises: Mapping[str, Guarantees], 
     for position, each in enumerate(measured):
         y = TOP + ROW * position
         parts.append(path(f"M{NAME_X} {y:.0f}H1150", stroke="#ced4da"))
-        parts += _row(each, promises.get(each.kind), y, latency, served, stale)
+        parts += _row(each, promises.get(each.kind), y, latency, availability, stale)
     notes = [
         "Availability excludes the time to detect the partition. Staleness: ○ no stale reads, – no "
         "successful reads.",
@@ -92,13 +92,13 @@ def pacelc(measured: Sequence[Measurement], promises: Mapping[str, Guarantees], 
 
 
 def _row(
-    each: Measurement, promise: Guarantees | None, y: float, latency: Axis, served: Axis, stale: Axis
+    each: Measurement, promise: Guarantees | None, y: float, latency: Axis, availability: Axis, stale: Axis
 ) -> Iterable[Markup]:
     yield text(NAME_X, y + 22, each.kind, "head")
-    words = each.level
+    label = each.level
     if promise is not None:
-        words = f"P{promise.partition}/E{promise.otherwise}, {each.level}"
-    yield text(NAME_X, y + 38, words, "small")
+        label = f"P{promise.partition}/E{promise.otherwise}, {each.level}"
+    yield text(NAME_X, y + 38, label, "small")
     for offset, colour, what in ((18, READ_COLOUR, "reads"), (38, WRITE_COLOUR, "writes")):
         medians = []
         for region, phases in each.regions.items():
@@ -114,12 +114,12 @@ def _row(
             yield circle(latency.at(median), y + offset, 4.5, tooltip, fill=colour, fill_opacity=0.85)
         cut = 100 * getattr(each.minority.settled, what).available
         other = 100 * getattr(each.majority.settled, what).available
-        width = max(1.5, served.at(cut) - served.x)
+        width = max(1.5, availability.at(cut) - availability.x)
         tooltip = f"{what}, minority side: {cut:.0f} %"
-        yield rect(served.x, y + offset - 6, width, 12, tooltip, rx=2, fill=colour, fill_opacity=0.85)
-        tick = f"M{served.at(other):.1f} {y + offset - 8}v16"
+        yield rect(availability.x, y + offset - 6, width, 12, tooltip, rx=2, fill=colour, fill_opacity=0.85)
+        tick = f"M{availability.at(other):.1f} {y + offset - 8}v16"
         yield path(tick, f"{what}, majority side: {other:.0f} %", stroke="#212529", stroke_width=2.5)
-        yield text(served.x + served.width + 8, y + offset + 4, f"{cut:.0f} %", "small")
+        yield text(availability.x + availability.width + 8, y + offset + 4, f"{cut:.0f} %", "small")
     for offset, name, side in ((18, "minority", each.minority), (38, "majority", each.majority)):
         yield from _staleness(y + offset, STALE_COLOURS[name], side, stale)
 
@@ -182,13 +182,13 @@ def failover(gaps: Sequence[FailoverSummary], *, deadline_ms: int, topology: str
     return document(left + 664, bottom + 56, title, parts)
 
 
-def _logarithmic(x: float, width: float, least: float, most: float, unit: str) -> Axis:
+def _logarithmic(x: float, width: float, low: float, high: float, unit: str) -> Axis:
     ticks = []
-    tick = least
-    while tick <= most * 1.001:
+    tick = low
+    while tick <= high * 1.001:
         ticks.append(tick)
         tick *= 10
-    return Axis(x=x, width=width, least=least, most=most, ticks=tuple(ticks), unit=unit)
+    return Axis(x=x, width=width, low=low, high=high, ticks=tuple(ticks), unit=unit)
 
 
 def balancing(found: Sequence[BalancerResult], moved: Mapping[str, float]) -> str:
@@ -236,7 +236,7 @@ def balancing(found: Sequence[BalancerResult], moved: Mapping[str, float]) -> st
 
 
 def _legend(x: float, y: float, entries: Iterable[tuple[str, str]]) -> Iterable[Markup]:
-    for words, colour in entries:
+    for label, colour in entries:
         yield rect(x, y - 5, 14, 10, rx=2, fill=colour)
-        yield text(x + 20, y + 4, words)
-        x += 40 + 6.8 * len(words)
+        yield text(x + 20, y + 4, label)
+        x += 40 + 6.8 * len(label)

@@ -149,7 +149,7 @@ class Probes:
         """
         self.keys: dict[int, list[Key]] = {}
         self.named: dict[str, Key] = {}
-        self._lines: dict[int, list[ProbeConnection]] = {node: [] for node in cluster.processes}
+        self._connections: dict[int, list[ProbeConnection]] = {node: [] for node in cluster.processes}
         self._turn: dict[tuple[str, int], int] = {}
         self._keys_created = 0
         self.reading = self.writing = self.writes_one_time_keys = True
@@ -227,7 +227,7 @@ class Probes:
 
     def _send(self, sample: Sample, command: bytes, done: Callable[[Sample], None]) -> None:
         self.samples.append(sample)
-        lines = self._lines[sample.node]
+        lines = self._connections[sample.node]
         line = next((line for line in lines if line.free), None)
         if line is None:
             line = ProbeConnection(self.cluster, sample.node, self.level)
@@ -237,7 +237,7 @@ class Probes:
     @property
     def waiting(self) -> int:
         """Number of requests in flight."""
-        return sum(not line.free for lines in self._lines.values() for line in lines)
+        return sum(not line.free for lines in self._connections.values() for line in lines)
 
     def read_once(self, node: int, key: str) -> Sample:
         """Send one read of `key` that is not included in `samples`."""

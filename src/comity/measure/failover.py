@@ -60,7 +60,7 @@ class _Writer:
     def __init__(self, cluster: MeasuredCluster, node: int) -> None:
         self.cluster = cluster
         self.node = node
-        self.line = ProbeConnection(cluster, node, "")
+        self.connection = ProbeConnection(cluster, node, "")
         self.count = 0
         self.errors = 0
         self.acknowledged_ns: list[int] = []
@@ -69,7 +69,7 @@ class _Writer:
         self.count += 1
         key = f"{NAME}:all" if self.count % 2 else f"{NAME}:own{self.node}"
         sample = Sample(kind=WRITE, node=self.node, key=key, sent_ns=self.cluster.world.now_ns)
-        self.line.send(sample, encode("SET", key, self.count), self._written)
+        self.connection.send(sample, encode("SET", key, self.count), self._written)
 
     def _written(self, sample: Sample) -> None:
         if sample.outcome == OK:

@@ -274,13 +274,13 @@ def _staleness(probes: Probes, sample: Sample) -> tuple[int, int]:
     return missed_versions(key, sample.sent_ns, sample.version)
 
 
-def missed_versions(key: Key, asked_ns: int, seen: int) -> tuple[int, int]:
-    """Return (age of the oldest, count) of the versions above `seen` acknowledged before `asked_ns`."""
-    newest = bisect_left(key.acknowledged, (asked_ns, 0))
+def missed_versions(key: Key, requested_ns: int, seen: int) -> tuple[int, int]:
+    """Return (age of the oldest, count) of the versions above `seen` acknowledged before `requested_ns`."""
+    newest = bisect_left(key.acknowledged, (requested_ns, 0))
     first = bisect_right(key.acknowledged, seen, key=lambda each: each[1])
     if first >= newest:
         return 0, 0
-    return asked_ns - key.acknowledged[first][0], newest - first
+    return requested_ns - key.acknowledged[first][0], newest - first
 
 
 def _converge(cluster: MeasuredCluster, probes: Probes, plan: Plan, healed_ns: int) -> float:
@@ -329,7 +329,7 @@ def _count_lost(cluster: MeasuredCluster, probes: Probes, plan: Plan) -> tuple[i
     shown: dict[str, int] = {}
     for node in cluster.processes:  # One node at a time, because concurrent reads of a key may contend.
         samples = [probes.read_once(node, name) for name in wanted]
-        _wait(cluster, plan, lambda asked=samples: all(each.ended_ns >= 0 for each in asked))  # type: ignore[misc]
+        _wait(cluster, plan, lambda awaited=samples: all(each.ended_ns >= 0 for each in awaited))  # type: ignore[misc]
         for sample in samples:
             if sample.outcome == OK:
                 shown[sample.key] = max(sample.version, shown.get(sample.key, 0))

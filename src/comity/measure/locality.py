@@ -72,14 +72,14 @@ def _levels(kind: KeyspaceMode, replicas: int) -> tuple[str, ...]:
 
 def _run_probes(cluster: MeasuredCluster, kind: KeyspaceMode, replicas: int) -> dict[str, Probes]:
     """Run probes at every supported consistency level, and return them by level."""
-    asked = {}
+    samples_by_node = {}
     for level in _levels(kind, replicas):
         probes = Probes(cluster, prefix=f"{NAME}:{level}.", level=level, keys=1)
         probes.writes_one_time_keys = False
         probes.start(PERIOD_MS * MILLISECOND_NS)
-        asked[level] = probes
+        samples_by_node[level] = probes
     cluster.pass_time(DURATION_MS)
-    return asked
+    return samples_by_node
 
 
 def _median_ms(took_ns: Sequence[int]) -> float:

@@ -238,13 +238,13 @@ def _check_round_trips(measured: Measurement, promise: Guarantees) -> Iterable[s
         ("read", service.read_round_trips, measured.ruler.reads),
         ("write", service.write_round_trips, measured.ruler.writes),
     ):
-        least, most = promised
+        low, high = promised
         if min(counted) < 0:
             yield f"a {what} got no reply although there were no faults"
-        elif abs(min(counted) - least) > ROUND_TRIP_SLACK:
-            yield f"a {what} should take {least:g} round trips at best; it took {min(counted):g}"
-        elif max(counted) > most + ROUND_TRIP_SLACK:
-            yield f"a {what} should take at most {most:g} round trips; it took {max(counted):g}"
+        elif abs(min(counted) - low) > ROUND_TRIP_SLACK:
+            yield f"a {what} should take {low:g} round trips at best; it took {min(counted):g}"
+        elif max(counted) > high + ROUND_TRIP_SLACK:
+            yield f"a {what} should take at most {high:g} round trips; it took {max(counted):g}"
     for what, figures in (("reads", measured.steady.reads), ("writes", measured.steady.writes)):
         if figures.available < MIN_AVAILABILITY:
             yield f"without faults only {figures.available:.1%} of the {what} succeeded"
@@ -265,13 +265,13 @@ def _check_availability(measured: Measurement, promise: Guarantees) -> Iterable[
                 mixed = [share for share in side.runs if 1 - MIN_AVAILABILITY < share < MIN_AVAILABILITY]
                 if mixed:
                     yield f"a {name} should serve all {what} or none; in one run {mixed[0]:.1%} succeeded"
-    served = promise.on_majority(measured.level, measured.replicas, writes=True) == YES
+    available = promise.on_majority(measured.level, measured.replicas, writes=True) == YES
     limit = promise.failover_ns / 1e6 + (VIEW_CHANGE_MS if promise.control_group else 0)
     if promise.failover_ns or promise.control_group:
         limit += RETRY_MS
     limit += 4 * measured.longest_round_trip_ms + MARGIN_MS
     first = measured.majority.first_answer_ms
-    if served and not 0 <= first <= limit:
+    if available and not 0 <= first <= limit:
         yield f"the majority should fail over within about {limit:.0f} ms; it took {first:.0f} ms"
 
 

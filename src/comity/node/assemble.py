@@ -64,7 +64,7 @@ from comity.node.groups.peer_input import PeerHandler, PeerInput, decoding, igno
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.groups.scheduler import GroupScheduler
-from comity.node.groups.space_reclaimer import Reclaimer
+from comity.node.groups.space_reclaimer import SpaceReclaimer
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
@@ -138,9 +138,9 @@ class Components:
         metadata = next(keyspace for keyspace in config.keyspaces if keyspace.name == DEFAULT)
         self.router = router = KeyRouter(context, self.protocols[metadata.replication])
         self.scheduler = GroupScheduler(context, router)
-        self.disk = DiskHealth(context, self.wal, router.hand_over)
+        self.disk = DiskHealth(context, self.wal, router.transfer_leaderships)
         self.jobs = StorageJobs(context, self.disk, self.wal, engine, router.replicas, upcalls.on_flush_begin)
-        self.reclaimer = Reclaimer(self.jobs)
+        self.reclaimer = SpaceReclaimer(self.jobs)
         self.control = MetadataGroup(context, router, config.users, upcalls.refresh_catalogue)
         join_tokens = JoinTokens(self.control)
         self.peers = Peers(
@@ -358,7 +358,7 @@ class _Upcalls:
         self._node = node
 
     def on_flush_begin(self) -> None:
-        self._node.reclaimer.flush_begins()
+        self._node.reclaimer.on_flush_begin()
 
     def refresh_catalogue(self) -> None:
         self._node.keyspaces.adopt()

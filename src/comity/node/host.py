@@ -89,7 +89,7 @@ class Host(Components):
         Deadlines may be conservative, so a call that comes early returns False and saves a turn.
         """
         self.scheduler.on_timer()
-        self.jobs.consider()
+        self.jobs.tick()
         self.context.timers.fire_due(self.context.now_ns)
         return self.has_work()
 
@@ -150,7 +150,7 @@ class Host(Components):
         self.context.stopping = True
         self.drain.begin()
         self._stop_deadline_ns = self.context.now_ns + STOP_GRACE_NS
-        self.router.hand_over()
+        self.router.transfer_leaderships()
         self.context.log_event("host stopping")
 
     def _continue_stop(self) -> None:
@@ -253,7 +253,7 @@ class Host(Components):
                     elif group.apply(now, share):
                         backlogged[key] = None
                 self.scheduler.schedule(group)
-            self.jobs.consider()
+            self.jobs.tick()
             self.keyspaces.tick()
             if self.scripts.has_pending_work:
                 self.scripts.tick()
@@ -284,7 +284,7 @@ class Host(Components):
         if context.engine_calls:
             turn.engine_calls, context.engine_calls = context.engine_calls, []
         if self.peers.links_changed:
-            turn.links = self.peers.take_links()
+            turn.links = self.peers.drain_links()
         turn.cluster_key = self.keyspaces.cluster_key.poll_new_key()
         # If work is left over, ask for another turn immediately.
         if backlogged or clients.resumable or context.dirty or coordinator.has_pending_work:

@@ -111,10 +111,10 @@ class _Collector:
             labels=["keyspace"],
         )
         for number, histogram in metrics.groups.items():
-            if served := self.host.router.handles_of(number):
+            if handles := self.host.router.handles_of(number):
                 buckets, total = _buckets(histogram)
-                by_keyspace.add_metric([served[0].name], buckets, total)
-                failures.add_metric([served[0].name], histogram.failed)
+                by_keyspace.add_metric([handles[0].name], buckets, total)
+                failures.add_metric([handles[0].name], histogram.failed)
         yield by_keyspace
         yield failures
 

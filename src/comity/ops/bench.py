@@ -165,8 +165,8 @@ class _Connection(asyncio.Protocol):
         """Send AUTH before the first pipeline. Raise `UnreachableError` if the server rejects it."""
         assert self._transport is not None
         self._auth_reply = asyncio.get_running_loop().create_future()
-        words = ("AUTH", login.user or "default", login.password)
-        self._transport.write(hiredis.pack_command(words))  # type: ignore[arg-type]
+        args = ("AUTH", login.user or "default", login.password)
+        self._transport.write(hiredis.pack_command(args))  # type: ignore[arg-type]
         reply = await self._auth_reply
         if isinstance(reply, hiredis.ReplyError):
             raise UnreachableError(explain_error(reply))

@@ -137,7 +137,7 @@ def double_votes(charter: Charter, statuses: dict[int, ReplicaStatus | str]) -> 
         if not isinstance(each, str)
         for proof in each.double_votes.values()
     ]
-    return {proof.first.node: proof for proof in proofs if proof.holds(charter)}
+    return {proof.first.node: proof for proof in proofs if proof.is_valid(charter)}
 
 
 def _query_replica(charter: Charter, replica: Replica, *amendment: bytes) -> ReplicaStatus | str:

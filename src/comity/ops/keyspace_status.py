@@ -74,9 +74,9 @@ def query_keyspaces(address: str, name: str = "") -> list[KeyspaceStatus]:
     client = connect(address)
     try:
         rows = [row for row in client.execute_command("KEYSPACE", "LIST") if name in ("", row[0])]
-        asked = [row[0] for row in rows] or [name]
+        names = [row[0] for row in rows] or [name]
         pipeline = client.pipeline(transaction=False)
-        for each in asked:
+        for each in names:
             pipeline.execute_command("KEYSPACE", "INFO", each)
         answers = pipeline.execute(raise_on_error=False)
     finally:
@@ -178,9 +178,9 @@ def format_progress(move: Mapping[str, Any]) -> str:
     shards = move["shards"]
     where = f" to {move['to']}" if move["to"] != "nothing" else ""
     several = f" in {shards} shards" if shards > 1 else ""
-    brought = f", {move['brought']:,} keys copied" if move["brought"] else ""
+    copied = f", {move['brought']:,} keys copied" if move["brought"] else ""
     reason = "; ".join(filter(None, (move.get("reason", ""), move["trouble"].strip())))
-    return f"{move['stage']}{where}{several}{brought}" + (f" ({reason})" if reason else "")
+    return f"{move['stage']}{where}{several}{copied}" + (f" ({reason})" if reason else "")
 
 
 def is_interactive() -> bool:

@@ -35,16 +35,16 @@ class Login(NamedTuple):
         """Return a URL with these credentials for `hosts` (HOST:PORT,...). This is the inverse of
         `login_in`.
         """
-        who = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}@" if self.password else ""
-        return f"redis{'s' * self.secure}://{who}{hosts}"
+        userinfo = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}@" if self.password else ""
+        return f"redis{'s' * self.secure}://{userinfo}{hosts}"
 
     @property
     def for_http(self) -> dict[str, str]:
         """The HTTP Basic authentication header for the admin port, if there is a password."""
         if not self.password:
             return {}
-        said = base64.b64encode(f"{self.user or 'default'}:{self.password}".encode()).decode()
-        return {"Authorization": f"Basic {said}"}
+        credentials = base64.b64encode(f"{self.user or 'default'}:{self.password}".encode()).decode()
+        return {"Authorization": f"Basic {credentials}"}
 
     @property
     def context(self) -> ssl.SSLContext | None:
@@ -81,8 +81,8 @@ def login_in(url: str) -> tuple[Login, str]:
         raise ValueError(
             f"--url is {redact_url(url)!r}; it must be redis://HOST:PORT, or rediss:// with TLS{engine}"
         )
-    said, at, hosts = rest.rpartition("@")
-    user, colon, password = said.partition(":")
+    userinfo, at, hosts = rest.rpartition("@")
+    user, colon, password = userinfo.partition(":")
     if at and not colon:
         raise ValueError("--url has a user without a password; use rediss://USER:PASSWORD@HOST:PORT")
     ca = os.environ.get("COMITY_CA", "")

@@ -56,16 +56,16 @@ def query_members(url: str) -> list[NodeStatus]:
     """
     addresses = resolve_url(url)
     with ThreadPoolExecutor(MAX_CONCURRENT_QUERIES) as pool:
-        asked = dict(zip(addresses, pool.map(_status, addresses), strict=True))
-        answers = {address: found if isinstance(found, dict) else None for address, found in asked.items()}
+        replies = dict(zip(addresses, pool.map(_status, addresses), strict=True))
+        answers = {address: found if isinstance(found, dict) else None for address, found in replies.items()}
         first = next((status for status in answers.values() if status is not None), None)
         if first is None:
             raise NoNodeReachableError(
-                unreachable_message(addresses, f"{addresses[0]}: {asked[addresses[0]]}")
+                unreachable_message(addresses, f"{addresses[0]}: {replies[addresses[0]]}")
             )
         members = {int(node): found["redis"] for node, found in first["addresses"].items()}
-        unasked = [redis for redis in members.values() if redis and redis not in answers]
-        for address, found in zip(unasked, pool.map(_status, unasked), strict=True):
+        unqueried = [redis for redis in members.values() if redis and redis not in answers]
+        for address, found in zip(unqueried, pool.map(_status, unqueried), strict=True):
             answers[address] = found if isinstance(found, dict) else None
     return _match_replies(members, answers.items())
 

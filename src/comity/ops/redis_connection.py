@@ -165,9 +165,9 @@ def execute(url: str, *args: str) -> Any:
 def explain_error(error: Exception) -> str:
     """Return advice for a known connection or authentication error, or else the error's own message."""
     text = str(error)
-    said = text.lower()
+    lowered = text.lower()
     for sign, advice in _ADVICE.items():
-        if sign in said:
+        if sign in lowered:
             return advice
     return text
 

@@ -54,7 +54,7 @@ def _node_files(seen: NodeStatus) -> dict[str, str]:
         return {"away.txt": f"unreachable at {seen.redis}\n"}
     files = {"status.json": json.dumps(seen.status, indent=1)}
     with connect(seen.redis) as client:
-        for name, words in {
+        for name, args in {
             "info.txt": ("INFO", "everything"),
             "events.json": ("COMITY.EVENTS",),
             "cluster.json": ("COMITY.CLUSTER",),
@@ -63,7 +63,7 @@ def _node_files(seen: NodeStatus) -> dict[str, str]:
             "latency.json": ("LATENCY", "LATEST"),
         }.items():
             try:
-                files[name] = _redacted(name, client.execute_command(*words))
+                files[name] = _redacted(name, client.execute_command(*args))
             except (redis.RedisError, OSError) as error:
                 files[name] = f"{explain_error(error)}\n"
     return files

@@ -109,8 +109,8 @@ class _Costs:
         for group in groups:
             for node in group.nodes:
                 work[node] = work.get(node, 0.0) + group.work(node)
-        least = MIN_SAMPLE_SHARE * max(work.values(), default=0.0)
-        self._command = {node: part / work[node] for node, part in busy.items() if work[node] > least}
+        min_work = MIN_SAMPLE_SHARE * max(work.values(), default=0.0)
+        self._command = {node: part / work[node] for node, part in busy.items() if work[node] > min_work}
         known = sorted(self._command.values())
         self._usual = known[len(known) // 2] if known else 0.0
 
@@ -131,16 +131,16 @@ def _best_step(
     """Return the best step for the busiest node that can be relieved, or None if there is none."""
     for node in sorted(load, key=lambda each: (-load[each], each)):
         takers = {taker for taker, part in load.items() if load[node] - part > threshold * load[node]}
-        best, most = None, MIN_GAIN * load[node] / max(1, costs.counts[node])
+        best, best_gain = None, MIN_GAIN * load[node] / max(1, costs.counts[node])
         for group in groups if takers else ():
-            if node not in group.nodes or costs.of(group.work(node), node) + costs.idle <= most:
+            if node not in group.nodes or costs.of(group.work(node), node) + costs.idle <= best_gain:
                 continue  # Even removing the whole group would not beat the best step so far.
             for step in _candidate_steps(group, node, takers, costs):
                 gain = min(step.source_relief, load[node] - load[step.target] - step.target_cost)
-                if gain <= max(most, step.source_relief / 4):
+                if gain <= max(best_gain, step.source_relief / 4):
                     continue  # The gain is too small, or the target would become overloaded.
                 if _shared_labels(step.nodes, machines) <= _shared_labels(step.before, machines):
-                    best, most = step, gain
+                    best, best_gain = step, gain
         if best is not None:
             return best
     return None

@@ -68,8 +68,8 @@ class LeastConnections:
         self._draw = draw
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        least = min(node.in_flight for node in nodes)
-        idle = [node for node in nodes if node.in_flight == least]
+        min_in_flight = min(node.in_flight for node in nodes)
+        idle = [node for node in nodes if node.in_flight == min_in_flight]
         return idle[int(self._draw() * len(idle))]
 
 
@@ -136,11 +136,11 @@ class ConsistentHashing:
                 for copy in range(VIRTUAL_NODES)
             )
             self._names = names
-        most = LOAD_BOUND * (1 + sum(node.in_flight for node in nodes)) / len(nodes)
+        max_load = LOAD_BOUND * (1 + sum(node.in_flight for node in nodes)) / len(nodes)
         start = bisect_left(self._ring, (_ring_position(key), 0))
         for step in range(len(self._ring)):
             node = nodes[self._ring[(start + step) % len(self._ring)][1]]
-            if node.in_flight < most:
+            if node.in_flight < max_load:
                 return node
         raise AssertionError("somebody has no more than the average")
 

@@ -87,18 +87,16 @@ def read(source: str) -> Plugin:
 
 def with_outside(sources: Iterable[str]) -> tuple[dict[str, Protocol | KeyedProtocol], list[str]]:
     """Return the built-in and plugin protocols by name, and an error message per unusable source."""
-    protocols, troubles = load(), []
+    protocols, errors = load(), []
     for source in sources:
         try:
             protocol = read(source).protocol
         except UnusableProtocol as error:
-            troubles.append(str(error))
+            errors.append(str(error))
             continue
         if protocols.setdefault(protocol.name, protocol) is not protocol:
-            troubles.append(
-                f"{source}: ignored, because a protocol named {protocol.name!r} is already loaded"
-            )
-    return protocols, troubles
+            errors.append(f"{source}: ignored, because a protocol named {protocol.name!r} is already loaded")
+    return protocols, errors
 
 
 @contextmanager

@@ -130,12 +130,12 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
         place, quorum = (
             (service.writes, service.write_quorum) if writes else (service.reads, service.read_quorum)
         )
-        holders = self.holders or replicas
+        replica_count = self.holders or replicas
         found = set()
         for size in sizes:
             if place == QUORUM:
-                least, most = max(0, holders - (replicas - size)), min(size, holders)
-                found |= {present >= quorum for present in (least, most)}
+                low, high = max(0, replica_count - (replicas - size)), min(size, replica_count)
+                found |= {present >= quorum for present in (low, high)}
             elif place == STAND_INS:
                 found.add(size >= quorum)
             elif place == PRIMARY:

@@ -19,7 +19,7 @@ class VersionedCore(Protocol):
     def version(self, cell: bytes) -> tuple[int, int]:
         """Return the version of a client's cell. The replica with the highest has the newest value."""
 
-    def covers(self, nodes: Collection[NodeId]) -> bool:
+    def is_read_quorum(self, nodes: Collection[NodeId]) -> bool:
         """Return True if `nodes` together hold every acknowledged write of every key."""
 
 

@@ -42,8 +42,10 @@ _decode = msgspec.json.Decoder(ChainedLine).decode
 
 
 def _digest(before: str, line: Line, number: int) -> str:
-    said = _encode((before, number, line.at_ms, line.kind, line.user, line.address, line.what, line.allowed))
-    return hashlib.sha256(said).hexdigest()
+    encoded = _encode(
+        (before, number, line.at_ms, line.kind, line.user, line.address, line.what, line.allowed)
+    )
+    return hashlib.sha256(encoded).hexdigest()
 
 
 def append_to_chain(before: tuple[int, str], lines: Iterable[Line]) -> tuple[list[bytes], tuple[int, str]]:

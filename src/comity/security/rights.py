@@ -15,7 +15,7 @@ from comity.store.glob import matcher
 COMMAND, KEY, CHANNEL = "command", "key", "channel"
 """The kinds of denial, from least to most specific."""
 
-_LISTENING = {b"SUBSCRIBE": False, b"SSUBSCRIBE": False, b"PSUBSCRIBE": True}
+_SUBSCRIBE_COMMANDS = {b"SUBSCRIBE": False, b"SSUBSCRIBE": False, b"PSUBSCRIBE": True}
 """Commands that name channels, and whether they name patterns."""
 _EVERY_KEY = {b"FLUSHALL": WRITES, b"FLUSHDB": WRITES, b"RANDOMKEY": 0, b"COMITY.BACKUP": READS}
 """Commands that implicitly access all keys, with the permission that they need."""
@@ -115,8 +115,8 @@ class _CompiledSelector:
         """Return a denial for the first channel of the command that this selector does not allow."""
         if "publishes" in command.flags:
             channels, as_written = args[1:2], False
-        elif command.name in _LISTENING:
-            channels, as_written = args[1:], _LISTENING[command.name]
+        elif command.name in _SUBSCRIBE_COMMANDS:
+            channels, as_written = args[1:], _SUBSCRIBE_COMMANDS[command.name]
         else:
             return None
         for channel in channels:
@@ -133,7 +133,7 @@ class _CompiledSelector:
         return any(matches(channel) for matches in self._channel_matchers)
 
 
-class Rights:
+class Permissions:
     """The compiled permissions of one ACL user."""
 
     __slots__ = ("_always_allowed", "_prefixes", "_scopes", "name", "unrestricted", "user")
@@ -227,16 +227,16 @@ def touched_by(command: Command, args: list[bytes]) -> Touched:
 
 
 def _access_mask(access: str) -> int:
-    words = access.split()
-    return READS * ("access" in words) | WRITES * (not {"insert", "update", "delete"}.isdisjoint(words))
+    flags = access.split()
+    return READS * ("access" in flags) | WRITES * (not {"insert", "update", "delete"}.isdisjoint(flags))
 
 
 def _variable_access(name: bytes, args: list[bytes]) -> int:
     """Return the access that SET or BITFIELD needs, which depends on the options."""
-    words = {word.upper() for word in args[3 if name == b"SET" else 2 :]}
+    options = {word.upper() for word in args[3 if name == b"SET" else 2 :]}
     if name == b"SET":
-        return WRITES | (READS if b"GET" in words else 0)
-    return READS | (0 if words.isdisjoint(_CHANGES) else WRITES)
+        return WRITES | (READS if b"GET" in options else 0)
+    return READS | (0 if options.isdisjoint(_CHANGES) else WRITES)
 
 
 def _pattern_of(args: list[bytes]) -> bytes:

@@ -172,7 +172,9 @@ def _password(rule: bytes) -> str:
         found = _ARGON2.fullmatch(rule)
         if found is None:
             raise RuleError("Invalid Argon2 hash; expected $argon2id$v=19$m=...")
-        if any(int(asked) > most for asked, most in zip(found.groups(), _MAX_ARGON2_COSTS, strict=True)):
+        if any(
+            int(cost) > max_cost for cost, max_cost in zip(found.groups(), _MAX_ARGON2_COSTS, strict=True)
+        ):
             raise RuleError(
                 "The Argon2 cost is too high; the maximum is m={},t={},p={}".format(*_MAX_ARGON2_COSTS)
             )
@@ -283,11 +285,11 @@ def redact_rule(rule: bytes) -> bytes:
 
 def described(user: User) -> bytes:
     """Return the rules that define a user, in the order of ACL LIST."""
-    words = [word.encode() for word in flags_of(user)]
-    words += [(password if password[0] == "$" else f"#{password}").encode() for password in user.passwords]
-    words.append(_described(user.root))
-    words += [b"(%b)" % _described(selector) for selector in user.selectors]
-    return b" ".join(words)
+    parts = [word.encode() for word in flags_of(user)]
+    parts += [(password if password[0] == "$" else f"#{password}").encode() for password in user.passwords]
+    parts.append(_described(user.root))
+    parts += [b"(%b)" % _described(selector) for selector in user.selectors]
+    return b" ".join(parts)
 
 
 def read(text: bytes) -> User:

@@ -34,7 +34,7 @@ from comity.replica import (
     TransferLeadership,
 )
 from comity.security.passwords import matches_argon2
-from comity.security.rights import Rights
+from comity.security.rights import Permissions
 from comity.server.dashboard.pages import pages
 from comity.server.http import HttpServer, Request, Response, error_response, json_response, text_response
 from comity.server.listener import split_address
@@ -55,7 +55,7 @@ PROBE_PATHS = frozenset({"/health", "/metrics"})
 """Paths that are served under any Host header, because load balancers and Prometheus send their own."""
 
 
-RouteHandler = Callable[[Request, Rights], Awaitable[Response]]
+RouteHandler = Callable[[Request, Permissions], Awaitable[Response]]
 READ_METHODS, WRITE_METHODS = ("GET", "HEAD"), ("POST",)
 
 
@@ -99,7 +99,7 @@ class AdminPort:
             "/members": AdminRoute(self.members, WRITE_METHODS, (b"KEYSPACE", b"ALTER", b"default")),
             "/keyspaces": AdminRoute(self.keyspaces, WRITE_METHODS),
         }
-        self.server = HttpServer(sockets, self.respond, driver.note, tls)
+        self.server = HttpServer(sockets, self.respond, driver.log_event, tls)
 
     def close(self) -> None:
         """Stop serving."""
@@ -133,11 +133,11 @@ class AdminPort:
             return pages()[request.path]
         if route.methods == WRITE_METHODS:
             body = request.body[:MAX_AUDITED_BODY_BYTES].decode("utf-8", "backslashreplace")
-            words = f"{request.path[1:]} {body}"
-            self.driver.enter(lambda: audit.record(ADMINISTRATION, rights.name, address, words))
+            description = f"{request.path[1:]} {body}"
+            self.driver.enter(lambda: audit.record(ADMINISTRATION, rights.name, address, description))
         return await route.handler(request, rights)
 
-    async def _authenticate(self, request: Request) -> Rights | None:
+    async def _authenticate(self, request: Request) -> Permissions | None:
         """Return the permissions of the request's user, or None if authentication fails."""
         host = self.driver.host
         kind, _, credentials = request.headers.get("authorization", "").partition(" ")
@@ -174,12 +174,12 @@ class AdminPort:
         )
         return rights
 
-    async def health(self, request: Request, rights: Rights) -> Response:
+    async def health(self, request: Request, rights: Permissions) -> Response:
         """Respond with 200 if this node can serve every keyspace, and otherwise with 503 and the reason."""
         healthy, text = self.driver.host.health()
         return text_response(text + "\n", 200 if healthy else 503)
 
-    async def status(self, request: Request, rights: Rights) -> Response:
+    async def status(self, request: Request, rights: Permissions) -> Response:
         """Respond with the JSON that `comity status` shows."""
         status = self.driver.host.status()
         own = status.get("addresses", {}).get(status["node"])
@@ -189,26 +189,26 @@ class AdminPort:
             own["redis"] = next((each.redis for each in members if each.node == status["node"]), "")
         return json_response(status)
 
-    async def metrics(self, request: Request, rights: Rights) -> Response:
+    async def metrics(self, request: Request, rights: Permissions) -> Response:
         """Respond with the metrics in the Prometheus text format."""
         peers = self.driver.peers
         text = render(self.driver.host, peers.auth.dropped, peers.refused)
         return text_response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
-    async def cluster(self, request: Request, rights: Rights) -> Response:
+    async def cluster(self, request: Request, rights: Permissions) -> Response:
         """Respond with the dashboard's data, including the events after `?since=`.
 
         The key `user` is set only for a user who logged in, and only then does the page offer changes.
         """
-        since, sights = request.query.removeprefix("since="), self.driver.host.cluster_status
-        self.driver.deliver(sights.poll_peers)
+        since, status_collector = request.query.removeprefix("since="), self.driver.host.cluster_status
+        self.driver.deliver(status_collector.poll_peers)
         # Called outside `enter`, so that an error here fails only this request and not the node.
-        status = sights.to_json(int(since) if since.isdecimal() and len(since) < MAX_DIGITS else 0)
+        status = status_collector.to_json(int(since) if since.isdecimal() and len(since) < MAX_DIGITS else 0)
         known = "authorization" in request.headers and not rights.user.nopass
         user = rights.name.decode(errors="replace") if known else ""
         return json_response({"user": user, "anybody": rights.user.nopass, **status})
 
-    async def trace(self, request: Request, rights: Rights) -> Response:
+    async def trace(self, request: Request, rights: Permissions) -> Response:
         """Respond with the spans of the trace `?id=`, collected from all nodes."""
         name = request.query.removeprefix("id=")
         if not is_trace_id(name):
@@ -217,10 +217,10 @@ class AdminPort:
         self.driver.deliver(together.request_spans, name)
         return json_response(together.trace(name))
 
-    async def keyspaces(self, request: Request, rights: Rights) -> Response:
+    async def keyspaces(self, request: Request, rights: Permissions) -> Response:
         """Run a KEYSPACE command, such as `{"words": ["ALTER", "orders", "SHARDS", "8"]}`, as this user."""
         try:
-            words = msgspec.json.decode(request.body, type=KeyspaceRequest).words
+            args = msgspec.json.decode(request.body, type=KeyspaceRequest).words
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             return error_response(400, f"invalid request: {error}")
         reader = hiredis.Reader()
@@ -233,7 +233,7 @@ class AdminPort:
 
         client = self.driver.clients.loopback(receive, rights.name)
         try:
-            client.send(hiredis.pack_command(("KEYSPACE", *words)))  # type: ignore[arg-type]
+            client.send(hiredis.pack_command(("KEYSPACE", *args)))  # type: ignore[arg-type]
             answer = await asyncio.wait_for(answered, REPLY_TIMEOUT_S)
         except TimeoutError:
             return error_response(
@@ -247,7 +247,7 @@ class AdminPort:
             return error_response(409, str(answer))
         return json_response({"done": True})
 
-    async def members(self, request: Request, rights: Rights) -> Response:
+    async def members(self, request: Request, rights: Permissions) -> Response:
         """Change a group's members or leader.
 
         The body is `{"action": add|promote|remove|replace|transfer, "node": N, "peer": ..., "redis": ...}`.
@@ -295,12 +295,12 @@ class AdminPort:
 
 
 def check_browser_request(
-    request: Request, anybody: bool = False, allowed_hosts: Collection[str] = ()
+    request: Request, allow_anonymous: bool = False, allowed_hosts: Collection[str] = ()
 ) -> Response | None:
     """Return an error response for a possible CSRF or DNS rebinding request, and otherwise None.
 
-    `anybody` is True if the user needs no password. `allowed_hosts` are further accepted Host names, in lower
-    case.
+    `allow_anonymous` is True if the user needs no password. `allowed_hosts` are further accepted Host names,
+    in lower case.
     """
     headers = request.headers
     host = headers.get("host", "")
@@ -310,7 +310,7 @@ def check_browser_request(
             return error_response(
                 403, f"cross-origin requests are not allowed; this request is from {headers['origin']}"
             )
-        if request.method == "POST" and (anybody or "authorization" not in headers):
+        if request.method == "POST" and (allow_anonymous or "authorization" not in headers):
             return error_response(403, "changes from a browser require a user with a password")
     exempt = request.path in PROBE_PATHS or _host_name(host) in allowed_hosts
     if not exempt and _is_loopback(request.local) and not _is_not_a_domain(host):

@@ -54,15 +54,25 @@ def create_authority(cluster: str, now: datetime) -> CertificatePair:
 
 
 def issue(
-    by: CertificatePair, who: Identity, now: datetime, days: int = DEFAULT_DAYS, hosts: Sequence[str] = ()
+    by: CertificatePair,
+    identity: Identity,
+    now: datetime,
+    days: int = DEFAULT_DAYS,
+    hosts: Sequence[str] = (),
 ) -> CertificatePair:
-    """Issue a certificate for `who`, signed by the CA `by`. `hosts` are a node's DNS names and addresses."""
+    """Issue a certificate for `identity`, signed by the CA `by`.
+
+    `hosts` are a node's DNS names and addresses.
+    """
     issuer, issuer_key = x509.load_pem_x509_certificate(by.certificate), _key(by.key)
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{who.kind} {who.name}"[:64])])
-    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity_uri(who))]
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{identity.kind} {identity.name}"[:64])])
+    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity_uri(identity))]
     names += [_host(host) for host in dict.fromkeys(hosts)]
-    uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if who.kind == NODE else [])]
+    uses = [
+        ExtendedKeyUsageOID.CLIENT_AUTH,
+        *([ExtendedKeyUsageOID.SERVER_AUTH] if identity.kind == NODE else []),
+    ]
     builder = _new_builder(subject, issuer.subject, key, now, days)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     builder = builder.add_extension(_usage(signs=False), critical=True)
@@ -123,9 +133,9 @@ def _host(host: str) -> x509.GeneralName:
 # -- identities
 
 
-def identity_uri(who: Identity) -> str:
+def identity_uri(identity: Identity) -> str:
     """Return the `comity://` URI for an identity."""
-    return "comity://" + "/".join(quote(part, safe="") for part in who)
+    return "comity://" + "/".join(quote(part, safe="") for part in identity)
 
 
 def identity_in(addresses: Iterable[str]) -> Identity | None:

@@ -160,7 +160,7 @@ class ClientPort:
             sockets,
             partial(self._accepted, clustered),
             self._free_slots,
-            self.driver.note,
+            self.driver.log_event,
             (lambda: tls.clients) if tls is not None else None,
             tls is not None and tls.optional,
         )
@@ -268,15 +268,15 @@ class ClientPort:
                 waiting[number] = (stalled_s > STALLED_AFTER_S, size)
         total = sum(size for _, size in waiting.values())
         while total > self.bounds.output_bytes:
-            most = max(waiting, key=waiting.__getitem__)
+            largest = max(waiting, key=waiting.__getitem__)
             self._drop(
-                self.slow_readers[most].client,
+                self.slow_readers[largest].client,
                 f"output buffers hold {total} bytes, and this client has the largest",
             )
-            total -= waiting.pop(most)[1]
+            total -= waiting.pop(largest)[1]
 
     def _drop(self, client: Client, reason: str) -> None:
-        self.driver.note(
+        self.driver.log_event(
             "client closed: it does not take its answers",
             connection=client.number,
             reason=reason,

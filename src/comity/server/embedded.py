@@ -280,14 +280,14 @@ class Embedded:
         consistency level; if omitted, it is the strongest that the mode supports. Raises `CommandError` if
         the keyspace cannot be created.
         """
-        words: list[Argument] = ["REPLICATION", replication]
+        args: list[Argument] = ["REPLICATION", replication]
         if consistency is not None:
-            words += ["CONSISTENCY", consistency]
+            args += ["CONSISTENCY", consistency]
         if replicas is not None:
-            words += ["REPLICAS", replicas]
+            args += ["REPLICAS", replicas]
         for option, value in (options or {}).items():
-            words += ["OPTION", option, str(value).lower() if isinstance(value, bool) else str(value)]
-        self.execute("KEYSPACE", "CREATE", name, *words)
+            args += ["OPTION", option, str(value).lower() if isinstance(value, bool) else str(value)]
+        self.execute("KEYSPACE", "CREATE", name, *args)
 
     def drop_keyspace(self, name: str) -> None:
         """Delete a keyspace and all its keys (KEYSPACE DROP name DELETE)."""

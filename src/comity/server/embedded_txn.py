@@ -50,13 +50,13 @@ class Transaction:
         """
         if not command:
             raise ValueError("the command is empty")
-        words = [word if isinstance(word, bytes) else str(word).encode() for word in command]
-        found = find(words[0])
+        args = [word if isinstance(word, bytes) else str(word).encode() for word in command]
+        found = find(args[0])
         if found is None or not {"write", "readonly"} & found.flags:
             raise ValueError(
                 f"{command[0]!r} is not allowed in a transaction: it does not read or write keys"
             )
-        keys = keys_of(found, words)
+        keys = keys_of(found, args)
         if not keys:
             raise ValueError(f"{command[0]!r} is not allowed in a transaction: it names no key")
         if "write" in found.flags:

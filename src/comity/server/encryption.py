@@ -88,7 +88,8 @@ class DataKeys:
             with open(self.path, encoding="utf-8") as file:
                 found: dict[str, Any] = json.load(file)
             opened = {
-                name: outer.decrypt(base64.b64decode(sealed), name.encode()) for name, sealed in found.items()
+                name: outer.decrypt(base64.b64decode(encrypted), name.encode())
+                for name, encrypted in found.items()
             }
             self._names = opened.pop(NAMES)
             self._keys = {int(number): key for number, key in opened.items()}
@@ -106,14 +107,14 @@ class DataKeys:
     def _write(self, master_key: bytes) -> None:
         outer = _cipher_of(master_key)
         held = {str(number): key for number, key in self._keys.items()} | {NAMES: self._names}
-        sealed = {
+        encrypted = {
             name: base64.b64encode(outer.encrypt(key, name.encode())).decode() for name, key in held.items()
         }
         draft = self.path + ".new"
         with open(
             os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8"
         ) as file:
-            file.write(json.dumps(sealed) + "\n")
+            file.write(json.dumps(encrypted) + "\n")
             file.flush()
             os.fsync(file.fileno())
         os.replace(draft, self.path)

@@ -26,9 +26,9 @@ Result = TypeVar("Result")
 class HostLoop(ABC):
     """Schedules the turns and timers of one host. A subclass, the I/O driver, executes each turn's output."""
 
-    def __init__(self, host: Host, note: Callable[..., None]) -> None:
+    def __init__(self, host: Host, log_event: Callable[..., None]) -> None:
         self.host = host
-        self.note = note
+        self.log_event = log_event
         self.loop = asyncio.get_running_loop()
         self.fatal: str | None = None
         """The reason for a fatal error; None while the node is healthy."""
@@ -123,5 +123,5 @@ class HostLoop(ABC):
         """Stop the node after a fatal error. It produces no further output."""
         if self.fatal is None:
             self.fatal = reason
-            self.note("node failed", reason=reason, exc_info=error)
+            self.log_event("node failed", reason=reason, exc_info=error)
             self.ended.set()

@@ -148,7 +148,7 @@ class Exchange(asyncio.Protocol):
         try:
             response = await self.server.handler(request)
         except Exception as error:  # noqa: BLE001  # A failing admin request must not stop the node.
-            self.server.note("admin request failed", path=request.path, exc_info=error)
+            self.server.log_event("admin request failed", path=request.path, exc_info=error)
             response = error_response(500, f"{type(error).__name__}: {error}; see the log of this node")
         self._answer(response)
 
@@ -202,18 +202,18 @@ class HttpServer:
         self,
         sockets: list[socket.socket],
         handler: Handler,
-        note: Callable[..., None],
+        log_event: Callable[..., None],
         tls: Tls | None = None,
     ) -> None:
         self.handler = handler
-        self.note = note
+        self.log_event = log_event
         self.exchanges: set[Exchange] = set()
         self.pending = PendingConnections(MAX_PENDING, REQUEST_TIMEOUT_S)
         self.listener = Listener(
             sockets,
             lambda: Exchange(self),
             self._free_slots,
-            note,
+            log_event,
             (lambda: tls.admin) if tls is not None else None,
             tls is not None and tls.optional,
         )

@@ -17,17 +17,17 @@ FIELDS = ("replication", "consistency", "replicas", "options")
 def parse_keyspace_tables(value: object, source: str) -> dict[str, dict[str, Any]]:
     """Convert either form to a table of settings for each keyspace name. Raises `SettingsError`."""
     if isinstance(value, str):
-        return _from_words(value.split(","), source)
+        return _from_specs(value.split(","), source)
     if isinstance(value, Mapping):
         return {str(name): _table(str(name), table, source) for name, table in value.items()}
     if isinstance(value, Sequence) and all(isinstance(each, str) for each in value):
-        return _from_words([part for each in value for part in each.split(",")], source)
+        return _from_specs([part for each in value for part in each.split(",")], source)
     raise SettingsError(f"keyspace from {source} is {value!r}; use {FORM}, or a table [keyspaces.NAME]")
 
 
-def _from_words(words: Sequence[str], source: str) -> dict[str, dict[str, Any]]:
+def _from_specs(specs: Sequence[str], source: str) -> dict[str, dict[str, Any]]:
     found: dict[str, dict[str, Any]] = {}
-    for word in filter(None, map(str.strip, words)):
+    for word in filter(None, map(str.strip, specs)):
         name, equals, rest = word.partition("=")
         replication, colon, level = rest.partition(":")
         if not (equals and name.strip() and replication.strip()) or (colon and not level.strip()):

@@ -137,7 +137,7 @@ class Listener:
         sockets: list[socket.socket],
         connection: Callable[[], asyncio.Protocol],
         free_slots: Callable[[], int],
-        note: Callable[..., None],
+        log_event: Callable[..., None],
         tls: Callable[[], ssl.SSLContext] | None = None,
         optional: bool = False,
     ) -> None:
@@ -149,7 +149,7 @@ class Listener:
         self._optional = optional
         self._connection = connection
         self._free_slots = free_slots
-        self._note = note
+        self._log_event = log_event
         self._pause: asyncio.TimerHandle | None = None
         self._listen()
 
@@ -179,7 +179,7 @@ class Listener:
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                self._note("connections are not accepted for now", port=self.port, error=error.strerror)
+                self._log_event("connections are not accepted for now", port=self.port, error=error.strerror)
                 self._pause_accepting(ERROR_PAUSE_S)
                 return
             accepted.setblocking(False)

@@ -55,9 +55,9 @@ SWITCH_INTERVAL_S = 0.0005
 class Node:
     """Owns all resources of one node. Call `open` on an event loop, and `close` at the end."""
 
-    def __init__(self, settings: ServerConfig, note: Callable[..., None]) -> None:
+    def __init__(self, settings: ServerConfig, log_event: Callable[..., None]) -> None:
         self.settings = settings
-        self.note = note
+        self.log_event = log_event
         self.driver: AsyncioDriver | None = None
         self.building = False
         """True while the host is being built from the data on disk, and after that has failed."""
@@ -87,13 +87,13 @@ class Node:
             given = self.settings.member_ids()
             if given and given != settings.member_ids():
                 # The members of an existing cluster are changed with `comity member`.
-                self.note("members of the settings are for a new node only", given=given)
+                self.log_event("members of the settings are for a new node only", given=given)
         config = settings.host_config(__version__)
         if listen:
             # An embedded node has no network clients, and must not change its process's limits.
             config = self._fit_descriptors(config)
         if listen and settings.secrets:
-            self._tls = Tls(settings.secrets, optional=settings.tls == "optional", note=self.note)
+            self._tls = Tls(settings.secrets, optional=settings.tls == "optional", log_event=self.log_event)
             self._check_identity(self._tls)
             self._tls.watch()
         if settings.encryption_key and not os.path.exists(settings.data):
@@ -115,7 +115,7 @@ class Node:
             config, entropy=os.urandom(32), audit=audit is not None, embedded=not listen
         )
         if listen and settings.insecure:
-            self.note(
+            self.log_event(
                 "insecure: whoever reaches a port of this node may do everything, unless there are users"
             )
         path = self._directory.path if self._directory is not None else ""
@@ -146,7 +146,7 @@ class Node:
         if tables is not None:
             host.reclaimer.attach(tables)
         if self._keys is not None:
-            self._key_watcher = asyncio.get_running_loop().create_task(self._keys.watch(self.note))
+            self._key_watcher = asyncio.get_running_loop().create_task(self._keys.watch(self.log_event))
         return driver
 
     def _send_alert(self, urls: str, body: bytes, done: Callable[[bool], None]) -> None:
@@ -161,7 +161,7 @@ class Node:
         self._engine = self._open_engine(files)
         protocols, load_errors = with_outside(settings.protocol)
         for load_error in load_errors:
-            self.note("protocol failed to load", reason=load_error)
+            self.log_event("protocol failed to load", reason=load_error)
         self.building = True
         try:
             host = Host(
@@ -170,7 +170,7 @@ class Node:
                 self._engine,
                 protocols,
                 int.from_bytes(os.urandom(16), "big"),
-                self.note,
+                self.log_event,
                 StoreLimits(cache_bytes=settings.cache_bytes),
                 hooks,
             )
@@ -205,10 +205,10 @@ class Node:
         """Raise `SettingsError` if the TLS certificate was issued to another node."""
         wanted = Identity(self.settings.cluster, NODE, str(self.settings.node))
         if tls.identity != wanted:
-            who = tls.identity
+            identity = tls.identity
             raise SettingsError(
-                f"secrets: {tls.path(CERTIFICATE)} was issued to node {who.name} of cluster "
-                f"{who.cluster!r}, but this is node {wanted.name} of cluster {wanted.cluster!r}",
+                f"secrets: {tls.path(CERTIFICATE)} was issued to node {identity.name} of cluster "
+                f"{identity.cluster!r}, but this is node {wanted.name} of cluster {wanted.cluster!r}",
                 f"issue a certificate for this node with `comity certs issue {wanted.name}=HOST`",
             )
 
@@ -238,7 +238,7 @@ class Node:
         limit, clients, self._open_tables = allocate_descriptors(wanted)
         if clients == wanted:
             return config
-        self.note(
+        self.log_event(
             "fewer clients are taken than bounds.connections says: this process may not have more open files",
             connections=clients,
             wanted=wanted,
@@ -271,7 +271,7 @@ class Node:
             torn = sizes[name][valid:].rstrip(b"\0")
             directory.truncate(name, valid)
             if torn:
-                self.note("torn end of the log cut", segment=name, bytes=len(torn))
+                self.log_event("torn end of the log cut", segment=name, bytes=len(torn))
             if not valid:
                 os.unlink(os.path.join(directory.wal_path, name))
         directory.sync_log()
@@ -310,7 +310,7 @@ class Node:
         try:
             await asyncio.wait_for(self.driver.ended.wait(), self.settings.stop_timeout_s)
         except TimeoutError:
-            self.note("the graceful stop took too long; stopping at once, nothing acknowledged is lost")
+            self.log_event("the graceful stop took too long; stopping at once, nothing acknowledged is lost")
 
     async def close(self) -> None:
         """Release all resources, even after a failed or partial `open`."""

@@ -43,7 +43,7 @@ class AlertNotifier:
 
         def worked(error: BaseException | None) -> None:
             for host, failure in failures.items():
-                self.driver.note("alert failed to be told", to=host, error=failure)
+                self.driver.log_event("alert failed to be told", to=host, error=failure)
             self.driver.deliver(done, error is None and len(failures) < len(wanted))
 
         self._worker.submit(work, worked)
@@ -68,13 +68,13 @@ def _send(address: str, cluster: str, message: bytes) -> None:
     if parts.scheme != "smtp":
         post_json(address, json.dumps(content).encode(), TIMEOUT_S)
         return
-    mail = EmailMessage()
+    email = EmailMessage()
     state = "" if content["firing"] else "resolved: "
-    mail["Subject"] = f"comity {cluster}: {state}{content['alert']}, {content['subject']}"
-    mail["From"] = mail["To"] = unquote(parts.path.strip("/"))
-    mail.set_content(f"{content['subject']}: {content['text']}\n\nSent by node {content['node']}.\n")
+    email["Subject"] = f"comity {cluster}: {state}{content['alert']}, {content['subject']}"
+    email["From"] = email["To"] = unquote(parts.path.strip("/"))
+    email.set_content(f"{content['subject']}: {content['text']}\n\nSent by node {content['node']}.\n")
     with smtplib.SMTP(parts.hostname or "", parts.port or SMTP_PORT, timeout=TIMEOUT_S) as server:
         if parts.username:
             server.starttls(context=ssl.create_default_context())  # The default verifies nothing.
             server.login(unquote(parts.username), unquote(parts.password or ""))
-        server.send_message(mail)
+        server.send_message(email)

@@ -91,9 +91,9 @@ class PeerAuthenticator:
         def kept(error: BaseException | None) -> None:
             if error is None:
                 secret.text = text
-                self.driver.note("the cluster's key is known", file=secret.path)
+                self.driver.log_event("the cluster's key is known", file=secret.path)
             else:
-                self.driver.note("the cluster's key cannot be kept", file=secret.path, error=str(error))
+                self.driver.log_event("the cluster's key cannot be kept", file=secret.path, error=str(error))
 
         if secret.path:
             self.driver.run_in_thread(lambda: secret.write(text), kept)
@@ -114,7 +114,7 @@ class PeerAuthenticator:
         if self._rejections.get(peer) != reason:  # Log each reason once, not at every reconnect.
             self._rejections[peer] = reason
             planned = {"planned": True} if reason == not_added(self.node, peer) else {}
-            self.driver.note("peer refused the link", peer=peer, reason=reason, **planned)
+            self.driver.log_event("peer refused the link", peer=peer, reason=reason, **planned)
         self.driver.deliver(self.driver.host.peers.refused, peer, reason)
 
 

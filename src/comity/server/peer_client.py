@@ -107,8 +107,8 @@ class Outbound(asyncio.Protocol):
             return
         tune(self.transport)
         tls = self.auth.tls
-        if tls is not None and (objection := tls.verify_node(self.transport, self.peer)):
-            self._fail(objection)
+        if tls is not None and (rejection := tls.verify_node(self.transport, self.peer)):
+            self._fail(rejection)
             return
         self.transport.write(encode_hello(self.hello))
 
@@ -129,10 +129,10 @@ class Outbound(asyncio.Protocol):
             self._challenge = challenge = decode_challenge(frame)
             if challenge.node != self.peer:
                 raise FrameError(f"that address belongs to node {challenge.node}")
-            if not challenge.keyed and (objection := self.auth.missing_key_error(self.peer)):
-                raise FrameError(objection)
-            if objection := self.auth.driver.host.peers.unreadable(self.peer, challenge.formats):
-                raise FrameError(objection)
+            if not challenge.keyed and (rejection := self.auth.missing_key_error(self.peer)):
+                raise FrameError(rejection)
+            if rejection := self.auth.driver.host.peers.unreadable(self.peer, challenge.formats):
+                raise FrameError(rejection)
             self.formats, proof = challenge.formats, b""
             if challenge.keyed and secret.text:
                 proof = prove(secret.key, DIALLER, self.hello, challenge)
@@ -210,9 +210,9 @@ class PeerLink:
             except HandshakeRejected as error:
                 self.auth.on_rejected(self.peer, str(error))
             except (OSError, TimeoutError, ValueError) as error:
-                self.auth.driver.note("peer cannot be reached", peer=self.peer, error=str(error))
+                self.auth.driver.log_event("peer cannot be reached", peer=self.peer, error=str(error))
             except Exception as error:  # noqa: BLE001  # Keep reconnecting even after a bug.
-                self.auth.driver.note("link failed", peer=self.peer, exc_info=error)
+                self.auth.driver.log_event("link failed", peer=self.peer, exc_info=error)
             self.auth.on_link_down(self.peer, refused)
             if not uptime_s:
                 # Alternate with the configured address: if all nodes moved at once, the membership is stale.

@@ -60,7 +60,7 @@ class Inbound(asyncio.Protocol):
     def __init__(self, port: PeerPort) -> None:
         self.port = port
         self.parser = FrameParser(HANDSHAKE_BYTES)
-        self.joiner = MessageAssembler(MAX_STORED_BYTES + port.auth.frame_bytes)
+        self.assembler = MessageAssembler(MAX_STORED_BYTES + port.auth.frame_bytes)
         self.peer = 0
         """The peer's node ID once it is authenticated; 0 before."""
         self.transport: asyncio.Transport | None = None
@@ -79,7 +79,7 @@ class Inbound(asyncio.Protocol):
         try:
             frames = self.parser.feed(data)
             if self.peer:
-                self._on_frames([whole for frame in frames if (whole := self.joiner.join(frame))])
+                self._on_frames([whole for frame in frames if (whole := self.assembler.join(frame))])
             else:
                 for frame in frames:
                     self._on_handshake_frame(frame)
@@ -102,8 +102,8 @@ class Inbound(asyncio.Protocol):
         if self._hello is None:
             hello = self._hello = decode_hello(frame)
             auth.check(hello)
-            if auth.tls is not None and (objection := auth.tls.verify_node(self.transport, hello.node)):
-                raise FrameError(objection)
+            if auth.tls is not None and (rejection := auth.tls.verify_node(self.transport, hello.node)):
+                raise FrameError(rejection)
             self._challenge = Challenge(
                 node=auth.node,
                 nonce=secrets.token_bytes(NONCE_BYTES),
@@ -145,7 +145,7 @@ class Inbound(asyncio.Protocol):
         assert self.transport is not None
         driver = self.port.driver
         refusal = driver.deliver(
-            driver.host.peers.introduced,
+            driver.host.peers.on_handshake,
             hello.node,
             hello.peer,
             hello.incarnation,
@@ -171,7 +171,7 @@ class Inbound(asyncio.Protocol):
         self.port.refused += 1
         node = self._hello.node if self._hello is not None else 0
         planned = {"planned": True} if reason == not_added(node, self.port.auth.node) else {}
-        self.port.driver.note("peer link refused", peer=node, reason=reason, **planned)
+        self.port.driver.log_event("peer link refused", peer=node, reason=reason, **planned)
         self.transport.write(encode_rejection(reason))
         self.transport.close()
 
@@ -241,7 +241,7 @@ class PeerPort:
             sockets,
             lambda: Inbound(self),
             lambda: MAX_OPENING if tls is None else MAX_HANDSHAKES + 1,
-            self.driver.note,
+            self.driver.log_event,
             (lambda: tls.peers) if tls is not None else None,
             tls is not None and tls.optional,
         )

@@ -62,11 +62,13 @@ class PkiDirectory:
                 "create one with comity init, or pass its directory as --secrets",
             ) from error
 
-    def _sign(self, who: Identity, days: int, hosts: Sequence[str]) -> CertificatePair:
+    def _sign(self, identity: Identity, days: int, hosts: Sequence[str]) -> CertificatePair:
         now = datetime.fromtimestamp(time.time(), UTC)
-        signed = certificates.issue(self.authority, who, now, days, hosts)
+        signed = certificates.issue(self.authority, identity, now, days, hosts)
         found = certificates.describe(signed.certificate)
-        entry = Issued(who.kind, who.name, found.serial, int(found.ends.timestamp()), hosts=tuple(hosts))
+        entry = Issued(
+            identity.kind, identity.name, found.serial, int(found.ends.timestamp()), hosts=tuple(hosts)
+        )
         self.issued.append(entry)
         self._write_issued()
         return signed

@@ -36,10 +36,10 @@ class Tls:
     With `optional`, plaintext connections are accepted too, while a cluster migrates to TLS.
     """
 
-    def __init__(self, directory: str, *, optional: bool, note: Callable[..., None]) -> None:
+    def __init__(self, directory: str, *, optional: bool, log_event: Callable[..., None]) -> None:
         self.directory = directory
         self.optional = optional
-        self.note = note
+        self.log_event = log_event
         self.identity: Identity
         self.expires_s = 0.0
         """The expiry time of this node's certificate, in Unix seconds."""
@@ -128,19 +128,22 @@ class Tls:
 
     def verify_node(self, connection: Any, node: int) -> str:
         """Return why the other end of a transport cannot be this node ID, or "" if it can."""
-        who = self.peer(connection)
-        if who is None:
+        identity = self.peer(connection)
+        if identity is None:
             return "" if self.optional else f"node {node} presented no certificate of this cluster"
         wanted = Identity(self.identity.cluster, NODE, str(node))
-        if who != wanted:
-            return f"the certificate is for {who.kind} {who.name} of cluster {who.cluster!r}, not node {node}"
+        if identity != wanted:
+            return (
+                f"the certificate is for {identity.kind} {identity.name} of cluster {identity.cluster!r}, "
+                f"not node {node}"
+            )
         return ""
 
     def user(self, connection: Any) -> bytes:
         """Return the user that a client's certificate names, or b"" if there is none."""
-        who = self.peer(connection)
-        is_one = who is not None and (who.cluster, who.kind) == (self.identity.cluster, USER)
-        return who.name.encode() if who is not None and is_one else b""
+        identity = self.peer(connection)
+        is_one = identity is not None and (identity.cluster, identity.kind) == (self.identity.cluster, USER)
+        return identity.name.encode() if identity is not None and is_one else b""
 
     def is_revoked(self, connection: Any) -> bool:
         """Return True if the other end's certificate has been revoked since the handshake."""
@@ -163,9 +166,9 @@ class Tls:
             self._read()
         except SettingsError as error:
             self._seen = stamp  # Log the error once, and retry when the files change again.
-            self.note("certificates cannot be taken up; those of before are in use", reason=str(error))
+            self.log_event("certificates cannot be taken up; those of before are in use", reason=str(error))
             return
-        self.note("certificates taken up", ends_s=int(self.expires_s), revoked=len(self.revoked))
+        self.log_event("certificates taken up", ends_s=int(self.expires_s), revoked=len(self.revoked))
         for changed in self.on_reload:
             changed()
 
@@ -173,7 +176,7 @@ class Tls:
         if self.expires_s - now_s < EXPIRY_WARNING_S and now_s - self._warned_s > DAY_S:
             self._warned_s = now_s
             days = int((self.expires_s - now_s) // DAY_S)
-            self.note("the certificate of this node ends soon: see comity certs renew", days=days)
+            self.log_event("the certificate of this node ends soon: see comity certs renew", days=days)
 
     def close(self) -> None:
         """Stop polling."""

@@ -71,7 +71,7 @@ class Exporter:
                 self.driver.host.context.tracer.dropped += len(spans)
                 if not self._failing:
                     host = urlsplit(address).hostname
-                    self.driver.note("traces failed to be sent", to=host, error=f"{error}")
+                    self.driver.log_event("traces failed to be sent", to=host, error=f"{error}")
             self._failing = error is not None
 
         self._worker.submit(lambda: post(address, encode(spans, self.cluster, node)), sent)

@@ -15,7 +15,7 @@ from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Answer, Batch
 from comity.store.change_feed import ChangeFeed
 from comity.store.command_table import INTERNAL
-from comity.store.commands.migration import TAKE
+from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.context import CommandContext
 from comity.store.engines import Engine
@@ -39,7 +39,7 @@ _REFUSED = [b"(only nodes give this command)"]
 
 
 def _execute_within(context: CommandContext, args: list[bytes]) -> bytes:
-    return execute_within(context, _REFUSED if args and args[0].upper() in (TAKE, PATCH) else args)
+    return execute_within(context, _REFUSED if args and args[0].upper() in (IMPORT_PART, PATCH) else args)
 
 
 class ByzantineStateMachine(StateMachine):

@@ -265,8 +265,8 @@ class CommandContext(WriteBackCache):
             if old[0].kind.may_be_empty:
                 self.signal_ready(key)  # Wake clients blocked on the stream that was replaced.
         if data.__class__ is not bytes and old[0] is not data:
-            if data.kind is HASH and data.facts:
-                self.field_expiry.add(data.facts, key)
+            if data.kind is HASH and data.metadata:
+                self.field_expiry.add(data.metadata, key)
             self.signal_ready(key)
         if old[2] != expires_ms:
             if old[2]:
@@ -312,7 +312,7 @@ class CommandContext(WriteBackCache):
             return new_value(kind, self.rows)
         if value.epoch != self.rows.epoch:
             value = value.writable()
-        if kind is HASH and 0 < (value.facts or 0) <= self.now_ms:
+        if kind is HASH and 0 < (value.metadata or 0) <= self.now_ms:
             drop_expired(value, self.now_ms, len(value.trees[2]))
             self.save(key, value)
             return self.for_update(key, kind)
@@ -347,25 +347,25 @@ class CommandContext(WriteBackCache):
 
     def _expire_fields(self, key: bytes, value: Value, first_ms: int) -> None:
         """Update a hash's entry in `field_expiry` to `first_ms`, its earliest field expiry (0 for none)."""
-        if first_ms != (value.facts or 0):
-            if value.facts:
-                self.field_expiry.remove(value.facts, key)
+        if first_ms != (value.metadata or 0):
+            if value.metadata:
+                self.field_expiry.remove(value.metadata, key)
             if first_ms:
                 self.field_expiry.add(first_ms, key)
-            value.facts = first_ms
+            value.metadata = first_ms
 
     def _free_value(self, key: bytes, value: Value) -> None:
         """Free the rows and the field expiry entry of a deleted collection."""
         if value.rows.number:
             self.rows.delete_value(value.rows.number)
-        if value.kind is HASH and value.facts:
-            self.field_expiry.remove(value.facts, key)
+        if value.kind is HASH and value.metadata:
+            self.field_expiry.remove(value.metadata, key)
 
     def detach(self, key: bytes) -> Cell:
         """Remove a key and return its cell, keeping the value's rows so that RENAME can reuse them."""
         cell = self._remove(key, forgets=False)
-        if cell[0].__class__ is Value and cell[0].kind is HASH and cell[0].facts:
-            self.field_expiry.remove(cell[0].facts, key)
+        if cell[0].__class__ is Value and cell[0].kind is HASH and cell[0].metadata:
+            self.field_expiry.remove(cell[0].metadata, key)
         self.buckets[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
         return cell
 

@@ -17,7 +17,7 @@ from comity.store.command_table import (
     unknown_command,
     wrong_arity,
 )
-from comity.store.commands.migration import TAKE
+from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.commands.two_phase import KEEP
 from comity.store.context import CommandContext
@@ -25,9 +25,9 @@ from comity.store.errors import CommandError, StoreError
 from comity.store.limits import VISITED_BYTES
 
 _EMPTY_COMMAND = b"-ERR empty command\r\n"
-_NOT_WITHIN = b"-ERR '%b' cannot be inside another command\r\n"
+_CANNOT_NEST = b"-ERR '%b' cannot be inside another command\r\n"
 _NOT_A_READ = b"-ERR '%b' is not a read\r\n"
-TOO_MUCH_READ = (
+READ_REPLY_TOO_LARGE = (
     b"-TRYAGAIN more was asked for at once than is kept in memory: this was not read; ask again, with fewer "
     b"commands between two writes or in a transaction\r\n"
 )
@@ -64,7 +64,7 @@ IN_LOG = _callables([*TABLE.items(), *INTERNAL.items()])
 IN_READ = _callables([item for item in (*TABLE.items(), *INTERNAL.items()) if "readonly" in item[1].flags])
 
 
-_NEVER_WITHIN = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {TAKE, PATCH, KEEP}
+_NEVER_WITHIN = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {IMPORT_PART, PATCH, KEEP}
 _WITHIN = {name: entry for name, entry in IN_LOG.items() if entry[3] and name.upper() not in _NEVER_WITHIN}
 """Write commands that may be nested in EXEC or CLIENT ONCE."""
 
@@ -140,7 +140,7 @@ def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
     if not entry[1] <= len(args) <= entry[2]:
         return _wrong_arity(args)
     if ctx.reply_budget <= 0 and not entry[3]:
-        return TOO_MUCH_READ
+        return READ_REPLY_TOO_LARGE
     if entry[3] or ctx.once:
         return _call_handler(ctx, entry[0], args)
     counters = ctx.random_counter, ctx.generated_bytes, ctx.visited
@@ -164,7 +164,7 @@ def execute_within(ctx: CommandContext, args: list[bytes]) -> bytes:
     if entry is not None and entry[1] <= len(args) <= entry[2]:
         answer = _call_handler(ctx, entry[0], args)
     elif args and args[0].upper() in _NEVER_WITHIN:
-        return _NOT_WITHIN % args[0].lower()
+        return _CANNOT_NEST % args[0].lower()
     else:
         answer = execute(ctx, args)
     if ctx.changes.enabled:

@@ -34,16 +34,16 @@ def _compiled(pattern: bytes) -> Callable[[bytes], object | None]:
     sizes = [len(pieces) for pieces in stretches]
     begin, *middle = [re.compile(b"".join(pieces), re.DOTALL) for pieces in stretches]
     begins, ends = begin.match, middle.pop().match if middle else None
-    least, last = sum(sizes), sizes[-1]
+    min_length, last = sum(sizes), sizes[-1]
 
     def matches(key: bytes) -> bool:
         size = len(key)
         if not size:  # Redis 7.0 matches the empty key only against these.
             return pattern in (b"", b"*")
-        if size < least or not begins(key):
+        if size < min_length or not begins(key):
             return False
         if ends is None:
-            return size == least
+            return size == min_length
         if not ends(key, size - last):
             return False
         if middle and size > longest:

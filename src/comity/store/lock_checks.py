@@ -8,14 +8,14 @@ from comity.store.batches import Batch
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, find, keys_of
 from comity.store.commands.eviction import NAME as EVICT
 from comity.store.commands.excerpts import FETCH
-from comity.store.commands.migration import SEE
+from comity.store.commands.migration import READ_KEYS
 from comity.store.commands.transactions import decode_exec
 from comity.store.commands.two_phase import VERSIONS
 from comity.store.scripts.effects import decode_effects as effects_of
 from comity.store.scripts.overlay import ANY_KEYS
 from comity.store.txn_table import TxnTable
 
-INTERNAL_READS = frozenset({SEE, FETCH, VERSIONS})
+INTERNAL_READS = frozenset({READ_KEYS, FETCH, VERSIONS})
 """Internal read commands that nodes send on behalf of clients."""
 
 KeyAccess = tuple[Sequence[bytes] | None, bool]

@@ -112,12 +112,12 @@ class MigrationCursor:
     def _changed(self, limit: int) -> KeyCells:
         prefix = self.prefix
         while self._flushed and len(self._queued) < limit:
-            looked = list(islice(self._flushed[0], MAX_SCANNED))
-            if not looked:
+            candidates = list(islice(self._flushed[0], MAX_SCANNED))
+            if not candidates:
                 self._flushed.popleft()
                 continue
-            self._queued.update(dict.fromkeys([key for key in looked if key.startswith(prefix)]))
-            if len(looked) == MAX_SCANNED:
+            self._queued.update(dict.fromkeys([key for key in candidates if key.startswith(prefix)]))
+            if len(candidates) == MAX_SCANNED:
                 break
         handed_out: KeyCells = []
         size = 0
@@ -138,8 +138,8 @@ class MigrationCursor:
     def _walk(self, limit: int, room: int) -> KeyCells:
         found: KeyCells = []
         prefix, now_ms, last = self.prefix, self.context.now_ms, b""
-        for looked, (place, cell) in enumerate(self.context.walk(self._position)):
-            enough = len(found) >= limit or looked >= MAX_SCANNED or room <= 0
+        for scanned, (place, cell) in enumerate(self.context.walk(self._position)):
+            enough = len(found) >= limit or scanned >= MAX_SCANNED or room <= 0
             if enough and place[:HASH_BYTES] != last:
                 self._position = int.from_bytes(place[:HASH_BYTES], "big")
                 return found

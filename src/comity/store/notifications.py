@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from comity.store.change_feed import EXPIRED, Touched
 from comity.store.command_table import find
-from comity.store.commands.migration import GONE
+from comity.store.commands.migration import DELETE_MIGRATED
 from comity.store.layout import Cell
 
 Event = tuple[str, str, bytes]
@@ -66,7 +66,7 @@ PAIRS = {
 SIDES = {b"LEFT": "lpop", b"RIGHT": "rpop", b"MIN": "zpopmin", b"MAX": "zpopmax"}
 """The event for each direction argument of LMPOP, ZMPOP and their blocking variants."""
 
-SILENT = frozenset({b"XREADGROUP", b"XACK", b"XCLAIM", b"XAUTOCLAIM", GONE})
+SILENT = frozenset({b"XREADGROUP", b"XACK", b"XCLAIM", b"XAUTOCLAIM", DELETE_MIGRATED})
 """Commands without events: they change only consumer group state, or remove migrated keys."""
 
 REPLACING = frozenset({"set", "del", "expire"})

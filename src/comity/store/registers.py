@@ -35,8 +35,8 @@ _HEADER = Struct(">BQQ")
 _READING_OPTIONS = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
 _SETS = frozenset({b"SETEX", b"PSETEX"})
 _HASH = bytes((HASH.number,))
-_FACTS = 3
-"""The position of `Value.facts` in `Value.record`."""
+_METADATA = 3
+"""The position of `Value.metadata` in `Value.record`."""
 _decode_parts = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_deadline: Callable[[msgspec.Raw], int | None] = msgspec.msgpack.Decoder(int | None).decode
 
@@ -94,7 +94,7 @@ def first_deadline(value: bytes) -> int:
     if value[:1] != _HASH:
         return expires
     try:
-        field_ms = _decode_deadline(_decode_parts(memoryview(value)[_HEADER.size :])[_FACTS])
+        field_ms = _decode_deadline(_decode_parts(memoryview(value)[_HEADER.size :])[_METADATA])
     except (IndexError, RecursionError, msgspec.MsgspecError):
         return expires
     return min(expires, field_ms) if expires and field_ms else expires or field_ms or 0
@@ -169,7 +169,7 @@ class Registers:
         if expires_ms:
             self.made_deadline = True
         if data.__class__ is Value:
-            if data.kind is HASH and data.facts:
+            if data.kind is HASH and data.metadata:
                 self.made_deadline = True
             kind, data = data.kind.number, data.record()
         if len(data) > MAX_REGISTER_BYTES:
@@ -187,7 +187,7 @@ class Registers:
         changed_ms, (held, _, expires) = _cell_of(value, self._context.rows)
         held = held.writable()
         drop_expired(held, before_ms, len(held.trees[0]))
-        held.facts = first_expiry_ms(held)
+        held.metadata = first_expiry_ms(held)
         record: bytes = held.record()
         return _HEADER.pack(HASH.number, max(changed_ms, before_ms), expires) + record
 

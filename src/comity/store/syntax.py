@@ -66,12 +66,12 @@ class Argument:
 
 class _Reader:
     def __init__(self, syntax: str) -> None:
-        self.words = _TOKEN.findall(syntax)
+        self.tokens = _TOKEN.findall(syntax)
         self.position = 0
         self.keys = 0
 
     def peek(self) -> str:
-        return self.words[self.position] if self.position < len(self.words) else ""
+        return self.tokens[self.position] if self.position < len(self.tokens) else ""
 
     def next_token(self) -> str:
         word = self.peek()

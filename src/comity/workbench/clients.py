@@ -130,11 +130,11 @@ class Clients:
                 self.history_bytes += len(message.line)
                 self._on_reply(now_ns, client, body)
         except DECODE_ERRORS as error:
-            words = f"sent a malformed reply ({error}):\n  {printable(message.line)}"
+            reason = f"sent a malformed reply ({error}):\n  {printable(message.line)}"
             if client.name in self.waiting:
                 request = {**self.waiting[client.name][0].body, "msg_id": client.number}
-                words += f"\nThe request was:\n  {printable(encode_line(client.name, client.node, request))}"
-            raise NodeError(message.sender, words) from None
+                reason += f"\nThe request was:\n  {printable(encode_line(client.name, client.node, request))}"
+            raise NodeError(message.sender, reason) from None
 
     def _next_request(self, client: Client) -> Request | None:
         try:

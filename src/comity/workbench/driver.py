@@ -143,8 +143,8 @@ class Driver:
         body = last.parse().body
         wake_ns = NEVER if body.get("wake_ns") is None else body["wake_ns"]
         if body.get("type") != "tick_ok" or type(wake_ns) is not int or len(answers) > ticks or inbox:
-            words = "must reply to each tick exactly once, with an integer or null as wake_ns"
-            raise NodeError(last.sender, f"{words}:\n  {printable(last.line)}\n{TICKS}")
+            reason = "must reply to each tick exactly once, with an integer or null as wake_ns"
+            raise NodeError(last.sender, f"{reason}:\n  {printable(last.line)}\n{TICKS}")
         process.wake_ns = wake_ns
         answers.clear()
 

@@ -21,8 +21,8 @@ def plan(settings: Settings) -> Iterator[Fault]:
     length = settings.seconds / turns
     for turn in range(turns):
         kind, nodes = kinds[turn % len(kinds)], stream.shuffled(settings.names)
-        most = len(nodes) // 2 if kind == "partition" else max(1, (len(nodes) - 1) // 2)
-        count = stream.between(1, most)
+        max_nodes = len(nodes) // 2 if kind == "partition" else max(1, (len(nodes) - 1) // 2)
+        count = stream.between(1, max_nodes)
         shape = stream.pick(("split", "split", "bridge", "one way")) if kind == "partition" else ""
         others = nodes[count + 1 :] if shape == "bridge" else []
         begin, end = ((turn + share + 0.2 * stream.unit()) * length for share in (0.15, 0.65))

@@ -205,7 +205,7 @@ class Harness:
             self.network.send(self.now_ns, name, [encode_line(name, request.src, reply)])
         except RecursionError as error:
             raise malformed_line_error(message.sender, message.line, error) from None
-        if self.services[name].held_bytes > (most := self.settings.bounds.service_bytes):
+        if self.services[name].held_bytes > (max_bytes := self.settings.bounds.service_bytes):
             raise NodeError(
-                message.sender, f"exceeded the {most:,}-byte capacity of {name}. Store less data."
+                message.sender, f"exceeded the {max_bytes:,}-byte capacity of {name}. Store less data."
             )

@@ -19,8 +19,8 @@ OVERHEAD_BYTES = 200
 class NodeError(Exception):
     """A node's program crashed, flooded the network or broke the protocol, which ends the run."""
 
-    def __init__(self, node: str, words: str) -> None:
-        super().__init__(f"{node} {words}")
+    def __init__(self, node: str, reason: str) -> None:
+        super().__init__(f"{node} {reason}")
         self.node = node
 
 
@@ -77,11 +77,11 @@ def encode_line(sender: str, receiver: str, body: Body) -> bytes:
     return msgspec.json.encode(Opened(sender, receiver, body))
 
 
-def printable(data: bytes | bytearray, most: int = 300) -> str:
-    """Truncate a program's output to `most` bytes and replace control characters, so that it is safe to
+def printable(data: bytes | bytearray, max_length: int = 300) -> str:
+    """Truncate a program's output to `max_length` bytes and replace control characters, so that it is safe to
     print.
     """
-    text = data[:most].decode(errors="replace") + "…" * (len(data) > most)
+    text = data[:max_length].decode(errors="replace") + "…" * (len(data) > max_length)
     return "".join(each if each.isprintable() or each in "\n\t" else "\ufffd" for each in text)
 
 

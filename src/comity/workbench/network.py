@@ -156,10 +156,10 @@ class Network:
 
     def _flood(self, where: str) -> NodeError:
         sent = {name: self.sent(name, "nodes") + self.sent(name, "services") for name in self.inboxes}
-        loudest = max(sent, key=sent.__getitem__)
+        busiest = max(sent, key=sent.__getitem__)
         return NodeError(
-            loudest,
-            f"flooded the network: it sent {sent[loudest]:,} messages, and more than "
+            busiest,
+            f"flooded the network: it sent {sent[busiest]:,} messages, and more than "
             f"{self.settings.bounds.waiting_bytes:,} bytes {where}.\nCheck whether it forwards "
             "duplicates or retries without a delay.",
         )

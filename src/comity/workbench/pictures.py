@@ -46,10 +46,10 @@ def latencies(result: Result, witness: Sequence[Operation]) -> str:
     parts = [svg.text(20, 28, title, "head")]
     for event, after in pairwise([*(event for _, event in result.history.faults), None]):
         if event and event.f in FAULTS:
-            left, words = x(event.time), f"{event.f}: {event.value}"
+            left, label = x(event.time), f"{event.f}: {event.value}"
             width = x(after.time if after else seconds * 1e9) - left
-            parts.append(svg.rect(left, TOP, width, HEIGHT, words, fill=RED, fill_opacity=0.09))
-            fitting = next((each for each in (words, event.f) if 6 * len(each) < 1.4 * width), "")
+            parts.append(svg.rect(left, TOP, width, HEIGHT, label, fill=RED, fill_opacity=0.09))
+            fitting = next((each for each in (label, event.f) if 6 * len(each) < 1.4 * width), "")
             parts.append(svg.text(left + width / 2, TOP - 6, fitting, "small", "middle"))
     for decade in range(decades + 1):
         level = y(10 ** (decade + 5))
@@ -60,13 +60,13 @@ def latencies(result: Result, witness: Sequence[Operation]) -> str:
         svg.text(x(mark * step * 1e9), TOP + HEIGHT + 22, f"{mark * step:g} s", "small", "middle")
         for mark in range(int(seconds / step) + 1)
     ]
-    for column, (outcome, (words, colour)) in enumerate(OUTCOMES.items()):
+    for column, (outcome, (label, colour)) in enumerate(OUTCOMES.items()):
         those = [each for each in result.history.operations if each.outcome is outcome]
         parts += [
             svg.circle(*place(each), 2.2, f"{each.process}: {each.f}", fill=colour, opacity=0.7)
             for each in those[:: len(those) // MAX_POINTS + 1]
         ]
-        parts += [svg.circle(670 + 100 * column, 24, 4, fill=colour), svg.text(680 + 100 * column, 28, words)]
+        parts += [svg.circle(670 + 100 * column, 24, 4, fill=colour), svg.text(680 + 100 * column, 28, label)]
     if witness:
         parts.append(svg.text(982, 28, "shown below"))
         parts += [
@@ -133,14 +133,14 @@ def _lane(name: str) -> str:
 
 
 def _label(message: Message) -> str:
-    words = [f"({message.dropped})"] if message.dropped else []
-    words += [f"{end}:" for end in (message.sender, message.receiver) if _lane(end) == "clients"]
+    parts = [f"({message.dropped})"] if message.dropped else []
+    parts += [f"{end}:" for end in (message.sender, message.receiver) if _lane(end) == "clients"]
     with suppress(NodeError, RecursionError):
         body = message.parse().body
-        words.append(str(body.pop("type", "")))
-        words += [
+        parts.append(str(body.pop("type", "")))
+        parts += [
             f"{name}={canonical(value).decode()}"
             for name, value in body.items()
             if name not in ("msg_id", "in_reply_to")
         ]
-    return " ".join(words)
+    return " ".join(parts)

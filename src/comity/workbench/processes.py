@@ -22,12 +22,12 @@ killed.
 
 
 class Log:
-    """A node's standard error across restarts, limited to its first `most_bytes` bytes plus its tail."""
+    """A node's standard error across restarts, limited to its first `max_bytes` bytes plus its tail."""
 
-    def __init__(self, path: Path, most_bytes: int) -> None:
+    def __init__(self, path: Path, max_bytes: int) -> None:
         self.tail = b""
         self._file = path.open("wb", buffering=0)
-        self._room = most_bytes
+        self._room = max_bytes
 
     def write(self, data: bytes) -> None:
         """Write `data` up to the size limit, and update the tail."""

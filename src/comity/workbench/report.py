@@ -132,5 +132,5 @@ def _table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return body and f"<table><tr><th>{'<th>'.join(heads)}{body}</table>"
 
 
-def _folded(summary: str, words: str) -> str:
-    return f"<details><summary>{escape(summary)}</summary><pre>{escape(words)}</pre></details>"
+def _folded(summary: str, text: str) -> str:
+    return f"<details><summary>{escape(summary)}</summary><pre>{escape(text)}</pre></details>"

@@ -109,9 +109,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     bounds: Bounds = Bounds()
 
     def __post_init__(self) -> None:
-        for name, (least, most) in RANGES.items():
-            if not least <= (value := getattr(self, name)) <= most:
-                raise Unusable(f"{name.replace('_', '-')} must be from {least} to {most}, not {value}")
+        for name, (low, high) in RANGES.items():
+            if not low <= (value := getattr(self, name)) <= high:
+                raise Unusable(f"{name.replace('_', '-')} must be from {low} to {high}, not {value}")
         require_among("clock", self.clock, CLOCKS)
         require_among("topology", self.topology, TOPOLOGIES)
         require_among("distribution", self.distribution, DISTRIBUTIONS)

@@ -67,7 +67,7 @@ def test_a_leadership_transfer_is_no_warning_but_a_later_crash_is() -> None:
     cluster = Cluster(3)
     old = cluster.elect()
     cluster.run(500)
-    cluster.hosts[old].router.hand_over()
+    cluster.hosts[old].router.transfer_leaderships()
     cluster.run(500)
     new = cluster.elect()
     assert new != old

@@ -118,11 +118,11 @@ def test_joining_node_needs_valid_unused_token() -> None:
     assert isinstance(refused[0], Refused)
     answer = cluster.call(host.context.node, ("COMITY.TOKEN", "INVITE", 4), within_ms=2000)
     invitation = answer.split(b"\r\n")[1].decode()
-    assert host.peers.introduced(4, "", 1, "first", SUPPORTED, "other")
-    assert host.peers.introduced(4, "", 1, "first", SUPPORTED, invitation) == ""
+    assert host.peers.on_handshake(4, "", 1, "first", SUPPORTED, "other")
+    assert host.peers.on_handshake(4, "", 1, "first", SUPPORTED, invitation) == ""
     cluster.run(500)
-    assert host.peers.introduced(4, "", 1, "second", SUPPORTED, invitation)
-    assert host.peers.introduced(4, "", 2, "first", SUPPORTED) == ""
+    assert host.peers.on_handshake(4, "", 1, "second", SUPPORTED, invitation)
+    assert host.peers.on_handshake(4, "", 2, "first", SUPPORTED) == ""
 
 
 def test_command_lines_have_no_secrets(tmp_path: Path) -> None:

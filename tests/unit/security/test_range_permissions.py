@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
-from comity.security.rights import Rights
+from comity.security.rights import Permissions
 from comity.security.users import User, apply_rules
 from comity.store.command_table import TABLE
 from comity.store.glob import matcher
@@ -14,7 +14,7 @@ texts = st.text(alphabet="ab:;*[]\\", min_size=1, max_size=4).map(str.encode)
 
 
 def allowed(pattern: bytes, start: bytes, end: bytes) -> bool:
-    rights = Rights(b"ann", apply_rules(User(), [b"on", b"+@all", b"~" + pattern]))
+    rights = Permissions(b"ann", apply_rules(User(), [b"on", b"+@all", b"~" + pattern]))
     again = [rights.denial(TABLE[b"COMITY.RANGE"], [b"comity.range", start, end]) is None for _ in range(2)]
     assert again[0] == again[1]
     return again[0]

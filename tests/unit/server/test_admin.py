@@ -13,7 +13,7 @@ import pytest
 
 from comity.node.auth.acl import DEFAULT
 from comity.replica import Done
-from comity.security.rights import Rights
+from comity.security.rights import Permissions
 from comity.security.users import DEFAULT_USER
 from comity.server import http
 from comity.server.admin import AdminPort, check_browser_request
@@ -30,14 +30,14 @@ class Admin:
     def __init__(self) -> None:
         self.operations: list[Any] = []
         host = SimpleNamespace(
-            access=SimpleNamespace(users={DEFAULT: Rights(DEFAULT, DEFAULT_USER)}),
+            access=SimpleNamespace(users={DEFAULT: Permissions(DEFAULT, DEFAULT_USER)}),
             health=lambda: (True, "ready"),
             status=lambda: {"node": 1},
             directory=SimpleNamespace(by_name={b"default": None}),
             administer=self.administer,
             logins=SimpleNamespace(
                 recognise=lambda *who: SimpleNamespace(
-                    refusal="", slow=None, rights=Rights(DEFAULT, DEFAULT_USER)
+                    refusal="", slow=None, rights=Permissions(DEFAULT, DEFAULT_USER)
                 ),
                 judge=lambda *who, right: None,
             ),

@@ -23,11 +23,11 @@ def test_new_node_rejects_writes_until_it_has_recorded_every_member(monkeypatch)
 
     async def scenario():
         waiting = bootstrap_wait.hold_until_members_are_known(host)
-        host.peers.introduced(1, "", 1, "first")
+        host.peers.on_handshake(1, "", 1, "first")
         await asyncio.sleep(0)
         assert cluster.call(3, ("SET", "key", 1)).startswith(b"-LOADING")
         assert not host.health()[0]
-        host.peers.introduced(2, "", 1, "second")
+        host.peers.on_handshake(2, "", 1, "second")
         await waiting
 
     asyncio.run(scenario())
@@ -48,5 +48,5 @@ def test_new_node_serves_without_a_late_member_after_the_timeout(monkeypatch):
 
 def test_node_that_has_recorded_a_member_does_not_wait():
     _, host = new_node()
-    host.peers.introduced(1, "", 1, "first")
+    host.peers.on_handshake(1, "", 1, "first")
     assert bootstrap_wait.hold_until_members_are_known(host) is None

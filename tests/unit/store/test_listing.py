@@ -92,7 +92,7 @@ def list_cells(args, cells):
     while True:
         request = PageRequest(1, 1, 1, walk.position, walk.count, walk.pattern)
         page = read_page(SimpleNamespace(peek_walk=cells.walk), request, describe)
-        if reply := walk.take(*merge_pages([page], 0)):
+        if reply := walk.on_page(*merge_pages([page], 0)):
             return reply
 
 

@@ -45,7 +45,7 @@ def content(replica, key):
     if cell is None:
         return None
     trees = [(tree.span_keys(), tree.span_values()) for tree in cell[0].trees if len(tree)]
-    return cell[0].kind, trees, msgspec.msgpack.encode(cell[0].facts or None), cell[2]
+    return cell[0].kind, trees, msgspec.msgpack.encode(cell[0].metadata or None), cell[2]
 
 
 def tick(now_ms, *replicas):

@@ -120,15 +120,15 @@ class ByKey:
 
     def _divide(self, spill: SpillFile, batches: Iterable[list[Operation]]) -> None:
         """Partition the operations into parts that leave at least a quarter of the memory to the search."""
-        most = self.limits.memory_bytes * 3 // 4
+        max_bytes = self.limits.memory_bytes * 3 // 4
         room = 0
-        for bucket in spill.partition(self._counted(batches), most):
-            if bucket.memory_bytes > most:
+        for bucket in spill.partition(self._counted(batches), max_bytes):
+            if bucket.memory_bytes > max_bytes:
                 self._too_large(bucket)
                 continue
             if bucket.memory_bytes > room:
                 self._parts.append([])
-                room = min(PART_BYTES, most)
+                room = min(PART_BYTES, max_bytes)
             self._parts[-1].append(bucket)
             room -= bucket.memory_bytes
 
@@ -171,7 +171,7 @@ class ByKey:
             return Part(number, list(spill.chunks(self._parts[number])), self.data_type, limits, only)
 
         for states in rounds(self.limits.states):
-            words = f"operations rechecked with {states:,} states" if hard else "operations checked"
+            label = f"operations rechecked with {states:,} states" if hard else "operations checked"
             with progress(sum(sizes[number] for number in waiting)) as advance:
                 for decided in (
                     map(decide_part, map(load, waiting))
@@ -183,7 +183,7 @@ class ByKey:
                     self._tally.add(decided.settled)
                     hard[decided.number] = decided.hard
                     spent_ns[decided.number] += decided.took_ns
-                    advance(sizes[decided.number], words)
+                    advance(sizes[decided.number], label)
             waiting = [number for number in waiting if hard[number].unknown]
             if self._tally.violated or not waiting:
                 break

@@ -183,14 +183,14 @@ class DataType(abc.ABC):
 
     def describe(self, operation: Operation) -> str:
         """Return a short description of the operation, without its process: `write 4`, `read → 4`."""
-        words = [operation.f]
+        parts = [operation.f]
         if operation.value is not None:
-            words.append(show(operation.value))
+            parts.append(show(operation.value))
         if operation.outcome is Outcome.INFO:
-            words.append("(outcome unknown)")
+            parts.append("(outcome unknown)")
         elif operation.result is not None and operation.result != operation.value:
-            words.append(f"→ {show(operation.result)}")
-        return " ".join(words)
+            parts.append(f"→ {show(operation.result)}")
+        return " ".join(parts)
 
     def describe_state(self, state: Any) -> str:
         """Return a short description of a state."""

@@ -54,9 +54,11 @@ def command(name: str, arguments: Sequence[Any]) -> Apply:
     make = _COMMANDS.get(name)
     if make is None:
         raise BadArguments(f"kv supports get, put, append, delete, cas, txn, EXEC and {', '.join(_COMMANDS)}")
-    make_with, least, most = make
-    if not least <= len(arguments) <= most:
-        raise BadArguments(f"{name} takes {least} to {most} arguments after its key, not {len(arguments)}")
+    make_with, min_args, max_args = make
+    if not min_args <= len(arguments) <= max_args:
+        raise BadArguments(
+            f"{name} takes {min_args} to {max_args} arguments after its key, not {len(arguments)}"
+        )
     texts = [text_of(argument) for argument in arguments]
     if any(text is None for text in texts):
         raise BadArguments(f"{name} does not accept a null argument")

@@ -241,10 +241,10 @@ class KeyValue(DataType):
         if operation.f in READS and operation.outcome is Outcome.OK:
             return f"{operation.f} → {show(operation.result)}"
         if operation.f.isupper():
-            words = [operation.f, *(show(argument) for argument in arguments_of(operation))]
+            parts = [operation.f, *(show(argument) for argument in arguments_of(operation))]
             if operation.outcome is Outcome.OK:
-                return f"{' '.join(words)} → {show(operation.result)}"
-            return f"{' '.join(words)} (outcome unknown)"
+                return f"{' '.join(parts)} → {show(operation.result)}"
+            return f"{' '.join(parts)} (outcome unknown)"
         return super().describe(operation)
 
     def describe_state(self, state: Any) -> str:

@@ -84,8 +84,8 @@ class Mutex(DataType):
 
     def describe_state(self, state: Any) -> str:
         holder, token = state
-        words = "free" if holder is None else f"held by process {holder[1]}"
-        return words if token is None else f"{words}, with {token} as the last token"
+        text = "free" if holder is None else f"held by process {holder[1]}"
+        return text if token is None else f"{text}, with {token} as the last token"
 
 
 class Bank(DataType):

@@ -207,7 +207,7 @@ def explain_violation(
         stuck = [found.impossible_operation]
     elif reason is Reason.LIMIT:
         stuck = []
-    words = explanation(data_type, key, witness, core, found.order, stuck, smallest, reason)
+    text = explanation(data_type, key, witness, core, found.order, stuck, smallest, reason)
     if core is witness:  # Only operations still pending at the end of the prefix differ from the originals.
         whole = {operation.index: operation for operation in witness if operation.outcome is Outcome.INFO}
     else:
@@ -218,7 +218,7 @@ def explain_violation(
         data_type=data_type.name,
         key=key,
         operations=count,
-        explanation=words,
+        explanation=text,
         witness=tuple(whole.get(operation.index, operation) for operation in core),
         smallest=smallest,
         linearization=tuple(whole.get(operation.index, operation) for operation in found.order),

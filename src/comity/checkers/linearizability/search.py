@@ -134,7 +134,7 @@ class _Search:
         self.nodes = 0
         self.reached = -1
         self.best: tuple[int, ...] = ()
-        self.best_merit = (-1, -1, 0)
+        self.best_score = (-1, -1, 0)
 
     # -- placing and undoing
 
@@ -401,8 +401,8 @@ class _Search:
         if frame.horizon >= self.furthest_from:
             # Prefer orders with the most required operations and the fewest optional ones.
             merit = (frame.horizon, self.placed, -frame.depth)
-            if merit > self.best_merit:
-                self.best_merit = merit
+            if merit > self.best_score:
+                self.best_score = merit
                 self.best = self.members(frame.depth)
         self.reached = max(self.reached, frame.horizon)
         if self.known_to_fail(frame):

@@ -123,34 +123,34 @@ class _CoverageTree:
         self.size = 1
         while self.size < stretches:
             self.size *= 2
-        self.least = [0] * (2 * self.size)
+        self.minima = [0] * (2 * self.size)
         self.added = [0] * (2 * self.size)
 
     def build(self, counts: list[int]) -> None:
-        self.least[self.size : self.size + len(counts)] = counts
+        self.minima[self.size : self.size + len(counts)] = counts
         for node in range(self.size - 1, 0, -1):
-            self.least[node] = min(self.least[2 * node], self.least[2 * node + 1])
+            self.minima[node] = min(self.minima[2 * node], self.minima[2 * node + 1])
 
     def decrement(self, start: int, end: int) -> None:
         """Decrement the count of every interval in [start, end)."""
-        least, added = self.least, self.added
+        minima, added = self.minima, self.added
         left, right = start + self.size, end + self.size
         first, last = left, right - 1
         while left < right:
             if left & 1:
-                least[left] -= 1
+                minima[left] -= 1
                 added[left] -= 1
                 left += 1
             if right & 1:
                 right -= 1
-                least[right] -= 1
+                minima[right] -= 1
                 added[right] -= 1
             left //= 2
             right //= 2
         for leaf in (first, last):
             node = leaf // 2
             while node:
-                least[node] = min(least[2 * node], least[2 * node + 1]) + added[node]
+                minima[node] = min(minima[2 * node], minima[2 * node + 1]) + added[node]
                 node //= 2
 
     def uncovered(self, start: int, end: int) -> int:
@@ -158,7 +158,7 @@ class _CoverageTree:
         pending = [(1, 0, self.size, 0)]
         while pending:
             node, low, high, above = pending.pop()
-            if high <= start or low >= end or self.least[node] + above > 0:
+            if high <= start or low >= end or self.minima[node] + above > 0:
                 continue
             if high - low == 1:
                 return low
@@ -178,17 +178,17 @@ class _MinTree:
         self.size = 1
         while self.size < len(invoked):
             self.size *= 2
-        self.least = [NEVER] * (2 * self.size)
-        self.least[self.size : self.size + len(invoked)] = invoked
+        self.minima = [NEVER] * (2 * self.size)
+        self.minima[self.size : self.size + len(invoked)] = invoked
         for node in range(self.size - 1, 0, -1):
-            self.least[node] = min(self.least[2 * node], self.least[2 * node + 1])
+            self.minima[node] = min(self.minima[2 * node], self.minima[2 * node + 1])
 
     def remove(self, place: int) -> None:
         node = place + self.size
-        self.least[node] = NEVER
+        self.minima[node] = NEVER
         node //= 2
         while node:
-            self.least[node] = min(self.least[2 * node], self.least[2 * node + 1])
+            self.minima[node] = min(self.minima[2 * node], self.minima[2 * node + 1])
             node //= 2
 
     def before(self, start: int, end: int, event: int) -> list[int]:
@@ -197,7 +197,7 @@ class _MinTree:
         pending = [(1, 0, self.size)]
         while pending:
             node, low, high = pending.pop()
-            if high <= start or low >= end or self.least[node] >= event:
+            if high <= start or low >= end or self.minima[node] >= event:
                 continue
             if high - low == 1:
                 found.append(low)

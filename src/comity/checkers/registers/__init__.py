@@ -153,12 +153,12 @@ class _Check:
         """
         found = self.problem.thin_air
         if found is not None:
-            words = "was never written" if found.write is None else "was written by a write that failed"
+            reason = "was never written" if found.write is None else "was written by a write that failed"
             operations = (found.read,) if found.write is None else (found.write, found.read)
             return self.verdict(
                 "",
                 Status.VIOLATION,
-                f"process {found.read.process} read {value_of(found.read)}, which {words}.",
+                f"process {found.read.process} read {value_of(found.read)}, which {reason}.",
                 operations,
                 anomaly="thin-air read",
             )

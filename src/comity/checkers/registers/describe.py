@@ -9,8 +9,8 @@ from comity.checkers.history import Operation
 def value_of(o: Operation) -> str:
     """Format the value read or written, with its key if any: `x=4`, `nothing`."""
     value = o.result if o.f in READS else o.value
-    words = "nothing" if value is None else repr(value)
-    return words if o.key is None else f"{o.key}={words}"
+    text = "nothing" if value is None else repr(value)
+    return text if o.key is None else f"{o.key}={text}"
 
 
 def describe_operation(o: Operation) -> str:

@@ -68,18 +68,18 @@ def bounds(history: History, semantics: Semantics, budget: Budget) -> Staleness 
             if low > 1:  # Otherwise no zones conflict, and the region is linearizable.
                 regions.append((upper_bound(region), low, region))
     regions.sort(key=lambda entry: -entry[0])
-    least = max((low for _, low, _ in regions), default=1)
-    most = 1
+    lower = max((low for _, low, _ in regions), default=1)
+    upper_limit = 1
     steps = MAX_SEARCH_STEPS
     for highest, lowest, region in regions:
         low, high = lowest, highest
-        if high > least and steps > 0 and len(region) <= MAX_SEARCHED_CLUSTERS:
+        if high > lower and steps > 0 and len(region) <= MAX_SEARCHED_CLUSTERS:
             budget.check_deadline()
             search = _Search(region, steps)
-            low, high = search.narrow(max(low, least), high)
+            low, high = search.narrow(max(low, lower), high)
             steps = search.steps
-        least, most = max(least, low), max(most, high)
-    return Staleness(least, max(least, most))
+        lower, upper_limit = max(lower, low), max(upper_limit, high)
+    return Staleness(lower, max(lower, upper_limit))
 
 
 def clusters_of(line: Timeline) -> list[Cluster] | None:
@@ -142,7 +142,7 @@ def _max_intervening_writes(region: Sequence[Cluster]) -> int:
     ]
     events.sort()
     running: list[int] = []
-    most = 0
+    highest = 0
     for _, kind, which, last_read in events:
         if kind == 0:
             running.append(which)
@@ -150,8 +150,8 @@ def _max_intervening_writes(region: Sequence[Cluster]) -> int:
             del running[bisect_left(running, which)]
         else:
             after = bisect_left(begun, last_read) - bisect_right(begun, which)
-            most = max(most, after - (len(running) - bisect_right(running, which)))
-    return most
+            highest = max(highest, after - (len(running) - bisect_right(running, which)))
+    return highest
 
 
 def _max_mutually_stale(region: Sequence[Cluster]) -> int:
@@ -171,15 +171,15 @@ def _max_mutually_stale(region: Sequence[Cluster]) -> int:
     ]
     events.sort()
     waiting: list[int] = []
-    most = 1
+    highest = 1
     for _, kind, over, last_read in events:
         if kind == 0:
             del waiting[bisect_left(waiting, over)]
             continue
-        most = max(most, 1 + bisect_left(waiting, last_read))
+        highest = max(highest, 1 + bisect_left(waiting, last_read))
         if last_read > over:
             insort(waiting, over)
-    return most
+    return highest
 
 
 def upper_bound(region: Sequence[Cluster]) -> int:
@@ -225,11 +225,11 @@ def _own_urgency(by_completion: Sequence[Cluster]) -> Urgency:
 def _inherited_urgency(by_completion: Sequence[Cluster]) -> Urgency:
     """Give each cluster the latest read invocation among itself and the clusters that must precede it."""
     completions = [cluster.first_completion for cluster in by_completion]
-    most = list(accumulate((cluster.last_read_invoked for cluster in by_completion), max))
+    latest_reads = list(accumulate((cluster.last_read_invoked for cluster in by_completion), max))
     found = {}
     for cluster in by_completion:
         ended = bisect_left(completions, cluster.begun)
-        found[id(cluster)] = max(cluster.last_read_invoked, most[ended - 1] if ended else BEFORE_ALL)
+        found[id(cluster)] = max(cluster.last_read_invoked, latest_reads[ended - 1] if ended else BEFORE_ALL)
     return found
 
 

@@ -20,8 +20,8 @@ from comity.checkers.transactions.append import append_facts
 from comity.checkers.transactions.cycles import Cycle, find_cycles, has_cycle, has_g_nonadjacent, has_g_single
 from comity.checkers.transactions.decision import MILDEST_ANOMALY, decide
 from comity.checkers.transactions.facts import (
-    Facts,
     Finding,
+    HistoryFacts,
     dirty_writes,
     find_fractured_read,
     find_g_cursor,
@@ -123,7 +123,7 @@ class _Check:
             raise _TimeUp("time")
 
     def run(self) -> Findings:
-        facts: Facts
+        facts: HistoryFacts
         if self.data_type == "list-append":
             facts = append_facts(self.history)
         elif self.data_type == "rw-register":
@@ -159,7 +159,7 @@ class _Check:
 
     # -- anomalies
 
-    def _direct(self, facts: Facts) -> None:
+    def _direct(self, facts: HistoryFacts) -> None:
         """Report the non-cycle anomalies."""
         findings = list(facts.findings)
         if not any(finding.anomaly == "lost-update" for finding in findings):
@@ -189,7 +189,7 @@ class _Check:
             anomaly=finding.anomaly,
         )
 
-    def _cycles(self, facts: Facts, graph: Graph) -> None:
+    def _cycles(self, facts: HistoryFacts, graph: Graph) -> None:
         names = {verdict.anomaly for verdict in self.anomalies}
         for name, cycle in find_cycles(graph):
             for shown in dict.fromkeys((name, *_specific_names(name, cycle, graph))):
@@ -203,7 +203,7 @@ class _Check:
             for name, cycle in find_cycles(sure):
                 self.anomalies.append(self._from_cycle(name, cycle, facts, sure))
 
-    def _from_cycle(self, name: str, cycle: Cycle, facts: Facts, graph: Graph) -> Verdict:
+    def _from_cycle(self, name: str, cycle: Cycle, facts: HistoryFacts, graph: Graph) -> Verdict:
         edges = []
         places = cycle.places
         for place, kind in enumerate(cycle.kinds):
@@ -228,7 +228,7 @@ class _Check:
 
     # -- models
 
-    def _decide(self, facts: Facts, graph: Graph, statuses: dict[str, Status]) -> None:
+    def _decide(self, facts: HistoryFacts, graph: Graph, statuses: dict[str, Status]) -> None:
         """Decide the models that the anomalies found so far do not rule out."""
         broken = _broken_models(facts, graph)
         self.broken.update(broken)
@@ -244,7 +244,7 @@ class _Check:
                 self.anomalies.append(self._from_steps(model, steps, facts, graph))
         self.broken.update(decision.violated)
 
-    def _from_steps(self, model: str, steps: list[Step], facts: Facts, graph: Graph) -> Verdict:
+    def _from_steps(self, model: str, steps: list[Step], facts: HistoryFacts, graph: Graph) -> Verdict:
         """Build the verdict for a model that no version order satisfies, showing the cycle of one
         such order.
         """
@@ -266,7 +266,7 @@ class _Check:
         )
 
 
-def _broken_models(facts: Facts, graph: Graph) -> frozenset[str]:
+def _broken_models(facts: HistoryFacts, graph: Graph) -> frozenset[str]:
     """Return the models violated by cycles among the certain dependencies."""
     broken: set[str] = set()
     if has_cycle(graph, _ALL | PROCESS | REAL_TIME):
@@ -307,7 +307,7 @@ def _specific_names(name: str, cycle: Cycle, graph: Graph) -> list[str]:
     places = cycle.places
     for place, kind in enumerate(cycle.kinds):
         if kind == RW:
-            why = graph.why.get((places[place], places[(place + 1) % len(places)], RW))
+            why = graph.evidence.get((places[place], places[(place + 1) % len(places)], RW))
             keys.add(why.key if why is not None else None)
     if cycle.kinds == (RW, RW) and len(keys) > 1:
         return ["write-skew"]
@@ -315,7 +315,7 @@ def _specific_names(name: str, cycle: Cycle, graph: Graph) -> list[str]:
 
 
 def _edge(
-    facts: Facts,
+    facts: HistoryFacts,
     graph: Graph,
     source: int,
     target: int,
@@ -324,7 +324,7 @@ def _edge(
     chosen: bool = False,
 ) -> Edge:
     before, after = facts.all[source], facts.all[target]
-    why = graph.why.get((source, target, kind))
+    why = graph.evidence.get((source, target, kind))
     if why is not None:
         key = why.key
     if kind == PROCESS:

@@ -9,11 +9,11 @@ from functools import cached_property
 from typing import Any
 
 from comity.checkers.history import History, Outcome
-from comity.checkers.transactions.facts import ExternalRead, Facts, Finding, lost_updates
+from comity.checkers.transactions.facts import ExternalRead, Finding, HistoryFacts, lost_updates
 from comity.checkers.transactions.problem import APPEND, READ, Transaction, Transactions, unsuitable
 
 
-def append_facts(history: History) -> Facts:
+def append_facts(history: History) -> HistoryFacts:
     """Infer version orders and non-cycle anomalies. Raises `UnsuitableHistory` if a value is appended to a
     key twice.
     """
@@ -24,7 +24,7 @@ def append_facts(history: History) -> Facts:
 
 class _Appends:
     def __init__(self, transactions: Transactions) -> None:
-        self.facts = Facts(transactions)
+        self.facts = HistoryFacts(transactions)
         self.author: dict[tuple[Hashable, Any], Transaction] = {}
         for transaction in (*transactions.all, *transactions.failed, *transactions.unknown):
             for f, key, value in transaction.steps:
@@ -68,7 +68,7 @@ class _Appends:
 
     def _fill(self) -> None:
         facts = self.facts
-        self.sound = {key: self._sound(key) for key in self.longest}
+        self.sound = {key: self._valid_prefix_length(key) for key in self.longest}
         for key in {key for t in facts.all for f, key, _ in t.steps if f == READ} - self.sound.keys():
             self.sound[key] = 0
         self.place_of = {
@@ -99,7 +99,7 @@ class _Appends:
         self._intermediate()
         facts.findings.extend(lost_updates(facts))
 
-    def _sound(self, key: Hashable) -> int:
+    def _valid_prefix_length(self, key: Hashable) -> int:
         """Return the length of the longest prefix of the key's longest read without garbage, aborted or
         duplicate elements.
         """
@@ -111,7 +111,7 @@ class _Appends:
             seen.add(element)
         return len(self.longest[key])
 
-    def _mine(self, transaction: Transaction, key: Hashable, length: int) -> bool:
+    def _has_own_append(self, transaction: Transaction, key: Hashable, length: int) -> bool:
         """Return True if one of the transaction's own appends is among the first `length` elements of the
         key.
         """
@@ -185,7 +185,11 @@ class _Appends:
         facts = self.facts
         longest = self.longest.get(key, ())
         agrees = elements == longest[: len(elements)]
-        if agrees and len(elements) <= self.sound[key] and not self._mine(transaction, key, len(others)):
+        if (
+            agrees
+            and len(elements) <= self.sound[key]
+            and not self._has_own_append(transaction, key, len(others))
+        ):
             if step is not None:
                 version = others[-1] if others else None
                 facts.reads.append(ExternalRead(transaction.place, key, version, step))

@@ -15,7 +15,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from comity.checkers.models import TRANSACTIONAL, violated_by, weaker_than
-from comity.checkers.transactions.facts import Facts, atomic_read_orders
+from comity.checkers.transactions.facts import HistoryFacts, atomic_read_orders
 from comity.checkers.transactions.graph import PROCESS, REAL_TIME, RW, WR, WW, Graph
 from comity.checkers.transactions.orders import LimitReached, Step, VersionOrderSearch, with_updaters_only
 from comity.checkers.transactions.topology import TopologicalOrder, topological_order
@@ -69,7 +69,9 @@ class Decision(NamedTuple):
     """The limit that left the remaining models undecided, or ""."""
 
 
-def decide(facts: Facts, graph: Graph, left: frozenset[str], check_deadline: Callable[[], None]) -> Decision:
+def decide(
+    facts: HistoryFacts, graph: Graph, left: frozenset[str], check_deadline: Callable[[], None]
+) -> Decision:
     """Decide the models in `left`, which the certain dependencies and findings do not already violate."""
     valid: set[str] = set()
     violated: set[str] = set()
@@ -103,7 +105,7 @@ def _repeatable(model: str) -> list[str]:
 
 
 def _refutation(
-    model: str, facts: Facts, graph: Graph, check_deadline: Callable[[], None]
+    model: str, facts: HistoryFacts, graph: Graph, check_deadline: Callable[[], None]
 ) -> list[Step] | None:
     """Return a cycle that refutes `model`, or None if the model holds."""
     if model in SERIAL:
@@ -125,7 +127,7 @@ def _refutation(
     return None
 
 
-def _fractured(facts: Facts, graph: Graph, in_order: bool) -> list[Step] | None:
+def _fractured(facts: HistoryFacts, graph: Graph, in_order: bool) -> list[Step] | None:
     """Return a cycle among the ww and wr edges plus the version orders needed to avoid fractured reads, if
     any.
     """

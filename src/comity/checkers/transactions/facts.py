@@ -47,7 +47,7 @@ class VersionGroup(NamedTuple):
     readers: dict[int, list[int]]
 
 
-class Facts:
+class HistoryFacts:
     """The transactions of a history and what is known about their versions.
 
     `order` holds each key's versions of known order, oldest first, without the initial version. `tail` holds
@@ -145,7 +145,7 @@ def writes_after(transaction: Transaction, key: Hashable, step: int) -> bool:
     return any(f != READ and named == key for f, named, _ in transaction.steps[step + 1 :])
 
 
-def lost_updates(facts: Facts) -> list[Finding]:
+def lost_updates(facts: HistoryFacts) -> list[Finding]:
     """Find lost updates: several transactions read the same version of a key and then wrote it (Adya 1999,
     P4).
     """
@@ -168,7 +168,7 @@ def lost_updates(facts: Facts) -> list[Finding]:
     return found
 
 
-def dirty_writes(facts: Facts) -> Graph:
+def dirty_writes(facts: HistoryFacts) -> Graph:
     """Build the graph of certain ww edges between transactions known to have committed."""
     graph = Graph(len(facts.all))
     for before, after in facts.certain_overwrites():
@@ -176,7 +176,7 @@ def dirty_writes(facts: Facts) -> Graph:
     return graph
 
 
-def find_g_cursor(facts: Facts) -> Finding | None:
+def find_g_cursor(facts: HistoryFacts) -> Finding | None:
     """Find a G-cursor anomaly (Adya 1999, section 4.3): another write between a transaction's read and write
     of a key.
 
@@ -202,7 +202,7 @@ def find_g_cursor(facts: Facts) -> Finding | None:
     return None
 
 
-def find_fractured_read(facts: Facts, in_order: bool) -> Finding | None:
+def find_fractured_read(facts: HistoryFacts, in_order: bool) -> Finding | None:
     """Find a fractured read: a transaction saw one write of another transaction but missed a second.
 
     See Bailis 2014, "Scalable Atomic Visibility with RAMP Transactions". With `in_order`, the miss must come
@@ -235,7 +235,7 @@ def find_fractured_read(facts: Facts, in_order: bool) -> Finding | None:
     return None
 
 
-def atomic_read_orders(facts: Facts, in_order: bool) -> Iterator[tuple[Hashable, int, int]]:
+def atomic_read_orders(facts: HistoryFacts, in_order: bool) -> Iterator[tuple[Hashable, int, int]]:
     """Yield (key, earlier writer, later writer) for each version order that is required to avoid a fractured
     read.
     """
@@ -257,7 +257,7 @@ def atomic_read_orders(facts: Facts, in_order: bool) -> Iterator[tuple[Hashable,
                     yield other.key, author, later
 
 
-def _reads_together(facts: Facts) -> list[list[ExternalRead]]:
+def _reads_together(facts: HistoryFacts) -> list[list[ExternalRead]]:
     """Return the external reads of each transaction that has more than one."""
     reads: dict[int, list[ExternalRead]] = {}
     for read in facts.reads:
@@ -265,7 +265,9 @@ def _reads_together(facts: Facts) -> list[list[ExternalRead]]:
     return [mine for mine in reads.values() if len(mine) > 1]
 
 
-def _older(facts: Facts, position: dict[tuple[Hashable, Any], int], read: ExternalRead, written: Any) -> bool:
+def _older(
+    facts: HistoryFacts, position: dict[tuple[Hashable, Any], int], read: ExternalRead, written: Any
+) -> bool:
     """Return True if `read` certainly returned a version older than `written`."""
     if read.version is None:
         return True
@@ -277,7 +279,7 @@ def _older(facts: Facts, position: dict[tuple[Hashable, Any], int], read: Extern
     return known < position.get((read.key, written), len(position) + 1)
 
 
-def _positions(facts: Facts) -> dict[tuple[Hashable, Any], int]:
+def _positions(facts: HistoryFacts) -> dict[tuple[Hashable, Any], int]:
     return {(key, value): place for key, order in facts.order.items() for place, value in enumerate(order)}
 
 

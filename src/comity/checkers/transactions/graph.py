@@ -31,7 +31,7 @@ class Graph:
         self.transactions = nodes
         """Number of transaction nodes, which come first. The remaining nodes are real-time barriers."""
         self.out: list[dict[int, int]] = [{} for _ in range(nodes)]
-        self.why: dict[tuple[int, int, int], Evidence] = {}
+        self.evidence: dict[tuple[int, int, int], Evidence] = {}
 
     def add_barrier(self) -> int:
         """Add a real-time barrier node and return its index."""
@@ -48,7 +48,7 @@ class Graph:
         if not known & kind:
             edges[target] = known | kind
             if why is not None:
-                self.why[source, target, kind] = why
+                self.evidence[source, target, kind] = why
 
     def components(self, kinds: int, among: Iterable[int] | None = None) -> list[list[int]]:
         """Return the strongly connected components with more than one node, using only edges of `kinds`."""

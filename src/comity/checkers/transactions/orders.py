@@ -18,7 +18,7 @@ from collections.abc import Callable, Hashable, Iterable
 from itertools import pairwise
 from typing import NamedTuple
 
-from comity.checkers.transactions.facts import ROOT, Facts, VersionGroup
+from comity.checkers.transactions.facts import ROOT, HistoryFacts, VersionGroup
 from comity.checkers.transactions.graph import RW, WW, Graph
 from comity.checkers.transactions.topology import TopologicalOrder, topological_order
 
@@ -69,7 +69,7 @@ class VersionOrderSearch:
 
     def __init__(
         self,
-        facts: Facts,
+        facts: HistoryFacts,
         graph: Graph,
         groups: list[VersionGroup],
         kinds: int,

@@ -12,14 +12,21 @@ from typing import Any
 
 from comity.checkers.datatypes.base import show
 from comity.checkers.history import History, Outcome
-from comity.checkers.transactions.facts import ROOT, ExternalRead, Facts, Finding, VersionGroup, lost_updates
+from comity.checkers.transactions.facts import (
+    ROOT,
+    ExternalRead,
+    Finding,
+    HistoryFacts,
+    VersionGroup,
+    lost_updates,
+)
 from comity.checkers.transactions.graph import RW, WR, WW, Evidence, Graph
 from comity.checkers.transactions.problem import READ, WRITE, Transaction, Transactions, unsuitable
 
 EDGE_LIMIT = 10_000
 
 
-class RegisterFacts(Facts):
+class RegisterFacts(HistoryFacts):
     """The known partial order of register versions.
 
     `after` maps (key, version) to the transactions that read that version and wrote the key. `first` maps

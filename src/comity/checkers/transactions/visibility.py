@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from comity.checkers.transactions.facts import ROOT, Facts, VersionGroup
+from comity.checkers.transactions.facts import ROOT, HistoryFacts, VersionGroup
 from comity.checkers.transactions.graph import RW, WR, WW, Graph, components, shortest_path
 from comity.checkers.transactions.orders import LimitReached, Step
 from comity.checkers.transactions.topology import TopologicalOrder, topological_order
@@ -41,7 +41,7 @@ class VisibilitySearch:
 
     def __init__(
         self,
-        facts: Facts,
+        facts: HistoryFacts,
         graph: Graph,
         groups: list[VersionGroup],
         check_deadline: Callable[[], None],

@@ -54,10 +54,10 @@ class Abd(Model[Replica]):
 
     def count(self, turn: Turn, state: Replica, node: Node) -> Replica:
         """Count a reply from `node`, and end the current phase on a majority."""
-        operation, heard = state.operation, state.heard | {node}
+        operation, responders = state.operation, state.heard | {node}
         assert operation
-        if len(heard) < turn.majority:
-            return state._replace(heard=heard)
+        if len(responders) < turn.majority:
+            return state._replace(heard=responders)
         if state.awaited == "stored":
             turn.answer(operation, state.best.value)
             return Replica(state.held)

@@ -66,9 +66,9 @@ class Synod(Model[Priest]):
 
     def count(self, turn: Turn, state: Priest, node: Node) -> Priest:
         """Count a reply from `node`, and end the current phase on a majority."""
-        ballot, heard = state.promised, state.heard | {node}
-        if len(heard) < turn.majority:
-            return state._replace(heard=heard)
+        ballot, responders = state.promised, state.heard | {node}
+        if len(responders) < turn.majority:
+            return state._replace(heard=responders)
         if state.awaited == "accepted":
             turn.decide("the decree", state.vote.value)
             turn.answer(Operation("proposal", ballot), state.vote.value)

@@ -27,15 +27,15 @@ class Links:
         self.nodes = nodes
         self.duration_ns = duration_ns
         self.seed = seed
-        self.fates = NodeFaults(scenario, nodes, duration_ns, seed)
+        self.faults = NodeFaults(scenario, nodes, duration_ns, seed)
         self.network = RandomNetwork(scenario, seed, by_link=True)
         self._sent: dict[NodeId, list[tuple[int, Any]]] = {}
 
     def watch(self, observer: NodeId, subjects: Sequence[NodeId]) -> list[StatusChange]:
         """Simulate one observer, and return the status changes that it sees for `subjects`."""
         detector = self.contender.build(observer, subjects, SeededRng(self.seed, f"node {observer}"))
-        pauses = self.fates.pauses(observer)
-        end_ns = min(self.duration_ns, self.fates.crashes.get(observer, NEVER) - 1)
+        pauses = self.faults.pauses(observer)
+        end_ns = min(self.duration_ns, self.faults.crashes.get(observer, NEVER) - 1)
         arrivals = self._arrivals(observer, subjects, end_ns)
         seen: list[StatusChange] = []
         place, count = 0, len(arrivals)
@@ -76,8 +76,8 @@ class Links:
         other = 1 if node != 1 else 2
         detector = self.contender.build(node, (other,), SeededRng(self.seed, f"node {node}"))
         detector.start(0)
-        pauses, blocks = self.fates.pauses(node), self.fates.blocks(node)
-        end_ns = min(self.duration_ns, self.fates.crashes.get(node, NEVER) - 1)
+        pauses, blocks = self.faults.pauses(node), self.faults.blocks(node)
+        end_ns = min(self.duration_ns, self.faults.crashes.get(node, NEVER) - 1)
         departures: list[tuple[int, Any]] = []
         while (now_ns := skip_window(pauses, detector.deadline_ns)) <= end_ns:
             detector.on_timer(now_ns)
@@ -95,7 +95,7 @@ class Links:
                 if delay_ns is None:
                     continue
                 arrives_ns = leaves_ns + delay_ns
-                handled_ns = delivery_time(self.fates, observer, arrives_ns)
+                handled_ns = delivery_time(self.faults, observer, arrives_ns)
                 if handled_ns <= end_ns:
                     arrivals.append((handled_ns, arrives_ns, subject, message))
         arrivals.sort(key=lambda arrival: arrival[:3])

@@ -151,13 +151,13 @@ def detections(
     """
     if contender.all_to_all:
         links = Links(contender, scenario, nodes, duration_ns, seed)
-        fates = links.fates
+        fates = links.faults
         victims = tuple(fates.crashes)[:MAX_VICTIMS]
         observers = [node for node in range(1, nodes + 1) if fates.survives(node)]
         seen = [each for observer in observers for each in links.watch(observer, victims)]
     else:
         world = DetectorCluster(contender, scenario, nodes, duration_ns, seed)
-        fates = world.fates
+        fates = world.faults
         victims = tuple(fates.crashes)
         seen = world.simulate().seen
     return [_detected(victim, fates, seen, nodes) for victim in victims]
@@ -185,11 +185,11 @@ def traffic(
     contender: Contender, nodes: int, seed: int, duration_ns: int = 20 * SECOND_NS
 ) -> tuple[float, float]:
     """Return the messages and bytes sent per node and second without faults."""
-    calm = Scenario(name="calm")
+    fault_free = Scenario(name="calm")
     if contender.all_to_all:
-        messages, size = Links(contender, calm, nodes, duration_ns, seed).traffic()
+        messages, size = Links(contender, fault_free, nodes, duration_ns, seed).traffic()
     else:
-        run = DetectorCluster(contender, calm, nodes, duration_ns, seed).simulate()
+        run = DetectorCluster(contender, fault_free, nodes, duration_ns, seed).simulate()
         messages, size = run.messages, run.size
     node_seconds = nodes * duration_ns / SECOND_NS
     return messages / node_seconds, size / node_seconds

@@ -159,8 +159,8 @@ class RandomNetwork:
         self._seed = seed
         self._by_link = by_link
         self._loss = scenario.loss
-        self._least_ns, most_ns = scenario.delay_ns
-        self._spread = most_ns - self._least_ns + 1
+        self._min_ns, max_ns = scenario.delay_ns
+        self._spread = max_ns - self._min_ns + 1
 
     def delay(self, source: int, target: int) -> int | None:
         """Return the delay of the next message on a link, or None if it is lost."""
@@ -170,4 +170,4 @@ class RandomNetwork:
             stream = self._streams[key] = SeededRng(self._seed, f"luck {key}")
         if self._loss and stream.unit() < self._loss:
             return None
-        return self._least_ns + stream.below(self._spread)
+        return self._min_ns + stream.below(self._spread)

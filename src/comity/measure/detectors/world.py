@@ -51,7 +51,7 @@ class DetectorCluster:
         by_link: bool = False,
         audit: bool = False,
     ) -> None:
-        self.fates = NodeFaults(scenario, nodes, duration_ns, seed)
+        self.faults = NodeFaults(scenario, nodes, duration_ns, seed)
         self.network = RandomNetwork(scenario, seed, by_link=by_link)
         self.duration_ns = duration_ns
         self.audit = audit
@@ -60,7 +60,7 @@ class DetectorCluster:
             node: contender.build(node, everyone, SeededRng(seed, f"node {node}")) for node in everyone
         }
         self.run = Run([])
-        self._ends_ns = {node: self.fates.crashes.get(node, NEVER) for node in everyone}
+        self._ends_ns = {node: self.faults.crashes.get(node, NEVER) for node in everyone}
         self._alarms = dict.fromkeys(everyone, NEVER)
         self._events: list[_Event] = []
         self._order = 0
@@ -101,7 +101,7 @@ class DetectorCluster:
             self.run.seen.append(StatusChange(now_ns, node, change.node, change.status))
         if not taken.send:
             return
-        leaves_ns = skip_window(self.fates.blocks(node), now_ns)
+        leaves_ns = skip_window(self.faults.blocks(node), now_ns)
         last: object = None
         size = 0
         for send in taken.send:
@@ -116,11 +116,11 @@ class DetectorCluster:
         if delay_ns is not None:
             arrives_ns = leaves_ns + delay_ns
             self._push(
-                delivery_time(self.fates, target, arrives_ns), DELIVER, arrives_ns, target, source, message
+                delivery_time(self.faults, target, arrives_ns), DELIVER, arrives_ns, target, source, message
             )
 
     def _set_alarm(self, node: NodeId, detector: Detector) -> None:
-        due_ns = skip_window(self.fates.pauses(node), detector.deadline_ns)
+        due_ns = skip_window(self.faults.pauses(node), detector.deadline_ns)
         if due_ns < self._alarms[node]:
             self._alarms[node] = due_ns
             self._push(due_ns, WAKE, due_ns, node, 0, None)

@@ -19,7 +19,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.security.names import name_of
-from comity.security.rights import CHANNEL, COMMAND, Denial, Rights
+from comity.security.rights import CHANNEL, COMMAND, Denial, Permissions
 from comity.security.users import DEFAULT_USER, RuleError, User, read
 from comity.store import replies
 from comity.store.command import Command
@@ -27,7 +27,7 @@ from comity.store.command_table import TABLE
 
 DEFAULT = b"default"
 MONITOR = TABLE[b"MONITOR"]
-NO_RIGHTS = Rights(b"(unknown)", User())
+NO_RIGHTS = Permissions(b"(unknown)", User())
 NOT_LOGGED_IN = Denial(AUTH, b"", "NOAUTH Authentication required.")
 LEASE_EXPIRED = Denial(
     AUTH,
@@ -66,7 +66,7 @@ class AccessControl:
         self._initial_users = initial_users
         """The initial users, which apply until the catalogue has some."""
         self._texts: Mapping[bytes, bytes] = {}
-        self.users: dict[bytes, Rights] = {}
+        self.users: dict[bytes, Permissions] = {}
         self.set_users({})
 
     # -- users
@@ -88,9 +88,9 @@ class AccessControl:
                     "user cannot be read, and may do nothing", user=name, reason=str(error)
                 )
                 user = User()
-            self.users[name] = Rights(name, user)
+            self.users[name] = Permissions(name, user)
         if DEFAULT not in self.users:
-            self.users[DEFAULT] = Rights(DEFAULT, DEFAULT_USER)
+            self.users[DEFAULT] = Permissions(DEFAULT, DEFAULT_USER)
         for connection in list(self.clients.connections.values()):
             self._refresh(connection)
 
@@ -129,7 +129,7 @@ class AccessControl:
             connection.parser.limit(UNAUTHENTICATED_BYTES, UNAUTHENTICATED_ARGUMENTS, unauthenticated=True)
         self._update_restricted(connection)
 
-    def log_in(self, connection: Connection, rights: Rights) -> None:
+    def log_in(self, connection: Connection, rights: Permissions) -> None:
         """Switch a connection to an authenticated user, lifting the limits on unauthenticated requests."""
         if connection.rights is None:
             bounds = self.context.bounds
@@ -198,7 +198,7 @@ class AccessControl:
         )
 
     def _log_denial(
-        self, connection: Connection, rights: Rights, missing: str, where: str, name: bytes
+        self, connection: Connection, rights: Permissions, missing: str, where: str, name: bytes
     ) -> None:
         self.context.metrics.commands_denied += 1
         # Client libraries send this automatically and work without it.

@@ -17,7 +17,7 @@ from comity.formats.resp import RequestParser
 from comity.node.clients.command_info import LOCAL, CommandInfo
 from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION
-from comity.security.rights import Rights
+from comity.security.rights import Permissions
 
 IDLE = LOCAL
 
@@ -98,7 +98,7 @@ class Connection(msgspec.Struct, eq=False):
     deferred: bool = False
     """Whether dispatch is suspended, until the next turn or while the connection is parked."""
     protocol: int = 2
-    rights: Rights | None = None
+    rights: Permissions | None = None
     """The permissions of the authenticated user, or None before authentication."""
     certificate_user: bytes = b""
     """The user named in the client's TLS certificate."""

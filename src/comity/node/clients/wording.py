@@ -48,7 +48,7 @@ REWORDED: dict[bytes, bytes] = {
         b"INDETERMINATE the reply for this sequence number is no longer stored: nothing was done now, but an "
         b"earlier attempt may have been executed"
     ),
-    execution.TOO_MUCH_READ: (
+    execution.READ_REPLY_TOO_LARGE: (
         b"TRYAGAIN the replies of this pipeline or transaction are too large: this read was not executed; "
         b"send fewer commands at a time"
     ),

@@ -26,7 +26,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.security import passwords, tokens
-from comity.security.rights import Rights
+from comity.security.rights import Permissions
 
 WRONG_PASSWORD = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
 LOCKED_OUT = b"-WRONGPASS too many wrong passwords for this user from your address: wait %d s\r\n"
@@ -56,7 +56,7 @@ class AuthResult(NamedTuple):
     against. `rejection` is the error if the credentials were not checked at all.
     """
 
-    rights: Rights | None
+    rights: Permissions | None
     argon2_hashes: tuple[str, ...] = ()
     token: tokens.Token | None = None
     rejection: bytes = b""
@@ -122,7 +122,7 @@ class Authenticator:
         """
         return blake2b(password, key=self._secret).digest()
 
-    def permissions_if_unchanged(self, name: bytes, argon2_hashes: tuple[str, ...]) -> Rights | None:
+    def permissions_if_unchanged(self, name: bytes, argon2_hashes: tuple[str, ...]) -> Permissions | None:
         """Return a user's permissions after Argon2 verification, or None if the user has changed meanwhile.
 
         A change means that the user was deleted or disabled, or has different Argon2 hashes.

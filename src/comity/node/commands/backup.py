@@ -165,7 +165,9 @@ class BackupCommands(Commands):
         addresses = {member.node: member.redis for member in self.router.default.known_members()}
         groups = self.groups() if version >= request.version and not self.router.unsupported else None
         reachable = [
-            peer for peer, at_ns in self.peers.heard_ns.items() if context.now_ns - at_ns < PEER_TIMEOUT_NS
+            peer
+            for peer, at_ns in self.peers.last_contact_ns.items()
+            if context.now_ns - at_ns < PEER_TIMEOUT_NS
         ]
         return Greeting(
             context.node, context.incarnation, self._run_id, version, addresses, groups, tuple(reachable)
@@ -233,7 +235,7 @@ class BackupCommands(Commands):
             raise CommandError(b"ERR another snapshot chunk is being read; wait for its reply")
         if machine.flushed < request.index <= machine.applied:
             self.jobs.flush_soon()
-            self.jobs.consider()
+            self.jobs.tick()
         if self._snapshot is None or self._snapshot[0] != request.group or not request.cursor:
             self._close_snapshot()
             self._snapshot = request.group, SnapshotSender(self.jobs.engine, request.group, 1)

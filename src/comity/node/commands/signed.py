@@ -49,7 +49,9 @@ class SignedCommands(Commands):
             return rejection
         connection.begin(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[COMMAND]
-        log.orders.take(CommandGroup(connection, log, info, LOG, "", [args], self.context.now_ns), request)
+        log.signed_requests.submit(
+            CommandGroup(connection, log, info, LOG, "", [args], self.context.now_ns), request
+        )
         return None
 
     def _charter(self, connection: Connection, args: list[bytes]) -> bytes:

@@ -223,7 +223,7 @@ class Controller:
                 )
         if self.context.node in avoided and now_ns - self._leader_transfer_ns > LEADER_TRANSFER_INTERVAL_NS:
             self._leader_transfer_ns = now_ns
-            self.router.hand_over()
+            self.router.transfer_leaderships()
 
     def _on_proposal_reply(self, replies: list[bytes]) -> None:
         self._proposal_deadline_ns = 0

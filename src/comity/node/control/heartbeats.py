@@ -73,7 +73,7 @@ class NodeHeartbeats:
             else:
                 continue
             self.context.send(peer, 0, messages.KIND_ALIVE, b"")
-            received = peers.heard_ns.get(peer, -1) >= since_ns
+            received = peers.last_contact_ns.get(peer, -1) >= since_ns
             missed = self._missed[peer] = 0 if received else self._missed.get(peer, 0) + 1
             if (missed >= max_missed) != (peer in peers.silent):
                 self._toggle_silent(peer)

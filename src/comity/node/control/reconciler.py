@@ -223,7 +223,7 @@ class CatalogueReconciler:
             self._request_read_index()
         if now >= self._report_ns:
             if not self._is_member:
-                self.router.hand_over()  # A removed node gets no more views, so it must not lead.
+                self.router.transfer_leaderships()  # A removed node gets no more views, so it must not lead.
             self._follow_views()
             self._report()
         self.controller.on_timer(now)
@@ -519,7 +519,7 @@ class CatalogueReconciler:
             self.context.incarnation,
             self._sequence,
             self.disk.fsync_ns,
-            {peer: now - heard_ns for peer, heard_ns in sorted(self.peers.heard_ns.items())},
+            {peer: now - heard_ns for peer, heard_ns in sorted(self.peers.last_contact_ns.items())},
             self.migration_workers.progress(catalogue) if catalogue.migrations else {},
             self.config.machine,
             self.load_meter.sample(),

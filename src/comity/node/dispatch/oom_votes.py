@@ -10,7 +10,7 @@ from __future__ import annotations
 from comity.node.dispatch.additions import adds_data
 from comity.node.groups.local import Replica
 from comity.store.commands import two_phase
-from comity.store.commands.migration import TAKE
+from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 
 
@@ -29,7 +29,7 @@ def reject_growth(group: Replica, commands: list[list[bytes]]) -> dict[int, byte
         name, participants, writes = prepared
         if name in group.machine.context.txns.votes:
             continue  # A retry: the shard voted before it filled up, and the coordinator needs the replies.
-        if any(write[0] in (TAKE, PATCH) or adds_data(write) for write in writes):
+        if any(write[0] in (IMPORT_PART, PATCH) or adds_data(write) for write in writes):
             commands[position] = two_phase.encode_ask(name, participants)
             votes[position] = two_phase.CLIENT_ERROR + error[1:]
     return votes

@@ -28,34 +28,34 @@ class WriteBarrier:
     context: NodeContext
     directory: KeyRouter
     _next_ns: int = 0
-    _holder: object = None
+    _owner: object = None
     _before: dict[int, tuple[Position | None, bool]] = field(default_factory=dict)
     """For each log, its end when the barrier began and whether this node led it."""
 
     def __post_init__(self) -> None:
-        self.timer = self.context.timers.register(TimerId.BACKUP_BARRIER, self.wake)
+        self.timer = self.context.timers.register(TimerId.BACKUP_BARRIER, self.on_timer)
 
     def _logs(self) -> list[LogReplicaBase]:
         return self.directory.logs()
 
-    def hold(self, holder: object) -> bool:
+    def hold(self, owner: object) -> bool:
         """Begin the barrier. Return False if the previous one began too recently."""
         now_ns = self.context.now_ns
         if now_ns < self._next_ns:
             return False
-        self.wake()
-        self._holder, self._next_ns = holder, now_ns + MIN_INTERVAL_NS
+        self.on_timer()
+        self._owner, self._next_ns = owner, now_ns + MIN_INTERVAL_NS
         self.timer.set(now_ns + MAX_HOLD_NS)
         self._before = {log.number: (_end_of(log), log.is_leader) for log in self._logs()}
         self.context.at_barrier = {}
         return True
 
-    def release(self, holder: object) -> dict[int, LogPosition]:
-        """End the barrier if `holder` began it, and return the position of each log."""
+    def release(self, owner: object) -> dict[int, LogPosition]:
+        """End the barrier if `owner` began it, and return the position of each log."""
         before, held = {}, False
-        if holder == self._holder:
-            before, held, self._holder = self._before, self.timer.deadline_ns < NEVER, None
-            self.wake()
+        if owner == self._owner:
+            before, held, self._owner = self._before, self.timer.deadline_ns < NEVER, None
+            self.on_timer()
         found = {}
         for log in self._logs():
             end, leads, members = _end_of(log), log.is_leader, log.core.members
@@ -66,7 +66,7 @@ class WriteBarrier:
             found[log.number] = LogPosition(end or applied, applied, leads, still, voters)
         return found
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Lift the barrier, on release or on timeout."""
         self.context.dirty.update(self.context.at_barrier or {})
         self.context.at_barrier = None

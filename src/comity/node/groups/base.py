@@ -237,7 +237,7 @@ class ActiveGroup(GroupHandle):
         """Return the time at which the group's timer must fire next."""
 
     @abc.abstractmethod
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         """Handle the deadlines that have passed."""
 
     # -- peers

@@ -138,7 +138,7 @@ class StorageJobs:
             self._write_error, self.disk_full, self._retry_ns = "", False, RETRY_NS
             self.disk.on_engine_recovered()
         work.then()
-        self.consider()
+        self.tick()
 
     def try_now(self) -> None:
         """Retry the failed job without further delay, because disk space has become available."""
@@ -200,7 +200,7 @@ class StorageJobs:
         """Check after a WAL write whether a sync is due. The write may finish long after the last apply."""
         if not self._flushing and self.unsynced_bytes >= self.context.bounds.log_bytes // 4:
             self._applied = True
-            self.consider()
+            self.tick()
 
     @property
     def full(self) -> bool:
@@ -229,7 +229,7 @@ class StorageJobs:
         """An estimate of the bytes that have yet to be flushed to the engine."""
         return self._dirty_bytes()
 
-    def consider(self) -> None:
+    def tick(self) -> None:
         """Start a flush or a sync when one is due."""
         bounds = self.context.bounds
         late = self.context.now_ns >= self._due_ns
@@ -374,8 +374,8 @@ class StorageJobs:
             group.core.snapshot_chunk(self.context.now_ns, request, found[0])
             self.context.dirty[group.key] = None
 
-        hurried = request.pressing or not request.cursor or group.core.members.votes(request.peer)
-        (self._waiting if hurried else self._low_priority).append(_Work("snapshot-read", run, then))
+        urgent = request.pressing or not request.cursor or group.core.members.votes(request.peer)
+        (self._waiting if urgent else self._low_priority).append(_Work("snapshot-read", run, then))
 
     def _start_low_priority(self) -> None:
         """Queue the next low-priority snapshot read. The pause after it grows with the load on the

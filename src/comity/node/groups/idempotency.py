@@ -84,36 +84,36 @@ class ProxyRequestIds:
             return InflightRequest(run, target, run.commands, retryable=logged or set(kinds) <= {READ})
         if not logged or kinds.count(LOG) > MAX_WRAPPED_WRITES:
             return InflightRequest(run, target, run.commands)
-        asked = InflightRequest(run, target, [], retryable=True)
+        inflight = InflightRequest(run, target, [], retryable=True)
         for kind, args in zip(kinds, run.commands, strict=True):
-            asked.commands.append(self._wrap(asked, args) if kind == LOG else args)
-        return asked
+            inflight.commands.append(self._wrap(inflight, args) if kind == LOG else args)
+        return inflight
 
-    def _wrap(self, asked: InflightRequest, args: list[bytes]) -> list[bytes]:
+    def _wrap(self, inflight: InflightRequest, args: list[bytes]) -> list[bytes]:
         if not self._free:
             self._made += 1
             self._free.append((self._made, 0))
         name, used = self._free.pop()
-        asked.client_ids.append((name, used + 1))
+        inflight.client_ids.append((name, used + 1))
         client = b"%b%b:%d" % (NODE_CLIENT_PREFIX, self._secret, name)
         return [b"CLIENT", b"ONCE", client, b"%d" % (used + 1), *args]
 
-    def release(self, asked: InflightRequest, replies: list[bytes]) -> bool:
+    def release(self, inflight: InflightRequest, replies: list[bytes]) -> bool:
         """Return the request's client IDs to the pool, unless one of its attempts may still be in flight.
 
         Return False if the log had expired an ID and so executed nothing. The batch must then be sent with
         new IDs.
         """
-        if asked.retried or not asked.client_ids:
+        if inflight.retried or not inflight.client_ids:
             return True
         if replies == [FORGOTTEN]:
             return False
         if replies == [OK]:
-            self._free += asked.client_ids
+            self._free += inflight.client_ids
             return True
-        looked = zip(asked.run.validated, replies, strict=False)
-        answers = [reply for (route, _, _), reply in looked if route.kind == LOG]
-        for (name, used), reply in zip(asked.client_ids, answers, strict=False):
+        checked = zip(inflight.run.validated, replies, strict=False)
+        answers = [reply for (route, _, _), reply in checked if route.kind == LOG]
+        for (name, used), reply in zip(inflight.client_ids, answers, strict=False):
             # Reuse IDs where possible: each abandoned one takes up space in the log's shared table of
             # clients.
             known = used > 1 or not reply.startswith(NOT_DONE)

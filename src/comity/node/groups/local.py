@@ -82,8 +82,8 @@ class LocalReplica(ActiveGroup):
         """Return whether to postpone `apply`, so that this turn's messages and WAL write go out first."""
         return False
 
-    def apply(self, now_ns: int, most: int) -> bool:
-        """Apply about `most` bytes of committed entries. Return whether more can be applied right away."""
+    def apply(self, now_ns: int, limit: int) -> bool:
+        """Apply about `limit` bytes of committed entries. Return whether more can be applied right away."""
         return False
 
     def snapshot(self, request: SnapshotRead | SnapshotWrite) -> None:
@@ -104,7 +104,7 @@ class LocalReplica(ActiveGroup):
         """Return the records with which a new WAL segment must begin."""
         return ()
 
-    def retained_records(self, most_bytes: int) -> Sequence[Record]:
+    def retained_records(self, max_bytes: int) -> Sequence[Record]:
         """Return all retained log entries for copying into a new segment, or none if they are too large."""
         return ()
 
@@ -153,8 +153,8 @@ class LocalReplica(ActiveGroup):
         return ""
 
     @abc.abstractmethod
-    def count_keys(self, most: int = MAX_EXACT_COUNT) -> tuple[int | None, bool]:
-        """Return the number of keys, or None if unknown, and whether it is exact. Scan at most `most`."""
+    def count_keys(self, limit: int = MAX_EXACT_COUNT) -> tuple[int | None, bool]:
+        """Return the number of keys, or None if unknown, and whether it is exact. Scan at most `limit`."""
 
     @abc.abstractmethod
     def digest(self) -> tuple[int, bytes]:

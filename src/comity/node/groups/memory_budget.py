@@ -15,7 +15,7 @@ EMPTY_BYTES = 8 << 10
 """The size that is reported for a keyspace without keys."""
 
 
-class Weighed(Protocol):
+class SizedShard(Protocol):
     """A shard whose size this node knows."""
 
     @property
@@ -30,10 +30,10 @@ class MemoryBudget:
     limit: int
     policy: str
     shards: int = 1
-    local: list[Weighed] = field(default_factory=list)
+    local: list[SizedShard] = field(default_factory=list)
     """The shards that this node serves from its own replicas."""
 
-    def excess(self, shard: Weighed) -> int:
+    def excess(self, shard: SizedShard) -> int:
         """Return the number of bytes that `shard` must evict; zero or less if it need not evict."""
         room = self.limit - EMPTY_BYTES
         over = shard.weight - room // self.shards
@@ -41,7 +41,7 @@ class MemoryBudget:
             return min(over, self._total() - room)
         return over
 
-    def is_full(self, shard: Weighed) -> bool:
+    def is_full(self, shard: SizedShard) -> bool:
         """Return True if `shard` is over the limit, so that it must reject new data unless it can evict."""
         if len(self.local) == self.shards:
             return self._total() > self.limit - EMPTY_BYTES

@@ -44,7 +44,7 @@ class PeerInput:
         context, peers = self.context, self.peers
         if peers.lost_state or peer in peers.rejected:
             return
-        peers.heard_ns[peer] = context.now_ns
+        peers.last_contact_ns[peer] = context.now_ns
         context.metrics.peer_frames += 1
         for number, kind, body in envelopes:
             try:

@@ -68,7 +68,7 @@ class Peers:
         self.links_changed = False
         self.newest = 0
         """The highest group number that this node knows."""
-        self.early: list[tuple[NodeId, int, bytes]] = []
+        self.early_messages: list[tuple[NodeId, int, bytes]] = []
         """The buffered protocol messages for groups above `newest`."""
         self.since_ns: dict[int, int] = {}
         """The time at which the connection to each peer came up."""
@@ -76,11 +76,11 @@ class Peers:
         """The peers to which this node has a working connection."""
         self.quorum = False
         """Whether a majority of the metadata group's voters is reachable, counting this node."""
-        self.heard_ns: dict[int, int] = {}
+        self.last_contact_ns: dict[int, int] = {}
         """The time at which the last frame from each peer arrived."""
         self.silent: set[int] = set()
         """The peers whose heartbeats have stopped, see `NodeHeartbeats`."""
-        self.contradicted = ""
+        self.last_contradiction = ""
         """The last report of a peer contradicting this node's committed entries. One of the two nodes is
         faulty.
         """
@@ -134,7 +134,7 @@ class Peers:
             group.on_link_up(peer)
         self.listener.on_link_up(peer)
 
-    def introduced(
+    def on_handshake(
         self,
         peer: NodeId,
         address: str,
@@ -149,11 +149,11 @@ class Peers:
         from the new leader but never reply. A node that returns with a different data directory is rejected:
         it has lost its votes and acknowledged writes, so counting it again could undo committed decisions.
         """
-        if (objection := self.check_join_token(peer, directory, invitation)) and not self._chartered(peer):
-            return objection
-        if objection := self.directory_rejection(peer, incarnation, directory):
-            self.lost_data[peer] = objection
-            return objection
+        if (rejection := self.check_join_token(peer, directory, invitation)) and not self._chartered(peer):
+            return rejection
+        if rejection := self.directory_rejection(peer, incarnation, directory):
+            self.lost_data[peer] = rejection
+            return rejection
         self.lost_data.pop(peer, None)
         self.rejected.pop(peer, None)
         if formats.oldest == UNNUMBERED:
@@ -199,10 +199,10 @@ class Peers:
         if changed:
             journal.record_directories(changed)
         for peer, (incarnation, directory) in self._handshakes.items():
-            if peer in changed and (objection := self.directory_rejection(peer, incarnation, directory)):
-                self.rejected[peer] = self.lost_data[peer] = objection
-            elif objection := self._join_rejection(peer, directory):
-                self.rejected[peer] = objection
+            if peer in changed and (rejection := self.directory_rejection(peer, incarnation, directory)):
+                self.rejected[peer] = self.lost_data[peer] = rejection
+            elif rejection := self._join_rejection(peer, directory):
+                self.rejected[peer] = rejection
 
     def _join_rejection(self, peer: NodeId, directory: str) -> str:
         """Return why a connected peer may not join, or "" if it may.
@@ -332,7 +332,7 @@ class Peers:
     def deliver_early(self, newest: int) -> None:
         """Deliver the buffered messages, now that this node knows the groups up to `newest`."""
         self.newest = newest
-        early, self.early = self.early, []
+        early, self.early_messages = self.early_messages, []
         for peer, number, body in early:
             try:
                 accepted = self.on_core_message(peer, number, body)
@@ -348,9 +348,9 @@ class Peers:
         Raises `msgspec.DecodeError` if the message is malformed.
         """
         group = self.directory.replicas.get(number)
-        room = len(self.early) < MAX_EARLY_MESSAGES and len(body) < EARLY_BYTES
+        room = len(self.early_messages) < MAX_EARLY_MESSAGES and len(body) < EARLY_BYTES
         if group is None and number > self.newest > 0 and room:
-            self.early.append((peer, number, bytes(body)))
+            self.early_messages.append((peer, number, bytes(body)))
             return True
         if group is None or (group.keyed and self.jobs.behind):
             # Dropping is backpressure while the disk is behind. The sender retries.
@@ -361,7 +361,7 @@ class Peers:
         try:
             group.core.receive(self.context.now_ns, peer, message)
         except Contradiction as error:
-            self.contradicted = str(error)
+            self.last_contradiction = str(error)
             self.context.log_event("peer message refused", peer=peer, group=group.name, error=error.what)
             self.context.fail(
                 f"node {peer} contradicts entries that this node has committed in keyspace "
@@ -376,8 +376,8 @@ class Peers:
 
     def _notify_removed(self, peer: NodeId) -> None:
         """Tell a node that it was removed. If it missed its removal, it would otherwise campaign forever."""
-        stranger = messages.NotAMember(self.directory.default.machine.applied)
-        self.context.send(peer, 0, messages.KIND_NOT_A_MEMBER, messages.encode(stranger))
+        notice = messages.NotAMember(self.directory.default.machine.applied)
+        self.context.send(peer, 0, messages.KIND_NOT_A_MEMBER, messages.encode(notice))
 
     def on_not_a_member(self, peer: NodeId, number: int, message: messages.NotAMember) -> None:
         """Handle a member's report that this node has been removed from the cluster."""
@@ -390,7 +390,7 @@ class Peers:
 
     # -- queries
 
-    def take_links(self) -> dict[int, str]:
+    def drain_links(self) -> dict[int, str]:
         """Return the peers to stay connected to, and clear `links_changed`."""
         self.links_changed = False
         return dict(self.links)

@@ -95,43 +95,43 @@ class GroupProxy(RemoteGroup):
         connection.begin(LOG, self.number, run.count)
         run.size = sum([len(word) for args in run.commands for word in args])
         self.waiting_bytes += run.size
-        asked = self.request_ids.build_request(run, 0, self.has_log)
-        asked.retried = bool(connection.maybe_executed) and any(
+        inflight = self.request_ids.build_request(run, 0, self.has_log)
+        inflight.retried = bool(connection.maybe_executed) and any(
             map(connection.may_have_executed, run.commands)
         )
-        self._send(asked)
+        self._send(inflight)
         self.admission_epoch = STALE  # This request may fill the queue, so make admission check again.
 
-    def _send(self, asked: InflightRequest) -> None:
+    def _send(self, inflight: InflightRequest) -> None:
         """Send a request to the most suitable replica."""
-        context, run, connection = self.context, asked.run, asked.run.connection
+        context, run, connection = self.context, inflight.run, inflight.run.connection
         level = run.level
         if level == EVENTUAL and any(number == self.number for number, _ in connection.watches):
             level = SESSION  # A read after WATCH must not be older than the watched version, on any replica.
         able = self._candidates()
-        asked.target, asked.may_decline = self._target(able, run, level), len(able) > 1
+        inflight.target, inflight.may_decline = self._target(able, run, level), len(able) > 1
         request = context.next_request_id()
-        self.requests[request] = asked
+        self.requests[request] = inflight
         trace = ""
         if run.trace is not None:
-            asked.trace = context.tracer.begin(
-                "proxy", run.trace.context, keyspace=self.name, to=asked.target
+            inflight.trace = context.tracer.begin(
+                "proxy", run.trace.context, keyspace=self.name, to=inflight.target
             )
-            trace = asked.trace.context.traceparent()
+            trace = inflight.trace.context.traceparent()
         relay = messages.Relay(
             context.incarnation,
             request,
             connection.protocol,
             level,
             connection.tokens.get(self.number, b""),
-            asked.commands,
+            inflight.commands,
             (connection.read_quorum, connection.write_quorum),
             connection.rights.name if connection.restricted and connection.rights else b"",
             connection.importing,
-            asked.may_decline,
+            inflight.may_decline,
             trace,
         )
-        context.send(asked.target, self.number, messages.KIND_RELAY, messages.encode(relay))
+        context.send(inflight.target, self.number, messages.KIND_RELAY, messages.encode(relay))
         context.dirty[self.key] = None
 
     def on_peer_lost(self, peer: int, gone: bool) -> None:
@@ -139,23 +139,23 @@ class GroupProxy(RemoteGroup):
         exited.
         """
         for request in [request for request, asked in self.requests.items() if asked.target == peer]:
-            asked = self.requests[request]
-            if not asked.retryable or not self.peers.up.intersection(self.replica_nodes):
+            inflight = self.requests[request]
+            if not inflight.retryable or not self.peers.up.intersection(self.replica_nodes):
                 if gone:
                     self._fail(request)
                 continue
             self._finish(request)
-            asked.retried = True
-            self._send(asked)
+            inflight.retried = True
+            self._send(inflight)
         self._sort_requests()
 
     def _finish(self, request: int, failed: str = "") -> InflightRequest:
         """Stop tracking a request, end its span, and return it."""
-        asked = self.requests.pop(request)
-        if asked.trace is not None:
-            self.context.tracer.end(asked.trace, failed)
-            asked.trace = None
-        return asked
+        inflight = self.requests.pop(request)
+        if inflight.trace is not None:
+            self.context.tracer.end(inflight.trace, failed)
+            inflight.trace = None
+        return inflight
 
     def _sort_requests(self) -> None:
         """Restore the arrival order of `requests` after a retry has added an old request at the end."""
@@ -192,17 +192,17 @@ class GroupProxy(RemoteGroup):
         if kind != messages.KIND_RELAYED:
             return False
         relayed = messages.decode(messages.Relayed, body)
-        asked = self.requests.get(relayed.request)
-        if relayed.incarnation != self.context.incarnation or asked is None:
+        inflight = self.requests.get(relayed.request)
+        if relayed.incarnation != self.context.incarnation or inflight is None:
             return True
         self._finish(relayed.request)
-        if asked.may_decline and BEHIND in relayed.replies:
+        if inflight.may_decline and BEHIND in relayed.replies:
             self._behind_ns[peer] = self.context.now_ns
-            self._send(asked)
+            self._send(inflight)
             self._sort_requests()
             return True
-        run, replies = asked.run, asked.checked_replies(relayed.replies)
-        if not self.request_ids.release(asked, relayed.replies):
+        run, replies = inflight.run, inflight.checked_replies(relayed.replies)
+        if not self.request_ids.release(inflight, relayed.replies):
             self._send(self.request_ids.build_request(run, 0, self.has_log))
             self._sort_requests()
             return True
@@ -215,8 +215,8 @@ class GroupProxy(RemoteGroup):
         if replies[-1] == MOVED and run.finish is None:
             # The two nodes have different catalogue versions. Hold the commands until they agree.
             done = replies.index(MOVED)
-            commands = asked.commands if asked.retried else run.commands
-            if asked.retried:
+            commands = inflight.commands if inflight.retried else run.commands
+            if inflight.retried:
                 run.connection.mark_maybe_executed(commands[done:])
             self.clients.requeue_commands(run.connection, commands[done:], hold=True)
             run.count, replies = done, replies[:done]
@@ -240,15 +240,15 @@ class GroupProxy(RemoteGroup):
             return NEVER
         return self.oldest_ns() + self.context.bounds.request_deadline_ns + GRACE_NS
 
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         """Time out the requests that are past their deadline."""
         limit_ns = now_ns - self.context.bounds.request_deadline_ns - GRACE_NS
         while self.oldest_ns() <= limit_ns:
             self._fail(next(iter(self.requests)))
 
     def retire(self) -> None:
-        for asked in self.requests.values():
-            asked.run.connection.group_id = NO_GROUP
+        for inflight in self.requests.values():
+            inflight.run.connection.group_id = NO_GROUP
 
     def fail_pending(self) -> None:
         for request in list(self.requests):

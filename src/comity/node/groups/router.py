@@ -105,7 +105,7 @@ class KeyRouter:
         self.replicas.clear()
         self.replicas.update({group.number: group for group in self.chartered.values()})
 
-    def hand_over(self) -> None:
+    def transfer_leaderships(self) -> None:
         """Transfer the leadership of every group that this node leads, where that is possible."""
         for log in self.logs():
             log.transfer_leadership()

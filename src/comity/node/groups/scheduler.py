@@ -48,7 +48,7 @@ class GroupScheduler:
                 continue  # The group was dropped, or an earlier entry replaced this one.
             group.scheduled_ns = NEVER
             if group.deadline_ns() <= now_ns:
-                group.wake(now_ns)
+                group.on_timer(now_ns)
                 self.context.dirty[key] = None
             else:
                 self.schedule(group)

@@ -24,7 +24,7 @@ SHORT_INTERVAL_NS = SECOND_NS
 """The interval while the WAL is being shortened, and while the disk is full."""
 RETRY_NS = 15 * SECOND_NS
 """The delay after a failed compaction."""
-REST_FACTOR, MOST_REST_NS = 10, 30 * SECOND_NS
+PAUSE_FACTOR, MAX_PAUSE_NS = 10, 30 * SECOND_NS
 """The pause after the last queued compaction, as a multiple of its last step's duration, and the longest such
 pause. There is no pause while the disk is full.
 """
@@ -40,7 +40,7 @@ PASSES = 3
 rotation, in that order.
 """
 
-GARBAGE_BYTES = 256 << 10
+MIN_GARBAGE_BYTES = 256 << 10
 """The minimum amount of deleted data for which a group is compacted."""
 REWRITE_FACTOR, FULL_DISK_REWRITE_FACTOR = 8, 64
 """How many bytes of tables a compaction may rewrite for each byte that it frees."""
@@ -57,7 +57,7 @@ class _Usage:
 
 
 @dataclass(eq=False)
-class Reclaimer:
+class SpaceReclaimer:
     """The background task that shortens the WAL and compacts the tables of shrunken or dropped groups."""
 
     jobs: StorageJobs
@@ -79,7 +79,7 @@ class Reclaimer:
     """Whether a compaction of all groups has been queued, to remove garbage from before the node started."""
 
     def __post_init__(self) -> None:
-        self.timer = self.jobs.context.timers.register(TimerId.RECLAIMER, self.wake)
+        self.timer = self.jobs.context.timers.register(TimerId.RECLAIMER, self.on_timer)
 
     def attach(self, tables: Tables) -> None:
         """Start managing `tables`, and queue a full compaction if they hold mostly garbage.
@@ -94,7 +94,7 @@ class Reclaimer:
         if known and tables.table_bytes(*layout.ALL_GROUPS) > 2 * live + WAL_BYTES:
             self._sweep()
 
-    def flush_begins(self) -> None:
+    def on_flush_begin(self) -> None:
         """Record the group sizes that the flush writes, and set the timer."""
         if self.tables is not None:
             self._measure()
@@ -102,7 +102,7 @@ class Reclaimer:
             return
         self.timer.advance(self.jobs.context.now_ns + self._interval_ns)
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Run the next step of shortening the WAL and of compacting the tables."""
         jobs = self.jobs
         self.timer.set(NEVER)
@@ -131,10 +131,10 @@ class Reclaimer:
 
     def _shorten_wal(self, full: bool) -> None:
         jobs, journal = self.jobs, self.jobs.journal
-        most = 0 if full else COPY_BYTES
+        max_bytes = 0 if full else COPY_BYTES
         for group in jobs.replicas.values():
-            self._truncate(group, most)
-        copies = {number: group.retained_records(most) for number, group in jobs.replicas.items()}
+            self._truncate(group, max_bytes)
+        copies = {number: group.retained_records(max_bytes) for number, group in jobs.replicas.items()}
         copied = sum(len(record.data) for records in copies.values() for record in records)
 
         def compacted(number: int) -> int:
@@ -143,17 +143,17 @@ class Reclaimer:
             return NEVER if copies[number] else jobs.replicas[number].compaction_index()
 
         if journal.removable_bytes(compacted) > copied + WAL_BYTES // 2:
-            self.copy_bytes = most
+            self.copy_bytes = max_bytes
             journal.rotate()
         elif journal.current_bytes > copied + WAL_BYTES // 2:
             journal.rotate()  # Otherwise new records would keep pinning the segment.
         if self._passes and jobs.unsynced_bytes:
             jobs.sync()
 
-    def _truncate(self, group: Replica, most: int) -> None:
+    def _truncate(self, group: Replica, max_bytes: int) -> None:
         """Drop the applied entries of a log that is too large to copy, unless a live follower needs them."""
         core, context = group.core, self.jobs.context
-        if isinstance(core, LoggedCore) and not group.installing and core.log.size_bytes > most:
+        if isinstance(core, LoggedCore) and not group.installing and core.log.size_bytes > max_bytes:
             core.compact_unneeded(context.now_ns, group.machine.durable)
             context.dirty[group.key] = None
 
@@ -183,7 +183,7 @@ class Reclaimer:
         factor = FULL_DISK_REWRITE_FACTOR if full else REWRITE_FACTOR
         for number, usage in self._usage.items():
             freed, keys = usage.peak - usage.size, layout.group_range(number)
-            if freed < GARBAGE_BYTES:
+            if freed < MIN_GARBAGE_BYTES:
                 continue
             # The tables of a small group may hold mostly data of other groups.
             halved = usage.absolute and freed >= max(usage.size, WAL_BYTES)
@@ -208,8 +208,8 @@ class Reclaimer:
                 self._retry_ns = context.now_ns + RETRY_NS
                 self.timer.advance(self._retry_ns)
             elif not self._ranges and not self.jobs.disk.problems:
-                rest_ns = min(REST_FACTOR * (context.now_ns - began_ns), MOST_REST_NS)
-                self._retry_ns = context.now_ns + rest_ns
+                pause_ns = min(PAUSE_FACTOR * (context.now_ns - began_ns), MAX_PAUSE_NS)
+                self._retry_ns = context.now_ns + pause_ns
             self._compact(tables)
 
         self._compacting = True

@@ -202,7 +202,7 @@ class CrossShardExecutor(Commands):
         """Return the command that fetches keys of one group. Before format 8 it fetches whole values."""
         limit, fetched = self.context.bounds.transaction_bytes, state.fetched
         if self.context.format < WITH_ENTRY_FORMATS:
-            return [migration.SEE, b"%d" % limit, b"%d" % state.version, *keys]
+            return [migration.READ_KEYS, b"%d" % limit, b"%d" % state.version, *keys]
         assert fetched is not None
         return excerpts.encode_fetch(
             limit, state.version, {key: fetched.wanted_rows(key, limit) for key in keys}

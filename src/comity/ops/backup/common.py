@@ -66,9 +66,9 @@ def chosen(listing: Mapping[PackName, int], at: str) -> PackName:
 
 
 @contextmanager
-def scratch(within: Path | None, *, sealed: bool) -> Iterator[tuple[Path, Engine]]:
+def scratch(within: Path | None, *, encrypted: bool) -> Iterator[tuple[Path, Engine]]:
     """Create a temporary directory with an empty storage engine, encrypted with a throwaway key if
-    `sealed` is set.
+    `encrypted` is set.
     """
     from comity.store.engines.rocksdb import RocksEngine
 
@@ -76,7 +76,7 @@ def scratch(within: Path | None, *, sealed: bool) -> Iterator[tuple[Path, Engine
         tempfile.TemporaryDirectory(prefix=".comity-scratch-", dir=within) as path,
         closing(RocksEngine(os.path.join(path, "image"))) as engine,
     ):
-        yield Path(path), EncryptedEngine(engine, ephemeral_cipher()) if sealed else engine
+        yield Path(path), EncryptedEngine(engine, ephemeral_cipher()) if encrypted else engine
 
 
 def disk_key(data: Path, given: str) -> str:

@@ -68,7 +68,7 @@ class Recovery:
         self.directory = next(iter(hosts))
         """The first readable survivor's directory, which becomes that of the new cluster."""
         self._config = hosts[self.directory].config
-        self._scratch, engine = stack.enter_context(scratch(self.directory, sealed=bool(self._key)))
+        self._scratch, engine = stack.enter_context(scratch(self.directory, encrypted=bool(self._key)))
         self._image, self.groups = salvage(list(hosts.values()), engine)
         self.table = _table(self.groups)
         """The lines of a table that shows each group's source and the writes that may be lost."""

@@ -77,7 +77,7 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     else:
         data.mkdir(parents=True, exist_ok=True)
     data_key = disk_key(data, request.data_key) if data else request.encryption_key
-    with scratch(data, sealed=bool(data_key)) as (path, engine):
+    with scratch(data, encrypted=bool(data_key)) as (path, engine):
         with bar("replaying") as advance:
             image = replay(archive, listing, segment, engine, advance, str(path))
         image.adopt_external = request.engines

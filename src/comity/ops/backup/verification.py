@@ -23,7 +23,7 @@ def verify_by_restoring(
     Return the recovery point's segment, its image (only the metadata remains readable), the number of keys in
     each keyspace, and the number of segments in the backup.
     """
-    temporary = partial(scratch, None, sealed=bool(encryption_key))
+    temporary = partial(scratch, None, encrypted=bool(encryption_key))
     with temporary() as (path, engine), temporary() as (_, other):
         archive = archive_at(backup_url, encryption_key)
         listing = archive.listing()

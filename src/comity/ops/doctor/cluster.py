@@ -104,7 +104,7 @@ def clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
             )
             alerts[f"setting-ineffective keyspace {name}"] = Finding(WARNING, "settings", text, remedy)
     yield clocks(ahead_ms)
-    if (off_ms := min(max(least, -most) for least, most in ahead_ms.values())) > MAX_LOCAL_CLOCK_OFFSET_MS:
+    if (off_ms := min(max(low, -high) for low, high in ahead_ms.values())) > MAX_LOCAL_CLOCK_OFFSET_MS:
         text = f"every node's clock differs from this machine's by {off_ms / 1000:,.0f} s or more"
         yield Finding(WARNING, "clocks", text, "correct the wrong clocks, then run `comity doctor` again")
     for name, log_ms in sorted(logs_ahead_ms.items()):

@@ -42,12 +42,12 @@ def limits(process: int, clients: int) -> Iterator[Finding]:
     inherit.
     """
     lines = Path(f"/proc/{process or 'self'}/limits").read_text(encoding="ascii").splitlines()
-    said = {line[:26].strip(): line[26:].split() for line in lines}
-    most, size = int(said["Max open files"][1]), said["Max file size"][0]
+    limits_by_name = {line[:26].strip(): line[26:].split() for line in lines}
+    max_files, size = int(limits_by_name["Max open files"][1]), limits_by_name["Max file size"][0]
     wanted = descriptors_for(clients)
-    text = f"the open file limit is {most:,}; a node needs {wanted:,} for {clients:,} clients"
+    text = f"the open file limit is {max_files:,}; a node needs {wanted:,} for {clients:,} clients"
     yield check_result(
-        most < wanted, WARNING, "limits", text, "raise `ulimit -Hn`, or LimitNOFILE= of systemd"
+        max_files < wanted, WARNING, "limits", text, "raise `ulimit -Hn`, or LimitNOFILE= of systemd"
     )
     if size != "unlimited":
         yield Finding(PROBLEM, "limits", f"the file size limit is {size} bytes", "set `ulimit -f unlimited`")
@@ -68,7 +68,7 @@ def disk(data: Path) -> Iterator[Finding]:
         "free up space; a node rejects writes when its disk is full",
     )
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines()]
-    kinds = {Path(words[1]): words[2] for words in mounts}
+    kinds = {Path(columns[1]): columns[2] for columns in mounts}
     kind = next((kinds[path] for path in (there, *there.parents) if path in kinds), "")
     if kind in VOLATILE_FILE_SYSTEMS:
         text = f"{there} is on {kind}, which loses its data with the machine or container"

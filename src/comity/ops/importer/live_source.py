@@ -137,8 +137,8 @@ class LiveImport:
                 continue
             self.patterns.append(f"{name.decode()}:*")
             with suppress(redis.ResponseError):  # The keyspace exists, or the target is Redis.
-                words = ("REPLICATION", protocol, "CONSISTENCY", level)
-                target.execute_command("KEYSPACE", "CREATE", name, *words)
+                args = ("REPLICATION", protocol, "CONSISTENCY", level)
+                target.execute_command("KEYSPACE", "CREATE", name, *args)
 
     def copy_keys(self, keys: Iterable[bytes], advance: Callable[[int], None]) -> int:
         """Copy the given keys, and return how many were new, changed or deleted.

@@ -94,7 +94,7 @@ class LocalCluster:
             # SIGHUP.
             if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, self._on_signal)
-        own = wait_for_unused_nodes(self.data, numbers, lambda: self.stopping, say)
+        own = wait_for_unused_nodes(self.data, numbers, lambda: self.stopping, print_status)
         if not own or not self._ports_free(own):
             return 0 if self.stopping else 1
         self.external_nodes = [node for node in numbers if node not in own]
@@ -103,7 +103,7 @@ class LocalCluster:
                 # Create all directories before any node starts, so that a missing one always means lost data.
                 (self.data / f"node-{node}").mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            say(f"{self.data} cannot be created: {error.strerror}; choose another with --data")
+            print_status(f"{self.data} cannot be created: {error.strerror}; choose another with --data")
             return 2
         self.node_ids = {node: current_node_id(self.data, node) for node in numbers}
         url = Login(self.secrets is not None).url(",".join(map(self.address, sorted({1, *numbers}))))
@@ -111,7 +111,7 @@ class LocalCluster:
             try:
                 stack.enter_context(register_supervisor(self.data, url))
             except OSError as error:  # On a full disk the nodes still serve reads.
-                say(f"`comity down` may not find this process, {os.getpid()}: {error.strerror}")
+                print_status(f"`comity down` may not find this process, {os.getpid()}: {error.strerror}")
             stack.callback(self._stop)
             for node in own:
                 self._start(node)
@@ -152,7 +152,7 @@ class LocalCluster:
                 address = self.address(node, offset)
                 reason = bind_error(self.host, self.base_port + offset + node - 1)
                 if reason:
-                    say(
+                    print_status(
                         f"cannot listen on the {name} port {address}: {reason}; stop the process that uses "
                         "it, or choose other ports with --base-port"
                     )
@@ -167,23 +167,25 @@ class LocalCluster:
         Return False if at least half of the nodes have failed, on a timeout, or if a stop is requested.
         """
         deadline_s = time.monotonic() + READY_TIMEOUT_S
-        patient_s = time.monotonic() + SLOW_START_S
-        asked = looked = False
+        slow_start_s = time.monotonic() + SLOW_START_S
+        queried = checked_members = False
         while not self.stopping:
             self._poll_children()
-            if not asked and (self.external_nodes or any(child.ready for child in self.children.values())):
-                asked = self._stop_removed_nodes()
+            if not queried and (self.external_nodes or any(child.ready for child in self.children.values())):
+                queried = self._stop_removed_nodes()
             lost = [node for node, child in self.children.items() if self._has_failed(child)]
             waiting = [node for node, child in self.children.items() if not child.ready and node not in lost]
             if 2 * len(lost) >= len(self.children):
                 return False
-            if not looked and (not waiting or time.monotonic() > patient_s):
-                looked = True
+            if not checked_members and (not waiting or time.monotonic() > slow_start_s):
+                checked_members = True
                 self._warn_missing_members()
             if not waiting:
                 return True
             if time.monotonic() > deadline_s:
-                say(f"not ready within {READY_TIMEOUT_S:g} s: nodes {waiting}; see {self.data}/node-*.log")
+                print_status(
+                    f"not ready within {READY_TIMEOUT_S:g} s: nodes {waiting}; see {self.data}/node-*.log"
+                )
                 return False
             time.sleep(0.02)
         return False
@@ -214,7 +216,7 @@ class LocalCluster:
         known = {*self.node_ids, *self.node_ids.values()}
         for node in sorted(_members_in(status) - known):
             if not status["links"].get(str(node)):
-                say(
+                print_status(
                     f"node {node} is a member but is unreachable, and {self.data}/node-{node} is missing; "
                     f"restore the directory or run `comity rebuild {node} --data {self.data}`; if a "
                     "majority of nodes is lost, run `comity recover`"
@@ -236,7 +238,7 @@ class LocalCluster:
             leader = self.address(places.get(leads, leads), 200)
             code, answer = post_json(leader, "/members", {"action": "add", "node": node, **now})
             if code != 200:
-                say(
+                print_status(
                     f"could not update the address of node {node}: {answer['error']}; run: comity member "
                     f"update {node} {now['peer']} {now['redis']} --url redis://{now['redis']}"
                 )
@@ -245,7 +247,7 @@ class LocalCluster:
         """Stop the nodes that are no longer members. Return False if the membership is unknown."""
         members = self._members()
         for node in [node for node in self.children if members and self.node_ids[node] not in members]:
-            say(
+            print_status(
                 f"node {node} was removed from the cluster and will not run; you can delete "
                 f"{self.data}/node-{node}"
             )
@@ -260,7 +262,7 @@ class LocalCluster:
         deadline = time.monotonic() + KEYSPACES_TIMEOUT_S
         while True:
             found = [each for node in self.children for each in self._configured_keyspaces(node).items()]
-            said = dict(found)
+            statuses = dict(found)
             # Only the leader knows why a keyspace cannot be created.
             errors = {name: each["error"] for name, each in found if each["error"]}
             late = {name: "not created yet, see /status" for name, each in found if each["state"] != "active"}
@@ -269,10 +271,10 @@ class LocalCluster:
                 break
             time.sleep(0.05)
         for name, reason in {**errors, **late}.items():
-            say(f"keyspace {name!r}: {reason}")
+            print_status(f"keyspace {name!r}: {reason}")
         return {
             name: f"{each['replication']}:{each['level']}"
-            for name, each in said.items()
+            for name, each in statuses.items()
             if each["state"] == "active"
         }
 
@@ -284,32 +286,32 @@ class LocalCluster:
 
     def _print_ready(self, keyspaces: dict[str, str]) -> None:
         nodes = [node for node, child in self.children.items() if child.ready]
-        said = " ".join(
+        description = " ".join(
             f"{name.lower()}={','.join(self.address(node, offset) for node in nodes)}"
             for name, offset in self.ports
         )
         if keyspaces:
-            said += " keyspaces=" + ",".join(f"{name}={kind}" for name, kind in keyspaces.items())
+            description += " keyspaces=" + ",".join(f"{name}={kind}" for name, kind in keyspaces.items())
         self._print_login(nodes[0])  # Print this first, because --detach shows nothing after 'ready'.
-        _print(f"ready {said} data={self.data}", sys.stdout)
+        _print(f"ready {description} data={self.data}", sys.stdout)
 
     def _print_login(self, node: int) -> None:
         """Print how to connect to a node, and the address of its dashboard."""
         address, admin = self.address(node), self.address(node, 200)
         host, _, port = address.rpartition(":")
         if self.secrets is None:
-            say(f"connect with: redis-cli -h {host.strip('[]')} -p {port}")
-            say(f"dashboard: http://{admin}")
+            print_status(f"connect with: redis-cli -h {host.strip('[]')} -p {port}")
+            print_status(f"dashboard: http://{admin}")
             if address != DEFAULT_NODES[0] and self.data.resolve() != DEFAULT_DATA.resolve():
-                say(f"for other comity commands: export COMITY_URL=redis://{address}")
+                print_status(f"for other comity commands: export COMITY_URL=redis://{address}")
             return
         login = current()
-        say(
+        print_status(
             f"connect with: redis-cli --tls --cacert {login.ca} -h {host} -p {port} --user {login.user} "
             f"--pass {login.password}"
         )
-        say(f"dashboard: https://{admin} (same user and password)")
-        say(
+        print_status(f"dashboard: https://{admin} (same user and password)")
+        print_status(
             f"for other comity commands: export COMITY_CA={login.ca} "
             f"COMITY_URL='rediss://{login.user}:{login.password}@{address}'"
         )
@@ -331,12 +333,12 @@ class LocalCluster:
         self.probe.start()
 
     def _supervise(self) -> int:
-        look_s = time.monotonic() + MEMBERSHIP_CHECK_S
+        next_check_s = time.monotonic() + MEMBERSHIP_CHECK_S
         while not self.stopping:
             self._start_replacements()
             self._poll_children()
-            if time.monotonic() > look_s:
-                look_s = time.monotonic() + MEMBERSHIP_CHECK_S
+            if time.monotonic() > next_check_s:
+                next_check_s = time.monotonic() + MEMBERSHIP_CHECK_S
                 self._stop_removed_nodes()
             away = [child for child in self.children.values() if child.exit_code is not None]
             if len(away) == len(self.children) and not any(map(self._should_restart, away)):
@@ -351,7 +353,7 @@ class LocalCluster:
         for place in node_directories(self.data):
             number = current_node_id(self.data, place)
             if number > self.node_ids.get(place, place) and place not in self.external_nodes:
-                say(f"rebuilding node {place} as node {number}")
+                print_status(f"rebuilding node {place} as node {number}")
                 self.node_ids[place] = number
                 if place in self.children:
                     self._stop_children([self.children[place]])
@@ -362,7 +364,7 @@ class LocalCluster:
         for node, child in list(self.children.items()):
             if child.exit_code is None:
                 if child.becomes_ready() and self.reported_exits.pop(node, ""):
-                    say(f"node {node} is healthy again")
+                    print_status(f"node {node} is healthy again")
             elif child.restart_at_s is None:
                 pause_s = child.schedule_restart()
                 self._report_exit(child, pause_s if self._should_restart(child) else None)
@@ -377,18 +379,20 @@ class LocalCluster:
         return self.restart and child.exit_code != USAGE
 
     def _report_exit(self, child: Child, pause_s: float | None) -> None:
-        words = child.exit_reason()
+        exit_reason = child.exit_reason()
         reason = f"node {child.node} exited with code {child.exit_code}"
         if child.exit_code is not None and child.exit_code < 0:
             with suppress(ValueError):
                 reason += f" ({signal.Signals(-child.exit_code).name})"
-        elif len(words) == 1:
-            reason += f": {words[0]}"
+        elif len(exit_reason) == 1:
+            reason += f": {exit_reason[0]}"
         else:
-            reason += f"; last lines of {child.log}:" + "".join(f"\n    {line}" for line in words)
+            reason += f"; last lines of {child.log}:" + "".join(f"\n    {line}" for line in exit_reason)
         if self.reported_exits.get(child.node) != reason:
             self.reported_exits[child.node] = reason
-            say(reason + (f"\ncomity up: restarting node {child.node} in {pause_s:g} s" if pause_s else ""))
+            print_status(
+                reason + (f"\ncomity up: restarting node {child.node} in {pause_s:g} s" if pause_s else "")
+            )
 
     # -- shutdown
 
@@ -404,7 +408,7 @@ class LocalCluster:
         deadline = time.monotonic() + STOP_TIMEOUT_S
         for child in children:
             if not child.wait_or_kill(max(0.1, deadline - time.monotonic())):
-                say(f"node {child.node} did not stop in {STOP_TIMEOUT_S:g} s; killed")
+                print_status(f"node {child.node} did not stop in {STOP_TIMEOUT_S:g} s; killed")
 
 
 def _members_in(status: dict[str, Any]) -> set[int]:
@@ -415,7 +419,7 @@ def _members_in(status: dict[str, Any]) -> set[int]:
     return {each for kind in ("voters", "outgoing", "learners") for each in members[kind]}
 
 
-def say(text: str) -> None:
+def print_status(text: str) -> None:
     """Print a message of `comity up` to standard error."""
     _print(f"comity up: {text}", sys.stderr)
 

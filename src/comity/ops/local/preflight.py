@@ -14,24 +14,24 @@ SHUTDOWN_WAIT_S = 10.0
 
 
 def wait_for_unused_nodes(
-    data: Path, nodes: Sequence[int], stopping: Callable[[], bool], say: Callable[[str], None]
+    data: Path, nodes: Sequence[int], stopping: Callable[[], bool], report: Callable[[str], None]
 ) -> list[int]:
     """Return the nodes whose data directories are not in use, after waiting for exiting processes."""
     deadline_s = time.monotonic() + SHUTDOWN_WAIT_S
-    said = False
+    reported = False
     while True:
         users = {node: user for node in nodes if (user := lock_holder(str(data / f"node-{node}")))}
         if not users or stopping() or time.monotonic() > deadline_s:
             break
-        if not said:
-            said = True
-            say(f"{_running(users)}; waiting up to {SHUTDOWN_WAIT_S:g} s for shutdown")
+        if not reported:
+            reported = True
+            report(f"{_running(users)}; waiting up to {SHUTDOWN_WAIT_S:g} s for shutdown")
         time.sleep(0.1)
     free = [node for node in nodes if node not in users]
     if users and free:
-        say(f"{_running(users)}; starting only the other nodes")
+        report(f"{_running(users)}; starting only the other nodes")
     elif users:
-        say(
+        report(
             f"another `comity up` is running the cluster in {data}; stop it with `comity down`, "
             "or start a second cluster with a different --data and --base-port"
         )

@@ -38,7 +38,7 @@ class Session:
         """
         self._client: Any = None
 
-    def execute(self, *words: str) -> Any:
+    def execute(self, *args: str) -> Any:
         """Send a command and return the reply. Raise `DefiniteFailureError` or `IndeterminateError` if it
         fails.
         """
@@ -48,7 +48,7 @@ class Session:
         except (redis.RedisError, OSError) as error:
             raise DefiniteFailureError(str(error)) from error
         try:
-            return self._client.execute_command(*words)
+            return self._client.execute_command(*args)
         except redis.RedisError as error:
             if outcome_of(error) is Outcome.FAIL:
                 raise DefiniteFailureError(str(error)) from error
@@ -110,12 +110,12 @@ class RoamingSession:
         """The ID of the current node, or 0 before the first move."""
         return self._session.node if self._session is not None else 0
 
-    def execute(self, *words: str) -> Any:
+    def execute(self, *args: str) -> Any:
         """Send the session token and a command, then fetch the new token. Return the command's reply."""
         assert self._session is not None, "it has arrived nowhere"
         if self._token:
             self._session.execute(SESSION_COMMAND, self._token)
-        answer = self._session.execute(*words)
+        answer = self._session.execute(*args)
         try:
             self._token = self._session.execute(SESSION_COMMAND)
         except DefiniteFailureError as error:

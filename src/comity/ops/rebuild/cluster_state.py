@@ -140,8 +140,8 @@ class ClusterState:
         applied = self.responding[node].keyspaces.get(log, {}).get("applied", 0)
         if not applied or applied < group["applied"] - MAX_LAG_ENTRIES:
             return f"node {node} is catching up with {log!r}"
-        if objection := next(self.removal_blockers(leaving), ""):
-            return objection
+        if rejection := next(self.removal_blockers(leaving), ""):
+            return rejection
         if leaving[0] in learners:
             return leader, {"action": "remove", "node": leaving[0]}
         return leader, {"action": "replace", "voters": sorted({*voters, node}.difference(leaving))}
@@ -151,9 +151,9 @@ class ClusterState:
         members = self.leader.addresses
         for each in self.keyspaces:
             # Altering a keyspace that is being dropped would create it again.
-            homes = () if each.migration.get("to") == "nothing" else each.info.get("homes", ())
-            if any(home not in members and (home - place) % REBUILD_ID_STEP == 0 for home in homes):
-                yield each.name, sorted({node, *(home for home in homes if home in members)})
+            allowed_nodes = () if each.migration.get("to") == "nothing" else each.info.get("homes", ())
+            if any(home not in members and (home - place) % REBUILD_ID_STEP == 0 for home in allowed_nodes):
+                yield each.name, sorted({node, *(home for home in allowed_nodes if home in members)})
 
     def unfinished(self) -> list[str]:
         """Return the keyspaces that still have a replica on a former member, or are still moving replicas."""

@@ -107,9 +107,9 @@ def _check_directory(directory: Path, place: int, successor: Replacement | None,
 
 
 def _check_cluster(state: ClusterState, lineage: list[int], addresses: list[str], force: bool) -> None:
-    if objections := list(dict.fromkeys(state.removal_blockers(lineage))):
+    if blockers := list(dict.fromkeys(state.removal_blockers(lineage))):
         _reject(
-            f"the cluster still needs node {lineage[0]}: {'; '.join(objections[:5])}. Start the nodes that "
+            f"the cluster still needs node {lineage[0]}: {'; '.join(blockers[:5])}. Start the nodes that "
             "are down. If a keyspace has permanently lost its replicas, drop it and restore it from a "
             "backup"
         )
@@ -247,9 +247,9 @@ def _step(url: str, successor: Replacement) -> str:
             )
         if step:
             return step
-    for name, homes in state.placement_updates(place, node):
-        words = ["ALTER", name, "NODES", ",".join(map(str, homes))]
-        _, answer = admin_http.post_json(state.leader.admin, "/keyspaces", {"words": words})
+    for name, allowed_nodes in state.placement_updates(place, node):
+        args = ["ALTER", name, "NODES", ",".join(map(str, allowed_nodes))]
+        _, answer = admin_http.post_json(state.leader.admin, "/keyspaces", {"words": args})
         return str(answer.get("error", f"keyspace {name!r} is moving to new nodes"))
     if names := state.unfinished():
         return f"keyspaces are being copied: {', '.join(names[:5])}"

@@ -127,8 +127,8 @@ def read_charters(data: bytes) -> list[Charter]:
     if not versions:
         raise CharterError("the charter is empty; create one with `comity charter create`")
     for before, charter in [(None, versions[0]), *pairwise(versions)]:
-        if flaw := charter.invalid_reason(before):
-            raise CharterError(f"version {charter.version} of the charter of {charter.name!r}: {flaw}")
+        if reason := charter.invalid_reason(before):
+            raise CharterError(f"version {charter.version} of the charter of {charter.name!r}: {reason}")
     return versions
 
 

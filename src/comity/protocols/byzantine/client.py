@@ -74,8 +74,8 @@ class BftClient:
         """
         self.sequence += 1
         self.reply_digests = {}
-        self._request, words = self._signed(SignedRequest(self.sequence, self.seen, protocol, commands))
-        return words
+        self._request, signed_args = self._signed(SignedRequest(self.sequence, self.seen, protocol, commands))
+        return signed_args
 
     def _signed(self, order: SignedRequest) -> tuple[bytes, list[bytes]]:
         request = Request(ORDER, 0, self.key, self.session, encode(order))

@@ -81,7 +81,7 @@ class ByzantineCore(Core):
         self.catch_up = CatchUp(self.block_store, lambda: self.effects)
         self.transfer_server = StateTransferServer(self.node, context.secret, options, lambda: self.effects)
         self.transfer_client = StateTransferClient(options, self.stream, lambda: self.effects)
-        self.undurable: deque[tuple[int, Vote]] = deque()
+        self.unsynced_votes: deque[tuple[int, Vote]] = deque()
         """Our own votes, each with the record count that must be durable before it is counted."""
         self.barriers: dict[bytes, RequestId] = {}
         self.suspected: set[NodeId] = set()
@@ -173,8 +173,8 @@ class ByzantineCore(Core):
             self.broadcast(self.catch_up.status())
         if again:
             self.forward()
-            for said in self.height.own_messages:
-                self.broadcast_durable(said)
+            for own_message in self.height.own_messages:
+                self.broadcast_durable(own_message)
         own = self.pool.queues.get(self.node, {})
         if again or not stalls:
             for digest in [digest for digest in own if digest in self._waited][:RESEND_PERIOD]:
@@ -226,8 +226,8 @@ class ByzantineCore(Core):
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
         """Dispatch a peer's message. Invalid messages are counted and dropped."""
         handler = self.handlers.get(type(message))
-        heard = self.known_peers if type(message) in (Certificate, messages.Status) else self.peers
-        if handler is None or sender not in heard:
+        allowed_senders = self.known_peers if type(message) in (Certificate, messages.Status) else self.peers
+        if handler is None or sender not in allowed_senders:
             self.dropped += 1
             return
         handler(now_ns, sender, message)
@@ -297,7 +297,7 @@ class ByzantineCore(Core):
         """Store and broadcast the first valid proof of equivocation against a replica."""
         vote = proof.first
         if vote.node not in self.block_store.double_votes and self.record_validation(
-            proof.holds(self.charter)
+            proof.is_valid(self.charter)
         ):
             self.block_store.record_equivocation(proof)
             self.broadcast(proof)
@@ -429,14 +429,18 @@ class ByzantineCore(Core):
         vote = Vote(height.number, height.round, step, digest, self.node)
         signature = signatures.sign(self.context.secret, vote.digest(self.identity))
         vote = msgspec.structs.replace(vote, signature=signature)
-        said: Vote | Proposal = vote
+        outgoing: Vote | Proposal = vote
         if block:
-            said = Proposal(vote, block)
-            height.add_proposal(said)
-        height.step, height.deadline_ns, height.own_messages = step, NEVER, [*height.own_messages[-1:], said]
+            outgoing = Proposal(vote, block)
+            height.add_proposal(outgoing)
+        height.step, height.deadline_ns, height.own_messages = (
+            step,
+            NEVER,
+            [*height.own_messages[-1:], outgoing],
+        )
         self.block_store.record_vote(vote)
-        self.undurable.append((self.block_store.count, vote))
-        self.broadcast_durable(said)
+        self.unsynced_votes.append((self.block_store.count, vote))
+        self.broadcast_durable(outgoing)
         self._stalls = 0
 
     def decide(self, certificate: Certificate) -> None:
@@ -473,8 +477,8 @@ class ByzantineCore(Core):
 
     def persisted(self, now_ns: int, records: int) -> None:
         """Count our own votes that have become durable."""
-        while self.undurable and self.undurable[0][0] <= records:
-            if (vote := self.undurable.popleft()[1]).height == self.height.number:
+        while self.unsynced_votes and self.unsynced_votes[0][0] <= records:
+            if (vote := self.unsynced_votes.popleft()[1]).height == self.height.number:
                 self.height.count(vote)
                 self._dirty = True
 

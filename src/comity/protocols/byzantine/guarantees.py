@@ -15,7 +15,7 @@ TRIPS = (1.5, 2)
 
 def promise(options: ByzantineOptions, replicas: int) -> Guarantees:
     """Return the guarantees of a Byzantine keyspace with these options and this many replicas."""
-    liars, quorum = max_faulty_of(replicas), quorum_of(replicas)
+    max_faulty, quorum = max_faulty_of(replicas), quorum_of(replicas)
     weaker = weaker_reads(quorum, TRIPS)
     return Guarantees(
         levels=(LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL),
@@ -27,7 +27,7 @@ def promise(options: ByzantineOptions, replicas: int) -> Guarantees:
         read_quorum=quorum,
         write_quorum=quorum,
         crash_faults=replicas - quorum,
-        byzantine_faults=liars,
+        byzantine_faults=max_faulty,
         read_round_trips=TRIPS,
         write_round_trips=TRIPS,
         reads=QUORUM,
@@ -41,14 +41,15 @@ def promise(options: ByzantineOptions, replicas: int) -> Guarantees:
         ),
         trust=(
             'a standard Redis client trusts the node that it connects to. comity.Client(trust="quorum") '
-            f"and a gateway with a charter accept only replies signed by {counted(liars + 1, 'replica')}, "
+            "and a gateway with a charter accept only replies signed by "
+            f"{counted(max_faulty + 1, 'replica')}, "
             "and reject scripts and blocking commands. A replica that the charter marks as open can write, "
             "and so can any user who can log in to it"
         ),
         loss=(
             "no acknowledged write is lost as long as Byzantine faults and disk loss together affect at "
-            f"most {counted(liars, 'replica')}. A write that returned an error or no reply may or may not "
-            "have taken effect"
+            f"most {counted(max_faulty, 'replica')}. A write that returned an error or no reply may or may "
+            "not have taken effect"
         ),
         staleness=(
             "linearizable reads are never stale. Weaker reads return what the local replica has applied, "

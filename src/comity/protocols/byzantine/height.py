@@ -137,5 +137,5 @@ class Height:
     def honest_round(self) -> int:
         """Return the latest round that f+1 replicas, and so an honest one, have reached (line 55)."""
         rounds = sorted([round_ for round_, _ in self.reached.values()], reverse=True)
-        liars = self.charter.max_faulty
-        return rounds[liars] if len(rounds) > liars else 0
+        max_faulty = self.charter.max_faulty
+        return rounds[max_faulty] if len(rounds) > max_faulty else 0

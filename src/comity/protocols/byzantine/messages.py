@@ -111,7 +111,7 @@ class DoubleVote(Message, frozen=True, tag=5):
     first: Vote
     second: Vote
 
-    def holds(self, charter: Charter) -> bool:
+    def is_valid(self, charter: Charter) -> bool:
         """Return True if both votes are validly signed by one replica and conflict."""
         both = self.first, self.second
         return (

@@ -32,8 +32,8 @@ class ByzantineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:
-            least = MILLISECOND_NS if name.endswith("_ns") else 1024 if name.endswith("_bytes") else 1
-            if not least <= getattr(self, name) <= 1 << 48:
-                raise ValueError(f"{name} is {getattr(self, name)}; it must be {least} to {1 << 48}")
+            minimum = MILLISECOND_NS if name.endswith("_ns") else 1024 if name.endswith("_bytes") else 1
+            if not minimum <= getattr(self, name) <= 1 << 48:
+                raise ValueError(f"{name} is {getattr(self, name)}; it must be {minimum} to {1 << 48}")
         if not 2 * MIB <= self.block_bytes <= 7 * MIB or self.chunk_bytes > self.block_bytes:
             raise ValueError("block_bytes must be 2 to 7 MiB, and chunk_bytes must not exceed it")

@@ -87,10 +87,10 @@ class StateTransferServer:
         taken = transfer.checkpoint
         if taken is None:
             return True
-        least_ns = max(
+        min_ns = max(
             MIN_CHECKPOINT_INTERVAL * self.options.retry_ns, CHECKPOINT_COOLDOWN_FACTOR * taken.took_ns
         )
-        return taken.offer is not None and not transfer.reading and now_ns - transfer.began_ns >= least_ns
+        return taken.offer is not None and not transfer.reading and now_ns - transfer.began_ns >= min_ns
 
     def on_applied(self, now_ns: int, height: int, charter: Charter, *, idle: bool) -> None:
         """Take a checkpoint at the just-applied `height` if a waiting request's stride matches, or
@@ -202,8 +202,8 @@ class StateTransferClient:
             or not has_valid_signature(charter, offer)
         ):
             return
-        said = self._offers[offer.node] = offer.digest(charter.identity)
-        self._sources = [node for node, digest in self._offers.items() if digest == said]
+        offer_digest = self._offers[offer.node] = offer.digest(charter.identity)
+        self._sources = [node for node, digest in self._offers.items() if digest == offer_digest]
         if self.includes_honest(charter, len(self._sources)):
             self.trusted_offer, self._number, self._timeouts = offer, 0, 0
             self._fetch(now_ns)

@@ -118,11 +118,11 @@ class ChainCore(LoggedCore):
         """Adopt a newer view. It becomes durable before any message is sent in its epoch."""
         if view.epoch <= self.chain.epoch:
             return
-        flaw = invalid_view_reason(view)
-        if not flaw and view.epoch <= self.log.last_term:
-            flaw = f"this replica holds entries of epoch {self.log.last_term}, so it needs a later one"
-        if flaw:
-            self.context.note("chain.view_refused", epoch=view.epoch, reason=flaw)
+        reason = invalid_view_reason(view)
+        if not reason and view.epoch <= self.log.last_term:
+            reason = f"this replica holds entries of epoch {self.log.last_term}, so it needs a later one"
+        if reason:
+            self.context.note("chain.view_refused", epoch=view.epoch, reason=reason)
             return
         self.history.remember("view", now_ns, view.epoch, view.nodes, view.joining)
         self.leases.fence_ns = max(self.leases.fence_ns, self.leases.fence_for(now_ns, view))
@@ -289,8 +289,8 @@ class ChainCore(LoggedCore):
         log, previous = self.log, message.previous_index
         if sender != self.chain.position.predecessor:
             self.drop(sender, message, "not the predecessor")
-        elif flaw := flaw_of(message):
-            self.drop(sender, message, flaw)
+        elif reason := flaw_of(message):
+            self.drop(sender, message, reason)
         elif self.incoming.installing:
             return
         elif not log.holds(previous, message.previous_term):
@@ -519,8 +519,8 @@ class ChainCore(LoggedCore):
         """Stage a snapshot chunk from the predecessor."""
         if sender != self.chain.position.predecessor:
             self.drop(sender, message, "not the predecessor")
-        elif flaw := flaw_of_snapshot(message):
-            self.drop(sender, message, flaw)
+        elif reason := flaw_of_snapshot(message):
+            self.drop(sender, message, reason)
         elif message.index <= self.log.commit:
             self.acknowledgement_due = self.followers.pending = True
         else:
@@ -597,8 +597,8 @@ class ChainCore(LoggedCore):
     def find_violation(self) -> str:
         """Describe a violated invariant of this replica, or return ""."""
         chain, log, place = self.chain, self.log, self.chain.position
-        if flaw := self.leases.find_violation() or self.queries.find_violation():
-            return flaw
+        if violation := self.leases.find_violation() or self.queries.find_violation():
+            return violation
         if chain.epoch and log.last_term > chain.epoch:
             return f"last epoch {log.last_term} <= epoch {chain.epoch}"
         if log.commit > self.own_match():

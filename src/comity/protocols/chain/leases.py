@@ -67,11 +67,11 @@ class Leases:
 
     def send_heartbeat(self, now_ns: int) -> None:
         """Send a heartbeat to every other node in the view."""
-        chain, heard = self.chain, self.last_received
+        chain, last_received = self.chain, self.last_received
         self.deadline_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
         self.number += 1
         self.sent.append((self.number, now_ns))
-        echoes = [Echo(node, heard[node]) for node in sorted(heard)]
+        echoes = [Echo(node, last_received[node]) for node in sorted(last_received)]
         message = Heartbeat(
             chain.epoch, self.number, self.log.commit, self.log.matched, chain.counted, echoes
         )

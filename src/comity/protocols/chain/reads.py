@@ -90,8 +90,8 @@ class VersionQueries:
 
     def complete(self, now_ns: int, index: int) -> None:
         """Complete the in-flight reads at read index `index`."""
-        asked, self.inflight, self.answers = self.inflight, [], {}
-        for read in asked:
+        completed, self.inflight, self.answers = self.inflight, [], {}
+        for read in completed:
             self.disk.effects.reply.append(Reply(read.request, ReadAt(index)))
             self.clean += read.clean
             self.dirty += not read.clean

@@ -94,7 +94,7 @@ class EngineCore(KeyedCore):
         """All unanswered operations, by key."""
         self._ready: OrderedDict[bytes, None] = OrderedDict()
         """The keys that wait for a backend call."""
-        self._taken: dict[bytes, int] = {}
+        self._keys_in_flight: dict[bytes, int] = {}
         """The keys in a backend call, each with the last request it covers. Later requests need a
         fresh read.
         """
@@ -115,7 +115,7 @@ class EngineCore(KeyedCore):
         """Queue an operation for the next backend call."""
         key = self._keys[request] = operation.key
         self._waiting.setdefault(key, OrderedDict())[request] = operation
-        if key not in self._taken:
+        if key not in self._keys_in_flight:
             self._ready[key] = None
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
@@ -137,7 +137,7 @@ class EngineCore(KeyedCore):
 
     def _settle(self, key: bytes, outcomes: Outcomes) -> None:
         """Finish a key's backend call: reply with `outcomes`, and requeue any remaining operations."""
-        del self._taken[key]
+        del self._keys_in_flight[key]
         for request, outcome in outcomes.items():
             self._forget(request)
             self.effects.reply.append(Reply(request, outcome))
@@ -150,11 +150,11 @@ class EngineCore(KeyedCore):
         """Start backend calls for the ready keys, up to the `in_flight` limit, and return the effects."""
         if self._needs_backoff:
             self._needs_backoff, self.deadline_ns = False, now_ns + RETRY_NS
-        most = self.abilities.keys_at_once // 2 if self.abilities else 1  # The other half is for marks.
+        max_keys = self.abilities.keys_at_once // 2 if self.abilities else 1  # The other half is for marks.
         for _ in range(self.options.in_flight - self._calls_in_flight):
             # While another call is in flight, only a full batch is worth sending.
-            if len(self._ready) >= (most if self._calls_in_flight else 1) and self.deadline_ns == NEVER:
-                self._begin(list(islice(self._ready, most)))
+            if len(self._ready) >= (max_keys if self._calls_in_flight else 1) and self.deadline_ns == NEVER:
+                self._begin(list(islice(self._ready, max_keys)))
         if self._ready and not self._calls_in_flight:
             self.deadline_ns = now_ns if self.deadline_ns == NEVER else self.deadline_ns
         return super().take(now_ns)
@@ -162,7 +162,7 @@ class EngineCore(KeyedCore):
     def _begin(self, keys: list[bytes]) -> None:
         for key in keys:
             del self._ready[key]
-            self._taken[key] = next(reversed(self._waiting[key]))
+            self._keys_in_flight[key] = next(reversed(self._waiting[key]))
         # After a failure, read even before a blind write. A failed read leaves no outcome in doubt.
         unknown = [key for key in keys if self.last_error or not self._overwritten(key)]
         space, places = self.space, list(map(place_of, unknown))
@@ -229,7 +229,7 @@ class EngineCore(KeyedCore):
     def _evaluate(self, key: bytes, value: bytes | None, work: int) -> tuple[bytes | None, Outcomes, int]:
         """Apply a key's operations to `value`. Return (new value, outcomes, remaining byte budget `work`)."""
         assert self.abilities is not None
-        now_ms, last, most = self.context.wall_ms(), self._taken[key], self.abilities
+        now_ms, last, abilities = self.context.wall_ms(), self._keys_in_flight[key], self.abilities
         first_ms, last_ms = self.semantics.expiry(value)
         if first_ms:
             self.expiring.append(key)
@@ -248,9 +248,10 @@ class EngineCore(KeyedCore):
                 )
                 continue
             work -= len(reply) + len(after or b"")
-            if after is not None and (len(after) > most.value_bytes or len(key) > most.key_bytes):
+            if after is not None and (len(after) > abilities.value_bytes or len(key) > abilities.key_bytes):
                 limits = (
-                    f"the limits are {most.key_bytes} bytes per key and {most.value_bytes} bytes per value"
+                    f"the limits are {abilities.key_bytes} bytes per key "
+                    f"and {abilities.value_bytes} bytes per value"
                 )
                 limits += "; split the value, or store it in a raft keyspace"
                 outcomes[request] = self._rejection(f"{key[:64]!r} is too large: {limits}", REASON_INVALID)
@@ -333,8 +334,8 @@ class EngineCore(KeyedCore):
 
     def check(self) -> None:
         """Raise `InvariantBroken` unless every key with waiting operations is in a call or ready for one."""
-        if self._waiting.keys() - self._taken.keys() != self._ready.keys() or (
-            self._taken and not self._calls_in_flight
+        if self._waiting.keys() - self._keys_in_flight.keys() != self._ready.keys() or (
+            self._keys_in_flight and not self._calls_in_flight
         ):
             raise InvariantBroken(f"keys of {self.context.group} are neither in a call nor queued")
 

@@ -18,7 +18,7 @@ from comity.protocols.gossip.records import BOOKKEEPING, Bookkeeping, decode_boo
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.transfer import IncomingState
-from comity.protocols.gossip.vectors import Counts, covers, decode_token, joined_tokens, merged
+from comity.protocols.gossip.vectors import Counts, decode_token, dominates, joined_tokens, merged
 from comity.replica import (
     CAUSAL,
     EVENTUAL,
@@ -71,18 +71,18 @@ class GossipCore(RegisterCore):
         self.random = context.stream("gossip")
         self.now_ns = 0
         fresh = Bookkeeping(origin=self.node)
-        book = self.metadata = self.disk.recovered(BOOKKEEPING, decode_bookkeeping, fresh)
+        metadata = self.metadata = self.disk.recovered(BOOKKEEPING, decode_bookkeeping, fresh)
         self.metadata_dirty = False
-        self.vector = book.vector
+        self.vector = metadata.vector
         """Version vector of the writes delivered here. The same object as `metadata.vector`."""
-        self.clock = Clock(context, book.stamp, options.max_drift_ns, self.report)
-        self.pending_acks = PendingAcks(self.disk, book.vector)
+        self.clock = Clock(context, metadata.stamp, options.max_drift_ns, self.report)
+        self.pending_acks = PendingAcks(self.disk, metadata.vector)
         self.states = States(self.disk, self.pending_acks, semantics)
-        self.logs = DeltaLogs(book, self.disk, self.states)
+        self.logs = DeltaLogs(metadata, self.disk, self.states)
         self.buffer = CausalBuffer(options.max_buffer_bytes)
-        self.membership = Membership(self.node, book)
-        self.stability = Stability(book, self.membership, self.logs)
-        self.incoming = IncomingState(book, self.states, self.clock, 2 * options.round_ns)
+        self.membership = Membership(self.node, metadata)
+        self.stability = Stability(metadata, self.membership, self.logs)
+        self.incoming = IncomingState(metadata, self.states, self.clock, 2 * options.round_ns)
         self.exchange = Exchange(options, self.random, self.membership, self.logs, self.buffer, self.incoming)
 
         self.deltas: dict[bytes, bytes] = {}
@@ -102,12 +102,12 @@ class GossipCore(RegisterCore):
 
     def start(self, now_ns: int) -> None:
         """Adopt the initial view, resume any interrupted state transfer, and pull from every peer."""
-        book = self.metadata
-        self.report.remember("start", now_ns, book.view.epoch, book.counter)
+        metadata = self.metadata
+        self.report.remember("start", now_ns, metadata.view.epoch, metadata.counter)
         self.view(now_ns, self.context.view)
         if self.incoming.receiving:
             self.incoming.deadline_ns = now_ns
-        if self.membership.is_member and not book.joined and book.transfer is None:
+        if self.membership.is_member and not metadata.joined and metadata.transfer is None:
             self.bootstrap_deadline_ns = now_ns + self.options.alone_ns
         self.exchange.pull_from_all(now_ns)
 
@@ -246,7 +246,7 @@ class GossipCore(RegisterCore):
         requires.
         """
         self.now_ns = now_ns
-        before, book, membership = self.metadata.view, self.metadata, self.membership
+        before, metadata, membership = self.metadata.view, self.metadata, self.membership
         if view.epoch <= before.epoch:
             return
         self.metadata_dirty = True
@@ -257,14 +257,14 @@ class GossipCore(RegisterCore):
             return
         if membership.must_reset():
             self.reset_replica(now_ns)
-        elif book.joined:
+        elif metadata.joined:
             # We may have been absent from a view that we never saw. Stop serving until a peer rules that out.
             skipped = before.epoch and view.epoch > before.epoch + 1 and membership.peers
             membership.confirmed = membership.confirmed and not skipped
         elif view.epoch == 1 or not membership.peers:
             # No other replica can have any state to fetch.
             self.bootstrap()
-        elif book.transfer is None:
+        elif metadata.transfer is None:
             self.bootstrap_deadline_ns = now_ns + self.options.alone_ns
         self.exchange.pull_from_all(now_ns)
 
@@ -279,11 +279,11 @@ class GossipCore(RegisterCore):
         """Discard the local state after a removal: fetch a peer's full state, and write under a new origin
         ID.
         """
-        book, epoch, peers = self.metadata, self.metadata.view.epoch, self.membership.peers.values()
+        metadata, epoch, peers = self.metadata, self.metadata.view.epoch, self.membership.peers.values()
         self.report.remember("start over", epoch)
         self.context.note("gossip.start_over", epoch=epoch)
-        seen = max((peer.reported.get(book.origin, 0) for peer in peers), default=0)
-        book.discarded += max(self.vector.get(book.origin, 0) - seen, 0)
+        seen = max((peer.reported.get(metadata.origin, 0) for peer in peers), default=0)
+        metadata.discarded += max(self.vector.get(metadata.origin, 0) - seen, 0)
         for request in self.pending_acks.unanswered:
             self.reply(
                 request, Unknown("this node was removed from the keyspace and is resetting its replica")
@@ -293,11 +293,11 @@ class GossipCore(RegisterCore):
         self.logs.forget_all()
         self.vector.clear()
         self.vector_at_last_publish = {}
-        book.stable = {}
-        book.joined = book.counter = 0
+        metadata.stable = {}
+        metadata.joined = metadata.counter = 0
         # The old origin's counters may collide with writes that peers never saw, so use a fresh ID. Its low
         # bits still identify this node.
-        book.origin = (max(epoch, (book.origin >> NODE_BITS) + 1) << NODE_BITS) | self.node
+        metadata.origin = (max(epoch, (metadata.origin >> NODE_BITS) + 1) << NODE_BITS) | self.node
         self.membership.confirmed = True
         self.membership.reset_peers()
         self.begin_transfer(now_ns, wipe=True)
@@ -313,11 +313,11 @@ class GossipCore(RegisterCore):
         """Use the status of a peer in the same view to confirm our membership and, if we have no state, to
         get one.
         """
-        membership, book = self.membership, self.metadata
+        membership, metadata = self.membership, self.metadata
         if not membership.confirmed and (message.ready or membership.all_peers_in_view()):
             membership.confirmed = True  # A serving peer, or every peer, knows of no view without us.
-            self.report.remember("confirmed", book.view.epoch)
-        if book.joined or book.transfer is not None:
+            self.report.remember("confirmed", metadata.view.epoch)
+        if metadata.joined or metadata.transfer is not None:
             return
         if message.joined:
             self.bootstrap_deadline_ns = NEVER
@@ -344,8 +344,8 @@ class GossipCore(RegisterCore):
         """
         if batch.last <= self.vector.get(batch.origin, 0):
             self.report.count("duplicates")
-        elif flaw := self.batch_error(batch):
-            self.report.drop(sender, batch, flaw)
+        elif reason := self.batch_error(batch):
+            self.report.drop(sender, batch, reason)
         elif not self.may_deliver(batch):
             self.retry_deadline_ns = min(self.retry_deadline_ns, now_ns + self.options.retry_ns)
             if not self.buffer.add(batch):
@@ -384,7 +384,7 @@ class GossipCore(RegisterCore):
 
     def dependencies_delivered(self, batch: Batch) -> bool:
         """Return True if the batch's dependencies on other origins have been delivered (COPS)."""
-        return covers(self.vector, batch.after)
+        return dominates(self.vector, batch.after)
 
     def deliver(self, now_ns: int, sender: NodeId, batch: Batch) -> bool:
         """Apply a batch atomically. Return False, applying nothing, if any delta is invalid."""
@@ -488,7 +488,7 @@ class GossipCore(RegisterCore):
 
     def session_covered(self, seen: Counts) -> bool:
         """Return True if the writes in a session token have been delivered here, or are lost for good."""
-        if covers(self.vector, seen):
+        if dominates(self.vector, seen):
             return True
         # Once the view has settled, writes that only removed nodes had will never arrive.
         everyone = self.metadata.view.everyone()
@@ -513,14 +513,14 @@ class GossipCore(RegisterCore):
 
     def execute_now(self, now_ns: int, request: RequestId, operation: KeyOperation, seen: Counts) -> None:
         """Apply an operation to the local state, and reply once the data behind the reply is durable."""
-        book, key = self.metadata, operation.key
+        metadata, key = self.metadata, operation.key
         state = self.states.get(key)
         now_ms = max(self.context.wall_ms(), 0)
         if not operation.writes:
             reply = self.semantics.read(operation.payload, state, now_ms)
         else:
             delta, reply = self.semantics.mutate(
-                operation.payload, state, book.origin, book.counter + 1, self.clock.next(), now_ms
+                operation.payload, state, metadata.origin, metadata.counter + 1, self.clock.next(), now_ms
             )
             if delta is not None:
                 self.write(now_ns, key, state, delta)
@@ -569,11 +569,11 @@ class GossipCore(RegisterCore):
 
     def publish(self, now_ns: int) -> Batch:
         """Combine this turn's writes into one batch, which every replica delivers atomically, and log it."""
-        book = self.metadata
+        metadata = self.metadata
         batch = Batch(
-            book.origin,
-            self.vector.get(book.origin, 0),
-            book.counter,
+            metadata.origin,
+            self.vector.get(metadata.origin, 0),
+            metadata.counter,
             self.clock.time.pack(),
             self.dependencies(),
             list(self.deltas.items()),
@@ -619,7 +619,7 @@ class GossipCore(RegisterCore):
 
     def on_fell_behind(self, now_ns: int, peer: Peer) -> None:
         """Start a state transfer if `peer` has writes that we lack and no longer has their deltas."""
-        if peer.joined and not self.incoming.receiving and not covers(self.vector, peer.reported):
+        if peer.joined and not self.incoming.receiving and not dominates(self.vector, peer.reported):
             self.begin_transfer(now_ns, wipe=False)
 
     def begin_transfer(self, now_ns: int, *, wipe: bool) -> None:
@@ -648,11 +648,11 @@ class GossipCore(RegisterCore):
         transfer = self.metadata.transfer
         if transfer is None or part.start != transfer.cursor:
             return
-        if not covers(dict(part.vector), self.metadata.stable):
+        if not dominates(dict(part.vector), self.metadata.stable):
             # The chunk predates a stable write, so it could resurrect a key whose tombstone was collected.
             self.report.count("stale_parts")
-        elif flaw := self.incoming.apply_chunk(part):
-            self.report.drop(peer.node, part, flaw)
+        elif reason := self.incoming.apply_chunk(part):
+            self.report.drop(peer.node, part, reason)
         else:
             self.metadata_dirty = True
             if transfer.cursor < 0:
@@ -672,12 +672,12 @@ class GossipCore(RegisterCore):
 
     def finish_transfer(self) -> None:
         """End the state transfer and resume serving, now that the state is causally consistent."""
-        book = self.metadata
-        self.report.remember("transferred", book.view.epoch)
-        book.transfer = None
+        metadata = self.metadata
+        self.report.remember("transferred", metadata.view.epoch)
+        metadata.transfer = None
         self.pending_acks.transfer_turn = self.pending_acks.open.number
-        if not book.joined:
-            book.joined = max(book.view.epoch, book.admitted.get(self.node, 0))
+        if not metadata.joined:
+            metadata.joined = max(metadata.view.epoch, metadata.admitted.get(self.node, 0))
         self.vector_at_last_publish = {}
         self.metadata_dirty = True
 
@@ -700,7 +700,7 @@ class GossipCore(RegisterCore):
     def is_stable(self, token: bytes) -> bool:
         """Return True if all writes in a session token are causally stable."""
         seen = decode_token(token)
-        return seen is not None and self.membership.ready and covers(self.metadata.stable, seen)
+        return seen is not None and self.membership.ready and dominates(self.metadata.stable, seen)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
         """Merge two session tokens. An invalid token counts as empty."""
@@ -708,21 +708,21 @@ class GossipCore(RegisterCore):
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's state and counters for status output and the dashboard."""
-        book = self.metadata
+        metadata = self.metadata
         peers = self.membership.peers.values()
         return {
             **self.membership.status(),
             **self.logs.status(),
             **{name: self.report.counts.get(name, 0) for name in STATUS_COUNTERS},
-            "origin": book.origin,
+            "origin": metadata.origin,
             "vector": {str(node): count for node, count in sorted(self.vector.items())},
-            "stable": {str(node): count for node, count in sorted(book.stable.items())},
-            "counter": book.counter,
+            "stable": {str(node): count for node, count in sorted(metadata.stable.items())},
+            "counter": metadata.counter,
             "buffered_deltas": self.buffer.count,
             "buffered_bytes": self.buffer.size_bytes,
             "tombstones": len(self.states.tombstones),
             "waiting": len(self.waiting),
-            "discarded": book.discarded,
+            "discarded": metadata.discarded,
             "peers": {str(peer.node): self.lag_of(peer) for peer in peers},
             "holding_up": [peer.node for peer in peers if self.logs.is_held_up_by(peer.counted or {})],
             "dropped": dict(sorted(self.report.dropped.items())),
@@ -744,12 +744,14 @@ class GossipCore(RegisterCore):
 
     def flaw(self) -> str:
         """Describe a violated invariant of this replica or its components, or return "" if all hold."""
-        book = self.metadata
-        published = self.vector.get(book.origin, 0)
-        if published > book.counter or (book.joined and not self.deltas and published != book.counter):
-            return f"dots up to {book.counter} were given out, and {published} is published"
-        if book.joined and not covers(self.vector, book.stable):
-            return f"stable {book.stable} is not covered by what was delivered, {self.vector}"
+        metadata = self.metadata
+        published = self.vector.get(metadata.origin, 0)
+        if published > metadata.counter or (
+            metadata.joined and not self.deltas and published != metadata.counter
+        ):
+            return f"dots up to {metadata.counter} were given out, and {published} is published"
+        if metadata.joined and not dominates(self.vector, metadata.stable):
+            return f"stable {metadata.stable} is not covered by what was delivered, {self.vector}"
         if self.incoming.complete():
             return "the transfer is complete, and it does not serve"
         if len(self.waiting) > self.options.max_waiting:

@@ -133,11 +133,11 @@ class Exchange:
 
     def message(self, batches: list[Batch], **more: Any) -> Gossip:
         """Build a message with `batches` and this replica's current status."""
-        book = self.metadata
-        admitted = pairs(book.admitted)
+        metadata = self.metadata
+        admitted = pairs(metadata.admitted)
         return Gossip(
-            book.view.epoch,
-            book.joined,
+            metadata.view.epoch,
+            metadata.joined,
             self.membership.ready,
             self.advertised_vector,
             admitted,

@@ -70,12 +70,12 @@ class DeltaLog:
 class DeltaLogs:
     """The delta logs of all origins. Each log ends at its origin's entry in the version vector."""
 
-    def __init__(self, book: Bookkeeping, disk: DurabilityTracker, states: States) -> None:
-        self.metadata = book
+    def __init__(self, metadata: Bookkeeping, disk: DurabilityTracker, states: States) -> None:
+        self.metadata = metadata
         self.disk = disk
         self.states = states
         self.by_origin: dict[int, DeltaLog] = {}
-        for origin in sorted(book.vector):
+        for origin in sorted(metadata.vector):
             self.recover(origin)
 
     def recover(self, origin: NodeId) -> None:
@@ -94,15 +94,15 @@ class DeltaLogs:
         """Log an applied batch and advance the version vector. Evict the oldest batches beyond
         `max_bytes`.
         """
-        book, origin = self.metadata, batch.origin
+        metadata, origin = self.metadata, batch.origin
         log = self.by_origin.get(origin)
         if log is None:
             log = self.by_origin[origin] = DeltaLog(batch.previous)
-        book.position += 1
-        log.append(LogEntry(book.position, batch, now_ns))
+        metadata.position += 1
+        log.append(LogEntry(metadata.position, batch, now_ns))
         self.states.retain(batch)
-        self.disk.put(delta_key(origin, batch.last), encode(Logged(book.position, batch)))
-        book.vector[origin] = batch.last
+        self.disk.put(delta_key(origin, batch.last), encode(Logged(metadata.position, batch)))
+        metadata.vector[origin] = batch.last
         while log.size_bytes > max_bytes and len(log.entries) > 1:
             self.forget_oldest(log)
 

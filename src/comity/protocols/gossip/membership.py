@@ -13,7 +13,7 @@ from typing import Any
 
 from comity.protocols.gossip.messages import Gossip
 from comity.protocols.gossip.records import Bookkeeping
-from comity.protocols.gossip.vectors import Counts, covers
+from comity.protocols.gossip.vectors import Counts, dominates
 from comity.replica import NodeId, View
 
 
@@ -56,9 +56,9 @@ class Peer:
 class Membership:
     """The peers in the current view, and this replica's own membership status."""
 
-    def __init__(self, node: NodeId, book: Bookkeeping) -> None:
+    def __init__(self, node: NodeId, metadata: Bookkeeping) -> None:
         self.node = node
-        self.metadata = book
+        self.metadata = metadata
         self.confirmed = True
         """False after skipping an epoch, until peers confirm that this replica was not removed in between."""
         self.peers: dict[NodeId, Peer] = {}
@@ -125,7 +125,7 @@ class Membership:
 
     def peers_ahead(self) -> list[Peer]:
         """Return the peers that reported writes that we lack."""
-        return [peer for peer in self.peers.values() if not covers(self.metadata.vector, peer.reported)]
+        return [peer for peer in self.peers.values() if not dominates(self.metadata.vector, peer.reported)]
 
     def sources(self, last: NodeId) -> list[Peer]:
         """Return the candidates to send the full state, preferring ready peers and avoiding the `last`
@@ -152,7 +152,7 @@ class Membership:
             return before
         for left in self.peers.values():
             if left not in staying and (
-                left.counted is None or not all(covers(peer.reported, left.counted) for peer in staying)
+                left.counted is None or not all(dominates(peer.reported, left.counted) for peer in staying)
             ):
                 return before
         return view.epoch

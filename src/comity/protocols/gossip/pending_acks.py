@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from comity.protocols.gossip.vectors import Counts, covers, encode_token, merged
+from comity.protocols.gossip.vectors import Counts, dominates, encode_token, merged
 from comity.replica import Answered, RequestId
 from comity.replica.registers import DurabilityTracker
 
@@ -83,7 +83,7 @@ class PendingAcks:
 
     def build_reply(self, reply: bytes, seen: Counts) -> Answered:
         """Build a reply whose session token covers both `seen` and everything that is durable here."""
-        if covers(self.vector, seen):
+        if dominates(self.vector, seen):
             return Answered(reply, self.token)
         return Answered(reply, encode_token(merged(self.vector, seen)))
 

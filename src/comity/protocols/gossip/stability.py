@@ -11,14 +11,14 @@ from __future__ import annotations
 from comity.protocols.gossip.log import DeltaLogs
 from comity.protocols.gossip.membership import Membership, Peer
 from comity.protocols.gossip.records import Bookkeeping
-from comity.protocols.gossip.vectors import Counts, covers, merged
+from comity.protocols.gossip.vectors import Counts, dominates, merged
 
 
 class Stability:
     """Computes the stable version vector from the vectors that peers report."""
 
-    def __init__(self, book: Bookkeeping, membership: Membership, logs: DeltaLogs) -> None:
-        self.metadata = book
+    def __init__(self, metadata: Bookkeeping, membership: Membership, logs: DeltaLogs) -> None:
+        self.metadata = metadata
         self.membership = membership
         self.logs = logs
 
@@ -31,7 +31,7 @@ class Stability:
 
     def is_delivered(self, report: Counts) -> bool:
         """Return True if every write in a peer's `report` has been delivered here."""
-        return covers(self.metadata.vector, report)
+        return dominates(self.metadata.vector, report)
 
     def count_reports(self) -> None:
         """Count each peer's newest fully delivered report, and advance the stable vector."""

@@ -14,7 +14,7 @@ from comity.protocols.gossip.clock import Clock
 from comity.protocols.gossip.messages import Cells
 from comity.protocols.gossip.records import Bookkeeping, Transfer
 from comity.protocols.gossip.states import States
-from comity.protocols.gossip.vectors import common, covers, merged
+from comity.protocols.gossip.vectors import common, dominates, merged
 from comity.replica import NEVER, NodeId
 
 HASH_SPACE_SIZE = 1 << 64
@@ -23,8 +23,8 @@ HASH_SPACE_SIZE = 1 << 64
 class IncomingState:
     """Applies the chunks of an incoming state transfer, and tracks its source and retry timer."""
 
-    def __init__(self, book: Bookkeeping, states: States, clock: Clock, retry_ns: int) -> None:
-        self.metadata = book
+    def __init__(self, metadata: Bookkeeping, states: States, clock: Clock, retry_ns: int) -> None:
+        self.metadata = metadata
         self.clock = clock
         self.states = states
         self.retry_ns = retry_ns
@@ -88,4 +88,6 @@ class IncomingState:
     def complete(self) -> bool:
         """Return True if all chunks have arrived and the version vector covers their horizon."""
         transfer = self.metadata.transfer
-        return transfer is not None and transfer.cursor < 0 and covers(self.metadata.vector, transfer.horizon)
+        return (
+            transfer is not None and transfer.cursor < 0 and dominates(self.metadata.vector, transfer.horizon)
+        )

@@ -26,7 +26,7 @@ def pairs(counts: Counts) -> list[tuple[int, int]]:
     return [(node, counts[node]) for node in sorted(counts) if counts[node]]
 
 
-def covers(counts: Counts, other: Counts | Sequence[tuple[int, int]]) -> bool:
+def dominates(counts: Counts, other: Counts | Sequence[tuple[int, int]]) -> bool:
     """Return True if `counts` is at least `other` for every origin."""
     for node, count in other.items() if isinstance(other, Mapping) else other:
         if counts.get(node, 0) < count:

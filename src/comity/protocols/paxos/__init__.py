@@ -8,7 +8,7 @@ from comity.protocols.paxos.guarantees import promise
 from comity.protocols.paxos.learner import Learner
 from comity.protocols.paxos.messages import CODEC
 from comity.protocols.paxos.options import PaxosOptions
-from comity.protocols.paxos.proposer import Proposer, decree
+from comity.protocols.paxos.proposer import Proposer, value_to_propose
 from comity.protocols.paxos.tokens import merge_tokens
 from comity.replica import KeyedProtocol
 
@@ -20,7 +20,7 @@ __all__ = [
     "PaxosCore",
     "PaxosOptions",
     "Proposer",
-    "decree",
+    "value_to_propose",
 ]
 
 PROTOCOL = KeyedProtocol(

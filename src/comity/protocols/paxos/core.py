@@ -129,7 +129,7 @@ class PaxosCore(RegisterCore):
             self.view(now_ns, self.context.view)
         elif epoch:
             self.wipe(now_ns, self.reconfigurer.wiper)
-            self.begin_moving(now_ns)
+            self.begin_migration(now_ns)
             self.collector.start_sweep(now_ns)
         self.common.reserve_ballots()
 
@@ -281,9 +281,9 @@ class PaxosCore(RegisterCore):
             else:
                 if message.sent_ns:
                     self.common.rtt.add_sample(sender, now_ns - message.sent_ns)
-                heard = self.response_handlers
+                handlers = self.response_handlers
                 for answer in message.items:
-                    heard[type(answer)](now_ns, sender, answer)
+                    handlers[type(answer)](now_ns, sender, answer)
 
     def on_asks(self, sender: NodeId, message: Asks) -> None:
         """Handle a batch of requests from a proposer."""
@@ -334,7 +334,7 @@ class PaxosCore(RegisterCore):
             self.collector.end(now_ns, collection)
         self.proposers.on_view_change()
         self.reads.on_view_change(now_ns)
-        self.begin_moving(now_ns)
+        self.begin_migration(now_ns)
         self.hear_early(now_ns, view.epoch)
 
     def is_joining(self, view: View) -> bool:
@@ -354,9 +354,9 @@ class PaxosCore(RegisterCore):
         if self.quorums.wiping and self.reconfigurer.wipe(now_ns):
             self.collector.tombstones.clear()
             self.acceptors.known_chosen.clear()
-            self.begin_moving(now_ns)
+            self.begin_migration(now_ns)
 
-    def begin_moving(self, now_ns: int) -> None:
+    def begin_migration(self, now_ns: int) -> None:
         """Start migrating this replica's registers into the current view, if that is still needed."""
         if self.reconfigurer.settled < self.quorums.view.epoch and self.quorums.active:
             self.collector.start_sweep(now_ns)
@@ -392,7 +392,7 @@ class PaxosCore(RegisterCore):
         """Return the ballot that this acceptor last accepted in `cell`."""
         return self.acceptors.read(cell).accepted
 
-    def covers(self, nodes: Nodes[NodeId]) -> bool:
+    def is_read_quorum(self, nodes: Nodes[NodeId]) -> bool:
         """Return True if `nodes` is a quorum, and therefore intersects every other quorum."""
         return self.quorums.has_quorum(nodes)
 

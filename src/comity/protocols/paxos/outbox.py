@@ -140,8 +140,8 @@ class Outbox:
         if self.responses:
             lane = self.response_effects()
             for peer, answers in self.responses.items():
-                asked_ns = self.echo_ns.get(peer, 0)
-                lane.extend(Send(peer, Answers(epoch, floor, part, asked_ns)) for part in self.parts(answers))
+                echo_ns = self.echo_ns.get(peer, 0)
+                lane.extend(Send(peer, Answers(epoch, floor, part, echo_ns)) for part in self.parts(answers))
             self.responses = {}
         self.echo_ns = {}
 

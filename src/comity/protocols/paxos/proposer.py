@@ -100,7 +100,7 @@ class Proposer:
         return not self.quorum([node for node in everyone if node not in self.refused])
 
 
-def decree(found: tuple[Ballot, bytes | None], own: bytes) -> bytes | None:
+def value_to_propose(found: tuple[Ballot, bytes | None], own: bytes) -> bytes | None:
     """Return the value that single-decree Paxos proposes: the one found in phase 1, or else `own`."""
     ballot, value = found
     return value if ballot > NONE else own

@@ -54,7 +54,7 @@ class ProposerTable:
         acceptors: AcceptorTable,
         outbox: Outbox,
         collector: TombstoneCollector,
-        mover: Reconfigurer,
+        reconfigurer: Reconfigurer,
         semantics: RegisterSemantics,
     ) -> None:
         self.common = common
@@ -68,7 +68,7 @@ class ProposerTable:
         self.acceptors = acceptors
         self.outbox = outbox
         self.collector = collector
-        self.reconfigurer = mover
+        self.reconfigurer = reconfigurer
         self.semantics = semantics
         self.random = common.context.stream("paxos.backoff")
         self.slots: dict[bytes, Slot] = {}
@@ -220,9 +220,9 @@ class ProposerTable:
         value = register.value
         now_ms = self.common.context.wall_ms()
         waiting = slot.waiting
-        most, room = self.options.max_round_operations, self.options.max_round_bytes
+        max_operations, room = self.options.max_round_operations, self.options.max_round_bytes
         # Retried operations ignore the batch limits: `finish` discards the attempts that they depend on.
-        while waiting and (waiting[0].tries or (len(slot.running) < most and room > 0)):
+        while waiting and (waiting[0].tries or (len(slot.running) < max_operations and room > 0)):
             pending = waiting.popleft()
             if pending.abandoned:
                 continue
@@ -377,9 +377,9 @@ class ProposerTable:
         """
         options = self.options
         trip_ns = min(self.rtt.estimate()[0], options.retry_max_ns) if losses > 1 else 0
-        least = max(options.backoff_ns, trip_ns)
-        most = max(options.backoff_max_ns, min(BACKOFF_ROUNDS * trip_ns, options.retry_max_ns))
-        longest = min(most, least << min(losses - 1, 32))
+        min_ns = max(options.backoff_ns, trip_ns)
+        max_ns = max(options.backoff_max_ns, min(BACKOFF_ROUNDS * trip_ns, options.retry_max_ns))
+        longest = min(max_ns, min_ns << min(losses - 1, 32))
         return self.random.between(longest // 4, longest)
 
     def on_timer(self, now_ns: int, slot: Slot) -> None:
@@ -398,8 +398,8 @@ class ProposerTable:
         if slot.collecting and slot.resends > COLLECT_RESENDS:
             self.end_collecting(now_ns, slot, None)
             return
-        heard = proposer.promises if slot.phase is Phase.PREPARE else proposer.learner.accepted
-        missing = self.quorums.without([*heard, *proposer.refused])
+        responded = proposer.promises if slot.phase is Phase.PREPARE else proposer.learner.accepted
+        missing = self.quorums.without([*responded, *proposer.refused])
         if proposer.refused:
             # Some acceptors rejected the ballot, and the silent ones may be down. Allow those their usual
             # response time, then try a new ballot.
@@ -467,8 +467,8 @@ class ProposerTable:
         if self.cache and not self.quorums.active:
             return "promises are cached outside the view"
         for key, slot in itertools.islice(self.slots.items(), CHECK_SAMPLE_KEYS):
-            if flaw := slot.find_violation(self.node, counter) or self.acceptors.find_violation(key):
-                return f"key {key!r}: {flaw}"
+            if violation := slot.find_violation(self.node, counter) or self.acceptors.find_violation(key):
+                return f"key {key!r}: {violation}"
         for key, cached in self.cache.latest(CHECK_SAMPLE_KEYS):
             if cached.following > counter:
                 return f"key {key!r}: the promise {cached.following} is for a ballot that was never issued"

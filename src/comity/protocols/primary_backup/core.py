@@ -118,8 +118,8 @@ class PrimaryBackupCore(LoggedCore):
         log = self.log
         self.history.remember("start", now_ns, self.view_state.term, log.base, log.commit, log.last)
         if self.recorded_base != (log.base, log.base_term):
-            anew = not log.entries and log.base <= self.recorded_base[0]
-            log.write_base(replaced_record(log.base, log.base_term) if anew else None)
+            replaces_history = not log.entries and log.base <= self.recorded_base[0]
+            log.write_base(replaced_record(log.base, log.base_term) if replaces_history else None)
         if not self.fresh:
             self.leases.restart(now_ns)
         if self.context.view.epoch > self.view_state.epoch:
@@ -421,24 +421,24 @@ class PrimaryBackupCore(LoggedCore):
 
     def accepts_primary(self, now_ns: int, sender: NodeId, message: Any) -> bool:
         """Return True, and adopt its term, if `sender` is the view's primary and its term is not stale."""
-        reign = message.term
-        if sender != self.view_state.primary or start_of(reign) == 0:
+        term = message.term
+        if sender != self.view_state.primary or start_of(term) == 0:
             self.drop(sender, message, "not from the primary")
         elif self.role is OUTSIDE:
             self.drop(sender, message, "not a member")
-        elif reign < self.view_state.term:
+        elif term < self.view_state.term:
             self.drop(sender, message, "an earlier start of the primary")
         else:
-            if reign > self.view_state.term:
-                self.view_state.begin_term(reign)
+            if term > self.view_state.term:
+                self.view_state.begin_term(term)
                 self.reset_match()
             return True
         return False
 
     def on_append(self, now_ns: int, sender: NodeId, message: Append) -> None:
         """Append the primary's entries if they pass the consistency check."""
-        if flaw := flaw_of(message):
-            self.drop(sender, message, flaw)
+        if reason := flaw_of(message):
+            self.drop(sender, message, reason)
         elif not self.accepts_primary(now_ns, sender, message) or self.incoming.installing:
             return
         elif self.incoming.diverged:
@@ -583,8 +583,8 @@ class PrimaryBackupCore(LoggedCore):
 
     def on_install_snapshot(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
         """Stage a snapshot chunk from the primary, or report our position if we do not need the snapshot."""
-        if flaw := flaw_of_snapshot(message):
-            self.drop(sender, message, flaw)
+        if reason := flaw_of_snapshot(message):
+            self.drop(sender, message, reason)
         elif self.accepts_primary(now_ns, sender, message) and not self.incoming.installing:
             if self.incoming.needs_snapshot(message):
                 self.incoming.stage(now_ns, sender, message)
@@ -604,9 +604,9 @@ class PrimaryBackupCore(LoggedCore):
     def snapshot_installed(self, now_ns: int, index: int) -> None:
         """Reset the log to the snapshot just installed."""
         arrived, log, incoming = self.incoming.installed(index), self.log, self.incoming
-        anew = incoming.replaces or index <= log.base
+        replaces_history = incoming.replaces or index <= log.base
         log.install(index, arrived.term, keep=not incoming.replaces)
-        log.write_base(replaced_record(index, log.base_term) if anew else None)
+        log.write_base(replaced_record(index, log.base_term) if replaces_history else None)
         incoming.diverged = incoming.replaces = False
         if arrived.source == self.view_state.term:
             log.matched = max(log.matched, index)
@@ -678,8 +678,8 @@ class PrimaryBackupCore(LoggedCore):
     def find_violation(self) -> str:
         """Describe a violated invariant of this replica, or return ""."""
         adopted, log, incoming, view = self.view_state, self.log, self.incoming, self.view_state.view
-        if flaw := adopted.find_violation() or self.rounds.find_violation():
-            return flaw
+        if violation := adopted.find_violation() or self.rounds.find_violation():
+            return violation
         if epoch_of(log.last_term) > adopted.epoch:
             return f"an entry of term {log.last_term} under term {adopted.term}"
         if bool(incoming.last) > bool(incoming.installing) or (incoming.installing and not incoming.partial):

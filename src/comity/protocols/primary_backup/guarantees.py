@@ -6,7 +6,7 @@ from comity.protocols.primary_backup.options import EVERY, LEASE, PrimaryBackupO
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
 from comity.replica.guarantees import ANYWHERE, PRIMARY, RoundTrips, spelled, weaker_reads
 
-ALONE_ON_A_SIDE = "not applicable: the keyspace has only one replica"
+SINGLE_REPLICA = "not applicable: the keyspace has only one replica"
 
 
 def promise(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
@@ -59,7 +59,7 @@ def _sync(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
             "the lag grows until the partition heals"
         ),
         minority=(
-            ALONE_ON_A_SIDE
+            SINGLE_REPLICA
             if alone
             else "writes and linearizable reads fail at the request deadline. Weaker reads return the data "
             "from before the partition"
@@ -119,7 +119,7 @@ def _async(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
             "there is no backup replica, so acknowledged writes are lost only if the disk is lost"
             if alone
             else "a failover loses the acknowledged writes that the new primary has not received. The loss "
-            f"is {bound}{_whose(options) if bounds else ''}"
+            f"is {bound}{_loss_limit_scope(options) if bounds else ''}"
         ),
         staleness=(
             "reads are never stale with one replica"
@@ -128,7 +128,7 @@ def _async(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
             "partitioned primary and the backups on its side, the lag grows until the partition heals"
         ),
         minority=(
-            ALONE_ON_A_SIDE
+            SINGLE_REPLICA
             if alone
             else "if the primary is on this side, it keeps acknowledging writes"
             + (f" until {' or '.join(bounds)} are {_missing(options)}" if bounds else "")
@@ -153,7 +153,7 @@ def _bounds(options: PrimaryBackupOptions) -> list[str]:
     return bounds
 
 
-def _whose(options: PrimaryBackupOptions) -> str:
+def _loss_limit_scope(options: PrimaryBackupOptions) -> str:
     """Return a phrase that says for which promoted backup the loss limit holds."""
     if options.loss_counts == EVERY:
         return ", whichever backup is promoted"

@@ -22,10 +22,14 @@ class IncomingHistory(IncomingSnapshot):
     """The receiving side of replication on a backup, which also detects divergence."""
 
     def __init__(
-        self, log: DurableLog, adopted: ViewState, options: PrimaryBackupOptions, note: Callable[..., None]
+        self,
+        log: DurableLog,
+        adopted: ViewState,
+        options: PrimaryBackupOptions,
+        log_event: Callable[..., None],
     ) -> None:
         super().__init__(log.disk, SnapshotReply)
-        self.log, self.view_state, self.note = log, adopted, note
+        self.log, self.view_state, self.log_event = log, adopted, log_event
         self.sync = options.sync
         self.diverged = False
         """Whether an applied entry is missing from the primary's log. Only a snapshot can repair that."""
@@ -69,12 +73,12 @@ class IncomingHistory(IncomingSnapshot):
         Terms never decrease along a log, so a term above the base's proves divergence. Otherwise the primary
         is asked to retry at the base.
         """
-        base, reign = self.log.base, self.log.base_term
-        last_reign = message.entries[-1].term if message.entries else message.previous_term
-        if last_reign > reign:
+        base, term = self.log.base, self.log.base_term
+        last_term = message.entries[-1].term if message.entries else message.previous_term
+        if last_term > term:
             self.diverge(message, message.previous_index + len(message.entries))
         else:
-            reply = AppendReply(self.view_state.term, 0, message.previous_index or 1, base, reign)
+            reply = AppendReply(self.view_state.term, 0, message.previous_index or 1, base, term)
             self.disk.send(self.view_state.primary, reply)
 
     def diverge(self, message: Append, index: int) -> None:
@@ -87,7 +91,7 @@ class IncomingHistory(IncomingSnapshot):
             )
         self.diverged = True
         self.disk.history.remember("diverged", index, commit, "primary", primary)
-        self.note("primary_backup.diverged", index=index, applied=commit, primary=primary)
+        self.log_event("primary_backup.diverged", index=index, applied=commit, primary=primary)
         self.request_snapshot(message)
 
     def request_snapshot(self, message: Append) -> None:

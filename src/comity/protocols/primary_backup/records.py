@@ -40,19 +40,19 @@ decode = msgspec.msgpack.Decoder(HardState | Appended | Base | Replacing | Repla
 """The decoder of primary-backup WAL records. It raises `msgspec.DecodeError` on invalid input."""
 
 
-def hard_state_record(reign: int, view: View, counted: tuple[int, ...]) -> Record:
+def hard_state_record(term: int, view: View, counted: tuple[int, ...]) -> Record:
     """Return the WAL record of an adopted view and term."""
-    return Record(0, _encode(HardState(reign, view.nodes, view.joining, view.outgoing, counted)))
+    return Record(0, _encode(HardState(term, view.nodes, view.joining, view.outgoing, counted)))
 
 
-def replacing_record(index: int, reign: int) -> Record:
+def replacing_record(index: int, term: int) -> Record:
     """Return the WAL record that announces the replacement of the state machine."""
-    return Record(0, _encode(Replacing(index, reign)))
+    return Record(0, _encode(Replacing(index, term)))
 
 
-def replaced_record(index: int, reign: int) -> Record:
+def replaced_record(index: int, term: int) -> Record:
     """Return the WAL record that restarts the log after `index`."""
-    return Record(0, _encode(Replaced(index, reign)))
+    return Record(0, _encode(Replaced(index, term)))
 
 
 class DurableState(msgspec.Struct):
@@ -76,14 +76,14 @@ def recover(recovered: Recovered) -> DurableState:
                 replay.replacing = (body.index, body.reign)
             case Replaced():
                 replay.replaced(body.index, body.reign)
-    reign, last_reign = hard_state.reign, max(replay.log.last_term, recovered.applied_term)
-    if last_reign > reign:
+    term, last_term = hard_state.reign, max(replay.log.last_term, recovered.applied_term)
+    if last_term > term:
         raise UnusableRecord(
-            f"the state is of epoch {epoch_of(last_reign)}, the last view adopted of epoch "
-            f"{epoch_of(reign)}: records are missing"
+            f"the state is of epoch {epoch_of(last_term)}, the last view adopted of epoch "
+            f"{epoch_of(term)}: records are missing"
         )
-    view = View(epoch_of(reign), hard_state.nodes, hard_state.joining, hard_state.outgoing)
-    return DurableState(reign, view, hard_state.counted, replay)
+    view = View(epoch_of(term), hard_state.nodes, hard_state.joining, hard_state.outgoing)
+    return DurableState(term, view, hard_state.counted, replay)
 
 
 class _Replay(LogRecovery):
@@ -96,10 +96,10 @@ class _Replay(LogRecovery):
         self.replacing = None
         super().entry(index, entry)
 
-    def replaced(self, index: int, reign: int) -> None:
-        self.log.reset(index, reign)
+    def replaced(self, index: int, term: int) -> None:
+        self.log.reset(index, term)
         self.known = True
-        self.recorded = (index, reign)
+        self.recorded = (index, term)
         self.replacing = None
 
     def fit(self, applied: int, applied_term: int) -> None:

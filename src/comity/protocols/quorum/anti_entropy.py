@@ -61,11 +61,13 @@ class Round(msgspec.Struct):
 class AntiEntropy:
     """Initiates and answers anti-entropy rounds, and tracks when each peer was last in sync."""
 
-    def __init__(self, random: SeededRng, copies: LocalStore, handoff: Handoff, mail: MessageOutbox) -> None:
+    def __init__(
+        self, random: SeededRng, copies: LocalStore, handoff: Handoff, outbox: MessageOutbox
+    ) -> None:
         self.random = random
         self.copies = copies
         self.handoff = handoff
-        self.outbox = mail
+        self.outbox = outbox
         self.options = copies.options
         self.placement = copies.placement
         self.report = copies.report
@@ -277,15 +279,15 @@ class AntiEntropy:
         elif any(not 0 < node < bottom for node in nodes):
             self.report.drop(sender, compare, "a node outside of the tree")
         elif self.copies.trees_built:
-            heard = self.inbound_rounds.get(sender)
-            if heard is None or heard[0] != compare.round:
+            inbound = self.inbound_rounds.get(sender)
+            if inbound is None or inbound[0] != compare.round:
                 name = self.copies.stamps.next_number()
-                heard = self.inbound_rounds[sender] = (compare.round, now_ns, name)
+                inbound = self.inbound_rounds[sender] = (compare.round, now_ns, name)
             mine = self.copies.forest.hashes(sender, nodes)
             differing = [
                 node for node, ours, theirs in zip(nodes, mine, compare.hashes, strict=True) if ours != theirs
             ]
-            answer = Differ(compare.epoch, compare.round, compare.step, differing, heard[2])
+            answer = Differ(compare.epoch, compare.round, compare.step, differing, inbound[2])
             self.outbox.send_durable(sender, answer)
 
     def on_listing(self, now_ns: int, sender: NodeId, listing: Listing) -> None:
@@ -362,8 +364,8 @@ class AntiEntropy:
                 return
             if cell_key[:1] == CLIENT:
                 key = cell_key[1:]
-                holders = self.placement.replicas(key)
-                if peer in holders and self.copies.node in holders:
+                replicas = self.placement.replicas(key)
+                if peer in replicas and self.copies.node in replicas:
                     yield position, key, cell
 
     def merge_copies(self, now_ns: int, sender: NodeId, message: Missing | Push) -> None:

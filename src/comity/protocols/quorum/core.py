@@ -286,7 +286,7 @@ class QuorumCore(RegisterCore):
             return
         for number in turn.stored:
             # Handoffs and phases draw their numbers from one sequence, so the number tells them apart.
-            if number in self.handoff.handovers:
+            if number in self.handoff.inflight_copies:
                 self.handoff.on_acknowledged(now_ns, sender, number)
             else:
                 self.on_stored(now_ns, sender, number)
@@ -325,8 +325,8 @@ class QuorumCore(RegisterCore):
             return False
         if not store.hint:
             return self.copies.accept(now_ns, sender, store, store.key, copy) is not None
-        holders = self.placement.replicas(store.key)
-        if not self.options.sloppy or self.node in holders or store.hint not in holders:
+        replicas = self.placement.replicas(store.key)
+        if not self.options.sloppy or self.node in replicas or store.hint not in replicas:
             self.report.drop(sender, store, "a hint for the wrong node")
             return False
         held = self.hints.hold(store.hint, store.key, copy)
@@ -398,11 +398,11 @@ class QuorumCore(RegisterCore):
 
     def validate(self, operation: KeyOperation) -> Refused | None:
         """Return the rejection for an operation that is invalid or cannot be admitted now, or None."""
-        level, most = operation.level, self.options.max_pending
+        level, max_pending = operation.level, self.options.max_pending
         if not self.placement.view.nodes:
             return Refused(REASON_BUSY, "the membership of this keyspace is not known yet")
-        if len(self.phases.pending) >= most:
-            return Refused(REASON_OVERLOADED, f"{most} requests are already pending on this node")
+        if len(self.phases.pending) >= max_pending:
+            return Refused(REASON_OVERLOADED, f"{max_pending} requests are already pending on this node")
         if operation.token:
             seen = int.from_bytes(operation.token, "big")
             if len(operation.token) != TOKEN_BYTES or seen > MAX_STAMP:
@@ -422,13 +422,13 @@ class QuorumCore(RegisterCore):
         if not self.placement.fully_replicated:
             return self.validate_quorums(operation)
         # With full replication the result does not depend on the key, so it can be cached.
-        asked = (level, operation.read_quorum, operation.write_quorum)
+        cache_key = (level, operation.read_quorum, operation.write_quorum)
         refusals = self.placement.rejection_cache
-        if asked not in refusals:
+        if cache_key not in refusals:
             if len(refusals) >= MAX_CACHED_REJECTIONS:
                 refusals.clear()
-            refusals[asked] = self.validate_quorums(operation)
-        return refusals[asked]
+            refusals[cache_key] = self.validate_quorums(operation)
+        return refusals[cache_key]
 
     def validate_quorums(self, operation: KeyOperation) -> Refused | None:
         """Return a rejection if the key's quorums cannot provide the requested consistency level, or None."""
@@ -596,7 +596,7 @@ class QuorumCore(RegisterCore):
         pending.token = max(pending.token, copy.tag[0])
         if self.must_write_back(pending, phase, copy):
             self.report.count("write_backs")
-            self.begin_store(now_ns, pending, copy, phase.holding(copy))
+            self.begin_store(now_ns, pending, copy, phase.replicas_with(copy))
         else:
             self.succeed(pending)
             self.repair(now_ns, self.repairs.on_read(pending.operation.key, phase, copy))
@@ -614,7 +614,7 @@ class QuorumCore(RegisterCore):
         """
         if not copy.entries:
             return True
-        holding = phase.holding(copy)
+        holding = phase.replicas_with(copy)
         return all(
             sum(1 for node in nodes if node in holding) >= self.required_acks(quorums, pending.operation)
             for nodes, quorums in self.preference_lists(pending.operation.key)
@@ -722,7 +722,7 @@ class QuorumCore(RegisterCore):
         """Return the highest tag of a stored copy."""
         return decode_copy(cell).tag
 
-    def covers(self, nodes: Collection[NodeId]) -> bool:
+    def is_read_quorum(self, nodes: Collection[NodeId]) -> bool:
         """Whether these nodes intersect every write quorum of every key, in each membership."""
         sizes = self.placement.memberships
         return bool(sizes) and all(
@@ -766,8 +766,8 @@ class QuorumCore(RegisterCore):
     def deep_check(self) -> None:
         """Check the invariants, then scan the store to verify the Merkle trees and in-memory indexes."""
         self.check()
-        if flaw := self.copies.find_storage_violation() or self.hints.find_storage_violation():
-            raise self.report.broken(flaw)
+        if violation := self.copies.find_storage_violation() or self.hints.find_storage_violation():
+            raise self.report.broken(violation)
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's state and counters for status output and the dashboard."""

@@ -185,13 +185,13 @@ def _reason(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
             f"{sums}, so read and write quorums overlap, and a side of a partition without a quorum returns "
             "errors. A write does not read the current version first, so concurrent writes become siblings"
         )
-    words = f"{sums}, so a read may miss a write" if not quorums.overlap else sums
+    text = f"{sums}, so a read may miss a write" if not quorums.overlap else sums
     if options.sloppy:
-        words += (
+        text += (
             ". Sloppy quorums use fallback nodes in place of unreachable replicas, so read and write "
             "quorums may not overlap"
         )
-    return words + (
+    return text + (
         f". A request waits for at most {counted(max(quorums.r, quorums.w), 'replica')}, and succeeds on "
         "any side of a partition that has enough of them"
     )
@@ -257,7 +257,7 @@ def _minority(options: QuorumOptions, quorums: Quorums, replicas: int, first: Le
 
 
 def _majority(options: QuorumOptions, quorums: Quorums, first: LevelGuarantees) -> str:
-    words = "the same quorums apply. No failover is needed, because there is no leader"
+    text = "the same quorums apply. No failover is needed, because there is no leader"
     if options.sloppy:
-        return words + ". Fallback nodes deliver their writes when the partition heals (hinted handoff)"
-    return words
+        return text + ". Fallback nodes deliver their writes when the partition heals (hinted handoff)"
+    return text

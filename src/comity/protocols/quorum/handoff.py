@@ -19,7 +19,7 @@ from comity.protocols.quorum.versions import encode_copy
 from comity.replica import NEVER, NodeId
 
 
-class Handover(msgspec.Struct, frozen=True, gc=False):
+class InflightCopy(msgspec.Struct, frozen=True, gc=False):
     """A hint or stray copy that was sent and is not acknowledged yet."""
 
     sent_ns: int
@@ -33,16 +33,16 @@ class Handover(msgspec.Struct, frozen=True, gc=False):
 class Handoff:
     """Tracks suspected peers, and delivers hints and stray keys to their replicas."""
 
-    def __init__(self, copies: LocalStore, hints: Hints, mail: MessageOutbox) -> None:
+    def __init__(self, copies: LocalStore, hints: Hints, outbox: MessageOutbox) -> None:
         self.copies = copies
         self.hints = hints
-        self.outbox = mail
+        self.outbox = outbox
         self.options = copies.options
         self.placement = copies.placement
         self.report = copies.report
         self.suspected: dict[NodeId, int] = {}
         """Suspected peers, each with the time when the suspicion began."""
-        self.handovers: dict[int, Handover] = {}
+        self.inflight_copies: dict[int, InflightCopy] = {}
         self.in_flight: dict[tuple[NodeId, bytes], int] = {}
         """Request number of each entry in `handovers`, by (target, key). Both have the same size."""
         self.heartbeat_deadline_ns = NEVER
@@ -59,7 +59,7 @@ class Handoff:
     def on_contact(self, now_ns: int, peer: NodeId) -> None:
         """Clear a peer's suspicion and, if it was suspected, start delivering its hints."""
         if self.suspected.pop(peer, None) is not None and peer in self.hints.by_target:
-            self.hand_over(now_ns, peer)
+            self.send_hints(now_ns, peer)
 
     def arm_heartbeat(self, now_ns: int) -> None:
         """Start the heartbeat timer if there are suspected peers, hints or strays."""
@@ -78,8 +78,8 @@ class Handoff:
             self.outbox.send(peer, Ping(self.placement.view.epoch))
         for peer in list(self.hints.by_target):
             if peer not in self.suspected:
-                self.hand_over(now_ns, peer)
-        self.hand_over_strays(now_ns)
+                self.send_hints(now_ns, peer)
+        self.send_strays(now_ns)
         self.arm_heartbeat(now_ns)
 
     def forget_non_members(self) -> None:
@@ -89,10 +89,10 @@ class Handoff:
 
     # -- handoff
 
-    def hand_over(self, now_ns: int, target: NodeId) -> None:
+    def send_hints(self, now_ns: int, target: NodeId) -> None:
         """Send `target` a window of its hints. Each acknowledgement refills the window."""
         room = self.options.handoff_batch
-        room -= sum(1 for handover in self.handovers.values() if handover.target == target)
+        room -= sum(1 for handover in self.inflight_copies.values() if handover.target == target)
         room_bytes = self.available_bytes()
         for key in list(islice(self.hints.by_target.get(target, ()), 2 * self.options.handoff_batch)):
             if room <= 0 or room_bytes <= 0:
@@ -103,7 +103,7 @@ class Handoff:
             copy = self.hints.get(target, key)
             if copy.entries:
                 cell = encode_copy(copy)
-                if self.send_copy(Handover(now_ns, target, key, cell, True)):
+                if self.send_copy(InflightCopy(now_ns, target, key, cell, True)):
                     room -= 1
                     room_bytes -= len(cell)
 
@@ -111,20 +111,20 @@ class Handoff:
         """Reassign a hint whose target no longer replicates `key`: merge it locally, or keep it for a new
         replica.
         """
-        holders = self.placement.replicas(key)
-        if not holders:
+        replicas = self.placement.replicas(key)
+        if not replicas:
             return
         copy = self.hints.get(target, key)
         self.hints.drop(target, key)
-        if self.copies.node in holders:
+        if self.copies.node in replicas:
             self.copies.merge_in(now_ns, key, copy)
         else:
-            self.hints.hold(holders[0], key, copy)
+            self.hints.hold(replicas[0], key, copy)
 
-    def hand_over_strays(self, now_ns: int) -> None:
+    def send_strays(self, now_ns: int) -> None:
         """Send a window of stray keys to the new replicas that have not acknowledged them."""
         strays = self.copies.strays
-        room = self.options.handoff_batch - len(self.handovers)
+        room = self.options.handoff_batch - len(self.inflight_copies)
         room_bytes = self.available_bytes()
         for key in list(islice(strays, 2 * self.options.handoff_batch)):
             if room <= 0 or room_bytes <= 0:
@@ -133,32 +133,34 @@ class Handoff:
             cell = encode_copy(self.copies.get(key))
             for target in waiting:
                 if target not in self.suspected and self.send_copy(
-                    Handover(now_ns, target, key, cell, False)
+                    InflightCopy(now_ns, target, key, cell, False)
                 ):
                     room -= 1
                     room_bytes -= len(cell)
 
     def available_bytes(self) -> int:
         """Return how many more bytes of copies may be in flight."""
-        return self.options.sync_bytes - sum([len(handover.cell) for handover in self.handovers.values()])
+        return self.options.sync_bytes - sum(
+            [len(handover.cell) for handover in self.inflight_copies.values()]
+        )
 
-    def send_copy(self, handover: Handover) -> bool:
+    def send_copy(self, handover: InflightCopy) -> bool:
         """Send a copy to its target. Return False if that key is already in flight to it."""
         place = (handover.target, handover.key)
         if place in self.in_flight:
             return False
         number = self.copies.stamps.next_number()
-        self.handovers[number] = handover
+        self.inflight_copies[number] = handover
         self.in_flight[place] = number
         self.outbox.batch_for(handover.target).stores.append(Store(number, handover.key, handover.cell))
         return True
 
     def on_acknowledged(self, now_ns: int, target: NodeId, number: int) -> None:
         """Handle the acknowledgement of a handoff, and delete the local copy once all its targets have it."""
-        handover = self.handovers[number]
+        handover = self.inflight_copies[number]
         if handover.target != target:
             return
-        del self.handovers[number]
+        del self.inflight_copies[number]
         self.in_flight.pop((target, handover.key), None)
         self.report.count("handed_over")
         if handover.hint:
@@ -167,7 +169,7 @@ class Handoff:
             if held.entries and encode_copy(held) == handover.cell:
                 self.hints.drop(target, handover.key)
             if target in self.hints.by_target:
-                self.hand_over(now_ns, target)
+                self.send_hints(now_ns, target)
             return
         waiting = self.copies.strays.get(handover.key)
         if waiting is not None and encode_copy(self.copies.get(handover.key)) == handover.cell:
@@ -175,26 +177,26 @@ class Handoff:
             if not waiting:  # Every new replica has the key.
                 del self.copies.strays[handover.key]
                 self.copies.remove(handover.key)
-            self.hand_over_strays(now_ns)
+            self.send_strays(now_ns)
 
     def expire_in_flight(self, now_ns: int) -> None:
         """Time out handoffs unacknowledged for two heartbeats and suspect their targets. They are resent
         later.
         """
-        for number, handover in list(self.handovers.items()):
+        for number, handover in list(self.inflight_copies.items()):
             if handover.sent_ns + 2 * self.options.heartbeat_ns <= now_ns:
-                del self.handovers[number]
+                del self.inflight_copies[number]
                 del self.in_flight[handover.target, handover.key]
                 self.suspect(now_ns, handover.target)
 
     def on_view_change(self) -> None:
         """Forget the handoffs in flight: their acknowledgements carry the old epoch and will be rejected."""
-        self.handovers.clear()
+        self.inflight_copies.clear()
         self.in_flight.clear()
         self.forget_non_members()
 
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
-        if len(self.in_flight) != len(self.handovers):
-            return f"{len(self.handovers)} handovers, {len(self.in_flight)} places"
+        if len(self.in_flight) != len(self.inflight_copies):
+            return f"{len(self.inflight_copies)} handovers, {len(self.in_flight)} places"
         return ""

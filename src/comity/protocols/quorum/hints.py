@@ -63,10 +63,10 @@ class Hints:
     def unindex(self, target: NodeId, key: bytes) -> None:
         """Remove a hint from the index and the totals, if present."""
         held = self.by_target.get(target, {})
-        booked = held.pop(key, None)
-        if booked is not None:
+        removed = held.pop(key, None)
+        if removed is not None:
             self.count -= 1
-            self.size_bytes -= booked[1] + len(key)
+            self.size_bytes -= removed[1] + len(key)
             if not held:
                 del self.by_target[target]
 

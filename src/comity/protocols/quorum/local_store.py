@@ -202,13 +202,13 @@ class LocalStore:
                     raise self.report.broken(
                         f"cells are walked in another order than that of xxh3_64: {position}"
                     )
-                holders = self.placement.replicas(key)
-                if self.node in holders:
-                    self.forest.toggle(holders, position, copy.digest(key))
+                replicas = self.placement.replicas(key)
+                if self.node in replicas:
+                    self.forest.toggle(replicas, position, copy.digest(key))
                     if copy.removed and key not in self.tombstones:
                         self.track_tombstone(now_ns, key, copy)
-                elif holders:
-                    self.strays[key] = dict.fromkeys(holders)
+                elif replicas:
+                    self.strays[key] = dict.fromkeys(replicas)
         self.build_cursor = LAST_POSITION + 1
 
     # -- introspection
@@ -226,14 +226,14 @@ class LocalStore:
             if cell_key[:1] != CLIENT or position >= self.build_cursor:
                 continue
             key, copy = cell_key[1:], decode_copy(cell)
-            holders = self.placement.replicas(key)
+            replicas = self.placement.replicas(key)
             if not self.resolver.is_valid(copy):
                 return f"an illegal copy is stored at {key!r}"
-            if self.node in holders:
-                forest.toggle(holders, position, copy.digest(key))
+            if self.node in replicas:
+                forest.toggle(replicas, position, copy.digest(key))
                 if copy.removed != (key in self.tombstones):
                     return f"the tombstone of {key!r} disagrees with the tombstone index"
-            elif holders and key not in self.strays:
+            elif replicas and key not in self.strays:
                 return f"{key!r} belongs elsewhere and is not among the strays"
         if self.forest.content() != forest.content():
             return "the Merkle trees do not match the stored keys"

@@ -77,9 +77,9 @@ class QuorumOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:
             value = getattr(self, name)
-            least = 0 if name in {"n", "r", "w"} else 1
-            if type(value) is int and value < least:
-                raise ValueError(f"quorum option {name} must be {least} or more, not {value}")
+            minimum = 0 if name in {"n", "r", "w"} else 1
+            if type(value) is int and value < minimum:
+                raise ValueError(f"quorum option {name} must be {minimum} or more, not {value}")
         if self.conflicts not in {LAST_WRITER_WINS, SIBLINGS}:
             raise ValueError(
                 f"quorum option conflicts must be {LAST_WRITER_WINS} or {SIBLINGS}, not {self.conflicts!r}"

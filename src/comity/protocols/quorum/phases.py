@@ -69,7 +69,7 @@ class Phase(msgspec.Struct):
                 return False
         return True
 
-    def holding(self, copy: Copy) -> list[NodeId]:
+    def replicas_with(self, copy: Copy) -> list[NodeId]:
         """Return the replicas that responded with exactly `copy`."""
         return [
             node for node, held in self.answers.items() if held is not None and held.entries == copy.entries

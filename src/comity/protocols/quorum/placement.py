@@ -71,5 +71,5 @@ class Placement:
 
     def fallback_nodes(self, key: bytes) -> tuple[NodeId, ...]:
         """Return the nodes that may substitute for a replica of `key`, in order of preference."""
-        holders = self.replicas(key)
-        return tuple(node for node in preference(key, self.view.nodes) if node not in holders)
+        replicas = self.replicas(key)
+        return tuple(node for node in preference(key, self.view.nodes) if node not in replicas)

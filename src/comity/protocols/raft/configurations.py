@@ -150,9 +150,9 @@ def apply_change(members: Members, change: Change) -> Members:
             voters.discard(node)
             learners.discard(node)
         case ReplaceMembers(nodes):
-            strangers = sorted({*nodes} - voters - learners)
-            if strangers:
-                raise ValueError(f"not members yet: {', '.join(map(str, strangers))}; add them first")
+            unknown = sorted({*nodes} - voters - learners)
+            if unknown:
+                raise ValueError(f"not members yet: {', '.join(map(str, unknown))}; add them first")
             voters = set(nodes)
             learners -= voters
     if not voters:

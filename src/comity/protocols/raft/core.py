@@ -414,8 +414,8 @@ class RaftCore(LoggedCore):
         if message.term < self.elections.term:
             # The reply's term makes the stale leader step down.
             self.disk.send(sender, AppendReply(self.elections.term, 0))
-        elif flaw := flaw_of(message, MEMBERS):
-            self.drop(sender, message, flaw)
+        elif reason := flaw_of(message, MEMBERS):
+            self.drop(sender, message, reason)
         elif not self.accepts_leader(now_ns, sender, message):
             return
         elif not log.holds(previous, message.previous_term):
@@ -572,8 +572,8 @@ class RaftCore(LoggedCore):
         """Handle InstallSnapshot (figure 13). Chunks are addressed by cursor instead of offset."""
         if message.term < self.elections.term:
             self.disk.send(sender, SnapshotReply(self.elections.term, message.index, b""))
-        elif flaw := flaw_of_snapshot(message):
-            self.drop(sender, message, flaw)
+        elif reason := flaw_of_snapshot(message):
+            self.drop(sender, message, reason)
         elif self.accepts_leader(now_ns, sender, message):
             if message.index <= self.log.commit:
                 # We already have everything in the snapshot. Report our position so that the leader stops.
@@ -723,8 +723,8 @@ class RaftCore(LoggedCore):
         """Describe a violated invariant of this replica, or return ""."""
         elections, log, rounds = self.elections, self.log, self.rounds
         parts = elections.find_violation() or rounds.find_violation() or self.quiescence.find_violation()
-        if flaw := parts or self.configurations.find_violation(log.commit, self.first_index):
-            return flaw
+        if violation := parts or self.configurations.find_violation(log.commit, self.first_index):
+            return violation
         if elections.changed or self.soft_state != elections.soft_state():
             return f"unhandled change to {elections.soft_state()}"
         if 0 < self.incoming.installing <= log.commit:

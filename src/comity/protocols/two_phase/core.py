@@ -200,8 +200,8 @@ class CommitProtocol:
         return Request(name, participant, txn.step, bool(txn.committed), floor)
 
     def _ask(self, name: Name, txn: TxnState) -> None:
-        asked = txn.missing[:1] if txn.in_turn and txn.committed is None else txn.missing
-        self.requests += [self._request(name, txn, participant) for participant in asked]
+        recipients = txn.missing[:1] if txn.in_turn and txn.committed is None else txn.missing
+        self.requests += [self._request(name, txn, participant) for participant in recipients]
 
     def _decide(self, name: Name, txn: TxnState, committed: bool) -> None:
         txn.committed, txn.step = committed, Step.DECIDE

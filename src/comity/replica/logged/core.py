@@ -122,14 +122,14 @@ class LoggedCore(Core):
 
     def check(self) -> None:
         """Check the invariants that need no scan of the log."""
-        if flaw := self.log.flaw() or self.followers.find_violation() or self.find_violation():
-            raise self.history.broken(flaw)
+        if violation := self.log.flaw() or self.followers.find_violation() or self.find_violation():
+            raise self.history.broken(violation)
 
     def deep_check(self) -> None:
         """Check all invariants, including those that need a scan of the log."""
         self.check()
-        if flaw := self.log.flaw_within():
-            raise self.history.broken(flaw)
+        if violation := self.log.flaw_within():
+            raise self.history.broken(violation)
 
     def status(self) -> Mapping[str, Any]:
         """Return log positions and follower progress. Subclasses add their role and membership."""

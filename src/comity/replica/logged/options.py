@@ -37,9 +37,9 @@ class LogOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     def check(self, protocol: str, may_be_zero: frozenset[str] = frozenset()) -> None:
         """Validate the shared options. Integers must be positive, except those named in `may_be_zero`."""
         for name in self.__struct_fields__:
-            value, least = getattr(self, name), 0 if name in may_be_zero else 1
-            if type(value) is int and value < least:
-                raise ValueError(f"{protocol} option {name} must be {least} or more, not {value}")
+            value, minimum = getattr(self, name), 0 if name in may_be_zero else 1
+            if type(value) is int and value < minimum:
+                raise ValueError(f"{protocol} option {name} must be {minimum} or more, not {value}")
         self.at_least(protocol, "max_inflight_bytes", "max_append_bytes")
         self.at_least(protocol, "max_log_bytes", "keep_log_bytes")
 

@@ -213,8 +213,8 @@ class Replicator:
     def find_violation(self) -> str:
         """Describe a violated invariant of any follower's progress, or return ""."""
         for peer in self.peers:
-            if flaw := peer.find_violation(self.log.last):
-                return f"follower {peer.node}: {flaw}"
+            if violation := peer.find_violation(self.log.last):
+                return f"follower {peer.node}: {violation}"
             if peer.commit_sent > self.log.commit:
                 return f"follower {peer.node} was sent commit {peer.commit_sent}, above {self.log.commit}"
         return ""

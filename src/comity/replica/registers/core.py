@@ -61,5 +61,5 @@ class RegisterCore(KeyedCore):
 
     def check(self) -> None:
         """Check the invariants that need no scan of the stored keys."""
-        if flaw := self.flaw():
-            raise self.report.broken(flaw)
+        if violation := self.flaw():
+            raise self.report.broken(violation)

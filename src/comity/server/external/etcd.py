@@ -182,33 +182,35 @@ class Etcd:
         etcd limits a response only by row count, and builds all of an oversized one. So batches start small,
         and grow while the rows are small.
         """
-        most = self._batch_sizes.get(what, MIN_BATCH_ROWS)
+        batch_size = self._batch_sizes.get(what, MIN_BATCH_ROWS)
         try:
-            rows = ask(most)
+            rows = ask(batch_size)
         except ResponseTooLarge:
-            rows = ask(most := MIN_BATCH_ROWS)
+            rows = ask(batch_size := MIN_BATCH_ROWS)
         except EngineError:
             self._batch_sizes.pop(what, None)  # The failure may have been a timeout caused by the batch size.
             raise
         size = sum([len(row.place) + len(row.value or b"") for row in rows])
         if len(self._batch_sizes) > MAX_BATCH_SIZES:
             self._batch_sizes.clear()
-        fitting = len(rows) * ANSWER_BYTES // (2 * size) if size else most
-        self._batch_sizes[what] = max(MIN_BATCH_ROWS, min(MAX_BATCH_ROWS, fitting, max(most, 4 * len(rows))))
+        fitting = len(rows) * ANSWER_BYTES // (2 * size) if size else batch_size
+        self._batch_sizes[what] = max(
+            MIN_BATCH_ROWS, min(MAX_BATCH_ROWS, fitting, max(batch_size, 4 * len(rows)))
+        )
         return rows
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
         """Read rows in one read-only transaction, which bypasses etcd's log."""
         prefix = self._fence(space.name) + b"/"
 
-        def ask(most: int) -> list[Row]:
+        def ask(batch_size: int) -> list[Row]:
             request = rpc.TxnRequest()
-            for place in places[:most]:
+            for place in places[:batch_size]:
                 request.success.add().request_range.key = prefix + place
             found = [answer.response_range.kvs for answer in self._fenced(space, request)]
             return [
                 Row(place, rows[0].value, rows[0].mod_revision) if rows else Row(place, None, ABSENT)
-                for place, rows in zip(places[:most], found, strict=True)
+                for place, rows in zip(places[:batch_size], found, strict=True)
             ]
 
         return self._fetch_adaptively(f"read {space.name}", ask)

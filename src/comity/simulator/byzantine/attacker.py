@@ -65,7 +65,7 @@ class ProtocolAttacker(FaultyNode):
         self._answer = b""
         self._receive, self._chunk = log.core.receive, log.machine.checkpoint_chunk
         vars(log.core)["receive"] = self._on_message
-        vars(log.orders)["_reply"] = self._sign_reply
+        vars(log.signed_requests)["_reply"] = self._sign_reply
         self._forges_snapshots = self.should("snapshot", 0.5)
         if self._forges_snapshots:
             vars(log.machine)["checkpoint_chunk"] = self._forged_chunk

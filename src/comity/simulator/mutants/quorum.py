@@ -7,7 +7,7 @@ from functools import partial
 
 from comity.protocols.quorum import QuorumCore, Quorums
 from comity.protocols.quorum.anti_entropy import AntiEntropy
-from comity.protocols.quorum.handoff import Handoff, Handover
+from comity.protocols.quorum.handoff import Handoff, InflightCopy
 from comity.protocols.quorum.local_store import LocalStore
 from comity.protocols.quorum.outbox import MessageOutbox
 from comity.protocols.quorum.phases import PendingOperation, Phase
@@ -35,7 +35,7 @@ _preference_lists, _send_copy = QuorumCore.preference_lists, Handoff.send_copy
 
 def all_agree(self: QuorumCore, pending: PendingOperation, phase: Phase, copy: Copy) -> bool:
     """Skip the write-back whenever all responses agree, even if R < W."""
-    return len(phase.holding(copy)) == len(phase.answers)
+    return len(phase.replicas_with(copy)) == len(phase.answers)
 
 
 def read_one_fewer(self: QuorumCore, quorums: Quorums, operation: KeyOperation) -> int:
@@ -53,7 +53,7 @@ def list_of_new_nodes(self: QuorumCore, key: bytes) -> list[tuple[tuple[NodeId, 
     return _preference_lists(self, key)[:1]
 
 
-def send_and_drop_hint(self: Handoff, handover: Handover) -> bool:
+def send_and_drop_hint(self: Handoff, handover: InflightCopy) -> bool:
     """Delete a hint as soon as it is sent."""
     sent = _send_copy(self, handover)
     if handover.hint:

@@ -287,8 +287,8 @@ class Process:
             action(*arguments)
         except (InvariantBroken, AssertionError) as error:
             raise ViolationFound("invariant", str(error), self.number) from error
-        if host.peers.contradicted:
-            raise ViolationFound("invariant", host.peers.contradicted, self.number)
+        if host.peers.last_contradiction:
+            raise ViolationFound("invariant", host.peers.last_contradiction, self.number)
         if not self._turn_due:
             if host.has_work():
                 self._schedule_turn()
@@ -309,7 +309,7 @@ class Process:
         if self.host is not None:
             if not self.paused:
                 self.volume.on_handshake(peer, self.disk)
-            self.deliver(generation, self.host.peers.introduced, *hello)
+            self.deliver(generation, self.host.peers.on_handshake, *hello)
 
     def objection(self, peer: int, incarnation: int, directory: str) -> str:
         return (

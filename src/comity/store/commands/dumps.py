@@ -69,16 +69,16 @@ def _value(ctx: CommandContext, kind: str, found: list[bytes]) -> bytes | Value:
 def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """RESTORE: create a key from the output of DUMP."""
     replaces = absolute = False
-    words = iter(args[4:])
-    for word in words:
+    remaining = iter(args[4:])
+    for word in remaining:
         option = word.upper()
         if option == b"REPLACE":
             replaces = True
         elif option == b"ABSTTL":
             absolute = True
-        elif option in (b"IDLETIME", b"FREQ") and (given := next(words, None)) is not None:
-            most = (1 << 63) - 1 if option == b"IDLETIME" else 255
-            if not 0 <= integer(given) <= most:
+        elif option in (b"IDLETIME", b"FREQ") and (given := next(remaining, None)) is not None:
+            maximum = (1 << 63) - 1 if option == b"IDLETIME" else 255
+            if not 0 <= integer(given) <= maximum:
                 raise CommandError(b"ERR Invalid %b value, must be >= 0" % option)
         else:
             raise syntax_error()

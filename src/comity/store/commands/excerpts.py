@@ -84,7 +84,9 @@ def _rows_below(
 def _excerpt(value: Value, expires_ms: int, wanted: Collection[int], room: int) -> tuple[Excerpt, int]:
     """Return an excerpt and its weight. It is incomplete if the weight exceeds `room`."""
     roots = [packed(tree.root) for tree in value.trees]
-    excerpt = Excerpt(value.kind.number, value.facts, expires_ms, value.counted, value.rows.last, roots, {})
+    excerpt = Excerpt(
+        value.kind.number, value.metadata, expires_ms, value.counted, value.rows.last, roots, {}
+    )
     weight = len(value)
     for tree in value.trees:
         for row, node in _rows_below(value.rows.rows, tree.root, wanted, left=True, right=True):

@@ -56,8 +56,8 @@ def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LCS: find the longest common subsequence of two strings."""
     wants_length = wants_places = with_length = False
     min_length = 0
-    words = iter(args[3:])
-    for word in words:
+    remaining = iter(args[3:])
+    for word in remaining:
         option = word.upper()
         if option == b"LEN":
             wants_length = True
@@ -65,7 +65,7 @@ def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
             wants_places = True
         elif option == b"WITHMATCHLEN":
             with_length = True
-        elif option == b"MINMATCHLEN" and (given := next(words, None)) is not None:
+        elif option == b"MINMATCHLEN" and (given := next(remaining, None)) is not None:
             min_length = max(0, integer(given))
         else:
             raise syntax_error()

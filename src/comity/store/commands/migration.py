@@ -20,12 +20,12 @@ from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import HASH, KINDS, SET, SORTED_SET, Value, new_value
 from comity.store.write_back_cache import weight_of
 
-SEAL = b"COMITY.SEAL"
-TAKE = b"COMITY.TAKE"
-REMEMBER = b"COMITY.REMEMBER"
-GONE = b"COMITY.GONE"
-GIVE = b"COMITY.GIVE"
-SEE = b"COMITY.SEE"
+FREEZE = b"COMITY.SEAL"
+IMPORT_PART = b"COMITY.TAKE"
+IMPORT_SESSIONS = b"COMITY.REMEMBER"
+DELETE_MIGRATED = b"COMITY.GONE"
+EXPORT_KEY = b"COMITY.GIVE"
+READ_KEYS = b"COMITY.SEE"
 
 PART_BYTES = 256 << 10
 """Larger collections are copied in parts of about this size."""
@@ -67,7 +67,7 @@ def copy_commands(key: bytes, cell: Cell | None) -> list[list[bytes]]:
     if data.__class__ is bytes:
         return [[b"SET", key, data, b"PXAT", b"%d" % expires_ms] if expires_ms else [b"SET", key, data]]
     expires = b"%d" % expires_ms
-    return [[TAKE, key, expires, _encode(part)] for part in parts(data)]
+    return [[IMPORT_PART, key, expires, _encode(part)] for part in parts(data)]
 
 
 def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
@@ -75,7 +75,7 @@ def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
 
     Raise `CommandError` for a value that gossip keyspaces cannot hold.
     """
-    if args[0] != TAKE:
+    if args[0] != IMPORT_PART:
         return [args]
     part, key = _decode(args[3]), args[1]
     kind = KINDS[part.kind]
@@ -107,13 +107,13 @@ def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
 
 def parts(value: Value) -> Iterator[Part]:
     """Split a collection into parts of about `PART_BYTES`."""
-    part = Part(value.kind.number, value.facts, True, [])
+    part = Part(value.kind.number, value.metadata, True, [])
     size = 0
     for number, tree in enumerate(value.trees):
         for keys, values in tree.spans():
             if size > PART_BYTES:
                 yield part
-                part, size = Part(value.kind.number, value.facts, False, []), 0
+                part, size = Part(value.kind.number, value.metadata, False, []), 0
             part.trees.append((number, keys, values))
             size += sum(map(len, keys)) + ENTRY_BYTES * (len(keys) or len(values))
             size += sum([len(held) for held in values if held.__class__ is bytes])
@@ -147,7 +147,7 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
             for held in values:
                 tree.insert(len(tree), held)
     if kind is not HASH:  # `CommandContext.save` maintains the metadata of a hash.
-        value.facts = part.facts
+        value.metadata = part.facts
     if part.first:
         value.size, value.counted = value.weigh(), value.weight
         ctx.put(args[1], value, expires_ms)

@@ -170,18 +170,18 @@ _SENTINEL_SUBCOMMANDS = (
     subcommand("SENTINEL HELP", 2, _QUIET, "6.2.0", "List the subcommands"),
 )
 
-_KEYSPACE_WORDS = (
+_KEYSPACE_SYNTAX = (
     "name [REPLICATION protocol] [CONSISTENCY level] [REPLICAS count] [PARTITION hash|range] [SHARDS count] "
     "[NODES node,...|any] [OPTION name value]..."
 )
 _KEYSPACE_SUBCOMMANDS = (
-    subcommand(f"KEYSPACE CREATE {_KEYSPACE_WORDS}", -3, f"admin {_SESSION}", "7.0.0",
+    subcommand(f"KEYSPACE CREATE {_KEYSPACE_SYNTAX}", -3, f"admin {_SESSION}", "7.0.0",
          "Create a keyspace: a key prefix with its own replication. Existing keys migrate into it"),
     subcommand("KEYSPACE LIST", 2, _SESSION, "7.0.0", "List the keyspaces"),
     subcommand("KEYSPACE INFO name", 3, _SESSION, "7.0.0", "Describe a keyspace, as JSON"),
     subcommand("KEYSPACE EXPLAIN name [TEXT|JSON]", -3, _SESSION, "7.0.0",
          "Explain the guarantees of a keyspace, as text or JSON"),
-    subcommand(f"KEYSPACE ALTER {_KEYSPACE_WORDS}", -3, f"admin {_SESSION}", "7.0.0",
+    subcommand(f"KEYSPACE ALTER {_KEYSPACE_SYNTAX}", -3, f"admin {_SESSION}", "7.0.0",
          "Change the replication mode, consistency level, replicas or shards of a keyspace online"),
     subcommand("KEYSPACE LEAD name node", 4, f"admin {_SESSION}", "7.0.0",
          "Make a node the leader of the keyspace's shards that it replicates"),

@@ -109,7 +109,7 @@ class PatchSender:
         journal.reset(value.elements)
         commands = []
         for batch in _batches(edits):
-            patch = Patch(value.kind.number, value.facts, self._first, self._length, batch)
+            patch = Patch(value.kind.number, value.metadata, self._first, self._length, batch)
             commands.append([PATCH, key, b"%d" % expires_ms, _encode(patch)])
             self._first = False
             self._length += sum(map(_growth, batch))
@@ -240,7 +240,7 @@ def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
     else:
         _edit_keys(value, patch.edits)
     if kind is not HASH:  # `CommandContext.save` maintains the metadata of a hash.
-        value.facts = patch.facts
+        value.metadata = patch.facts
     ctx.save(key, value)
     cell = ctx.cell(key)
     if cell is not None and cell[2] != expires_ms:

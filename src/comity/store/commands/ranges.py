@@ -66,17 +66,17 @@ def range_(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(NO_ORDER % (name, name, name))
     ctx.charge_visits(0)
     found: list[bytes] = []
-    following, last, left, looked = ctx.null, b"", MAX_REPLY_BYTES, 0
+    following, last, left, scanned = ctx.null, b"", MAX_REPLY_BYTES, 0
     for key, expires_ms in ctx.order.between(args[1], args[2], backwards):
-        if len(found) >= limit or looked >= MAX_SCANNED or left <= 0:
+        if len(found) >= limit or scanned >= MAX_SCANNED or left <= 0:
             following = bulk(cursor_after(last, backwards))
             break
         last = key
-        looked += 1
+        scanned += 1
         if not 0 < expires_ms <= ctx.now_ms:
             found.append(bulk(key))
             left -= len(key)
-    ctx.visited += looked
+    ctx.visited += scanned
     return array([following, array(found)])
 
 

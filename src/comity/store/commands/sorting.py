@@ -20,27 +20,27 @@ NOT_A_NUMBER = b"ERR One or more scores can't be converted into double"
 class _Options:
     """The parsed options of SORT."""
 
-    def __init__(self, words: list[bytes], stores: bool) -> None:
+    def __init__(self, args: list[bytes], stores: bool) -> None:
         self.by = b"#"
         self.shown: list[bytes] = []
         self.start, self.count = 0, -1
         self.reverse = self.alphabetic = False
         self.target: bytes | None = None
-        words = words[::-1]  # noqa: FURB187 - the arguments stay as they are
-        while words:
-            name = words.pop().upper()
+        args = args[::-1]  # noqa: FURB187 - the arguments stay as they are
+        while args:
+            name = args.pop().upper()
             if name in (b"ASC", b"DESC"):
                 self.reverse = name == b"DESC"
             elif name == b"ALPHA":
                 self.alphabetic = True
-            elif name == b"LIMIT" and len(words) > 1:
-                self.start, self.count = integer(words.pop()), integer(words.pop())
-            elif name == b"STORE" and words and stores:
-                self.target = words.pop()
-            elif name == b"BY" and words:
-                self.by = words.pop()
-            elif name == b"GET" and words:
-                self.shown.append(words.pop())
+            elif name == b"LIMIT" and len(args) > 1:
+                self.start, self.count = integer(args.pop()), integer(args.pop())
+            elif name == b"STORE" and args and stores:
+                self.target = args.pop()
+            elif name == b"BY" and args:
+                self.by = args.pop()
+            elif name == b"GET" and args:
+                self.shown.append(args.pop())
             else:
                 raise syntax_error()
 

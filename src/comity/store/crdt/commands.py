@@ -11,7 +11,7 @@ from xxhash import xxh3_64_intdigest
 from comity.formats.versions import FIRST
 from comity.store import replies
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, unknown_command, wrong_arity
-from comity.store.commands.migration import GIVE
+from comity.store.commands.migration import EXPORT_KEY
 from comity.store.context import WRONG_TYPE, CommandContext, check_length
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.crdt.cells import KEY, elements, name_of, value_of, visible
@@ -127,7 +127,7 @@ CONDITIONS_REFUSED = b"ERR SET with NX or XX is not supported in a gossip keyspa
 def rejection(name: bytes) -> str | None:
     """Return why a gossip keyspace rejects a command and what to use instead, or None if it is supported."""
     name = name.upper()
-    if name in _WRITES or name in ADDS or name in _REMOVES or name == GIVE:
+    if name in _WRITES or name in ADDS or name in _REMOVES or name == EXPORT_KEY:
         return None
     entry = TABLE.get(name)
     found = _REFUSED.get(name)

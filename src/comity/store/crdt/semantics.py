@@ -43,7 +43,7 @@ class CrdtSemantics:
         self.made_deadline = False
         """Whether a command has ever given a key a TTL."""
 
-    def refusal(self, name: bytes) -> str | None:
+    def rejection(self, name: bytes) -> str | None:
         """Return why a command is rejected and what to use instead, or None if it is supported."""
         return rejection(name)
 

@@ -137,10 +137,10 @@ class EncryptedEngine:
     def _encrypt_puts(
         self, puts: Iterable[tuple[bytes, bytes | None]]
     ) -> Iterator[tuple[bytes, bytes | None]]:
-        seal = self._cipher.encrypt
+        encrypt = self._cipher.encrypt
         for key, value in puts:
             place = _encrypt_key(self._cipher, key)
-            yield place, None if value is None else seal(value, place)
+            yield place, None if value is None else encrypt(value, place)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
         return self._now.scan(start, end)

@@ -232,12 +232,12 @@ class RocksEngine:
 
     def _wait_for_compaction(self) -> None:
         database = self._opened()
-        most = LEVEL_ZERO_FILES if self._table_bytes == TABLE_BYTES else SMALL_DISK_LEVEL_ZERO_FILES
+        max_files = LEVEL_ZERO_FILES if self._table_bytes == TABLE_BYTES else SMALL_DISK_LEVEL_ZERO_FILES
         errors = self._background_errors()
         for _ in range(MAX_COMPACTION_POLLS):
             if self._background_errors() > errors:
                 return
-            if (database.property_int_value("rocksdb.num-files-at-level0") or 0) <= most:
+            if (database.property_int_value("rocksdb.num-files-at-level0") or 0) <= max_files:
                 return
             time.sleep(COMPACTION_POLL_SECONDS)
 
@@ -486,7 +486,7 @@ def _engine_error(error: Exception, path: str) -> EngineError:
             damage=True,
         )
     if text.startswith(("Corruption", "Invalid argument", "Not found")) or any(
-        words in text for words in ("does not exist", "No such file")
+        phrase in text for phrase in ("does not exist", "No such file")
     ):
         return EngineError(
             f"the database is damaged or was not created by comity ({text})",
@@ -494,6 +494,6 @@ def _engine_error(error: Exception, path: str) -> EngineError:
             REPLACE,
             damage=True,
         )
-    if any(words in text for words in ("No space left", "quota exceeded")):
+    if any(phrase in text for phrase in ("No space left", "quota exceeded")):
         return EngineError(f"the disk is full ({text})", path, "free some space", full=True)
     return EngineError(text, path, "check that the directory is writable and its disk is healthy")

@@ -50,11 +50,11 @@ def name_of(code: bytes) -> str:
     first = code.partition(b"\n")[0].decode("utf-8", "replace")
     if not first.startswith("#!"):
         raise LibraryError("Missing library metadata")
-    engine, *words = re.split(r"\s+", first[2:].rstrip())
+    engine, *options = re.split(r"\s+", first[2:].rstrip())
     if engine.upper() != ENGINE:
         raise LibraryError(f"Engine '{engine}' not found")
     names = []
-    for word in words:
+    for word in options:
         what, _, value = word.partition("=")
         if what.lower() != "name":
             raise LibraryError(f"Invalid metadata value given: {word}")

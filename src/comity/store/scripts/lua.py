@@ -52,13 +52,13 @@ ELEMENT_OVERHEAD_BYTES = 16
 Call = Callable[[list[bytes]], bytes]
 """Executes a command and returns its encoded reply."""
 
-_HOLDS_TOO_MUCH = b"-ERR the script exceeded its memory limit and was aborted: nothing was done\r\n"
+_OUT_OF_MEMORY = b"-ERR the script exceeded its memory limit and was aborted: nothing was done\r\n"
 _TOO_LONG = b"-ERR the script ran for too long"
 _MODULES = pkgutil.get_data(__package__, "modules.lua")
 _PRELUDE = pkgutil.get_data(__package__, "prelude.lua")
 _LINE = re.compile(rb"^(?:\[string \")?user_(?:script|function)(?:\"\])?:(\d+):")
 _NO_COMMAND = b"ERR Please specify at least one argument for this redis.call() call"
-_NOT_WORDS = b"ERR Command arguments must be strings or integers"
+_BAD_ARGUMENTS = b"ERR Command arguments must be strings or integers"
 
 
 def sha_of(text: bytes) -> bytes:
@@ -281,10 +281,10 @@ class Lua:
                 self._room = MAX_RESULT_BYTES
                 return self._encoded(found, protocol)
             if found == b"not enough memory":
-                found = _HOLDS_TOO_MUCH[5:-2]
+                found = _OUT_OF_MEMORY[5:-2]
             error = self._failed(found, program.name)
-            self.aborted = error.startswith((_HOLDS_TOO_MUCH, _TOO_LONG))
-            if error == _HOLDS_TOO_MUCH:
+            self.aborted = error.startswith((_OUT_OF_MEMORY, _TOO_LONG))
+            if error == _OUT_OF_MEMORY:
                 self._restart()
             return error
         except ScriptError as error:
@@ -319,34 +319,34 @@ class Lua:
         """Wrap `_on_call` so that no Python exception reaches a script, which could use it to escape the
         sandbox.
         """
-        carry_out = self._on_call
+        handler = self._on_call
 
-        def call(*words: Any) -> Any:
+        def call(*args: Any) -> Any:
             try:
-                return carry_out(*words)
+                return handler(*args)
             except Exception:  # noqa: BLE001
                 return self._error(b"ERR the command called from the script failed")
 
         return call
 
-    def _on_call(self, is_command: bool | None, *words: Any) -> Any:
+    def _on_call(self, is_command: bool | None, *lua_args: Any) -> Any:
         if is_command is None:
             return self.is_permitted(
-                [word if word.__class__ is bytes else _format_number(word) or b"" for word in words]
+                [word if word.__class__ is bytes else _format_number(word) or b"" for word in lua_args]
             )
         if not is_command:
-            self._protocol = int(words[0])
+            self._protocol = int(lua_args[0])
             self._set_protocol(self._protocol)
             return None
-        if not words:
+        if not lua_args:
             return self._error(_NO_COMMAND)
-        first = words[0]
+        first = lua_args[0]
         # Long argument lists arrive as a table.
         if first.__class__ is not bytes and lua51.lua_type(first) == "table":
-            words = tuple([first[at] for at in range(1, len(first) + 1)])
-        args = [word if word.__class__ is bytes else _format_number(word) for word in words]
+            lua_args = tuple([first[at] for at in range(1, len(first) + 1)])
+        args = [word if word.__class__ is bytes else _format_number(word) for word in lua_args]
         if None in args:
-            return self._error(_NOT_WORDS)
+            return self._error(_BAD_ARGUMENTS)
         reply = self._call(args)
         if len(reply) > REPLY_BYTES:
             return self._error(

@@ -73,7 +73,16 @@ class Overlay(CommandContext):
     executed.
     """
 
-    __slots__ = ("abort_reason", "below", "effects", "emptied", "reads", "room", "touched", "written")
+    __slots__ = (
+        "abort_reason",
+        "below",
+        "effects",
+        "emptied",
+        "reads",
+        "reply_bytes_left",
+        "touched",
+        "written",
+    )
 
     def __init__(self, below: CommandContext) -> None:
         super().__init__(MemoryEngine(), b"", below.cache_bytes, below.clients)
@@ -91,7 +100,7 @@ class Overlay(CommandContext):
         self.touched: set[bytes] = set()
         self.written = 0
         """The total bytes of the write commands."""
-        self.room = self.limits.answer_bytes
+        self.reply_bytes_left = self.limits.answer_bytes
         """The remaining byte budget for the replies of a transaction."""
         self.abort_reason = b""
         """The reason why the overlay is unusable, if it holds partial writes of an aborted script."""
@@ -109,7 +118,7 @@ class Overlay(CommandContext):
         """Return a copy-on-write view of a value of the state below."""
         rows = ValueRows(self.rows, value.rows.number, value.rows.last, value.rows.held)
         trees = tuple([Tree(rows, tree.root, tree.valued, tree.number) for tree in value.trees])
-        return Value(value.kind, rows, trees, value.facts, SHARED)
+        return Value(value.kind, rows, trees, value.metadata, SHARED)
 
     def store(self, key: bytes, cell: Cell) -> Cell:
         """Write the cell of a key and return the previous one, without size accounting."""
@@ -156,13 +165,13 @@ class Overlay(CommandContext):
         if "connection" in command.flags:
             return execute_within(self, args)  # This returns the error reply.
         reply = self._do(args, command)
-        self.room -= len(reply)
+        self.reply_bytes_left -= len(reply)
         return reply
 
     def _do(self, args: list[bytes], command: Command) -> bytes:
         if not (self.below.has_all_keys or command.first_key):
             return _NOT_ALL
-        self.reply_budget = self.room
+        self.reply_budget = self.reply_bytes_left
         writes = "write" in command.flags
         reply = execute_guarded(self, args, command.apply if writes else None)
         keys = () if command.name in ANY_KEYS else keys_of(command, args)

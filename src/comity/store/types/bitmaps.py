@@ -175,27 +175,27 @@ class _Field(NamedTuple):
 _WIDTH = b"ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
 
 
-def _fields(words: list[bytes]) -> list[_Field]:
+def _fields(args: list[bytes]) -> list[_Field]:
     found = []
     overflow = b"WRAP"
     at = 0
-    while at < len(words):
-        name = words[at].upper()
-        if name == b"OVERFLOW" and at + 1 < len(words):
-            overflow = words[at + 1].upper()
+    while at < len(args):
+        name = args[at].upper()
+        if name == b"OVERFLOW" and at + 1 < len(args):
+            overflow = args[at + 1].upper()
             if overflow not in (b"WRAP", b"SAT", b"FAIL"):
                 raise CommandError(b"ERR Invalid OVERFLOW type specified")
             at += 2
             continue
         count = {b"GET": 3, b"SET": 4, b"INCRBY": 4}.get(name, 0)
-        if not count or at + count > len(words):
+        if not count or at + count > len(args):
             raise syntax_error()
-        sign, digits = words[at + 1][:1], words[at + 1][1:]
+        sign, digits = args[at + 1][:1], args[at + 1][1:]
         signed, width = sign == b"i", int(digits) if digits.isdigit() and len(digits) < 4 else 0
         if sign not in (b"i", b"u") or not 1 <= width <= 63 + signed:
             raise CommandError(_WIDTH)
-        place = _offset(words[at + 2], width)
-        amount = integer(words[at + 3]) if count == 4 else 0
+        place = _offset(args[at + 2], width)
+        amount = integer(args[at + 3]) if count == 4 else 0
         found.append(_Field(name, signed, width, place, amount, overflow))
         at += count
     return found

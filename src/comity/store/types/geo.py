@@ -70,9 +70,9 @@ def decode_position(score: float) -> tuple[float, float]:
     found = []
     for part, (low, high) in ((_compact(bits >> 1), LONGITUDE), (_compact(bits), LATITUDE)):
         size = high - low
-        least = low + part / (1 << STEPS) * size
-        most = low + (part + 1) / (1 << STEPS) * size
-        found.append(max(low, min(high, (least + most) / 2)))
+        lower = low + part / (1 << STEPS) * size
+        upper = low + (part + 1) / (1 << STEPS) * size
+        found.append(max(low, min(high, (lower + upper) / 2)))
     return found[0], found[1]
 
 
@@ -190,7 +190,7 @@ class _Area(NamedTuple):
 
 class _Found(NamedTuple):
     member: bytes
-    away: float
+    distance: float
     score: float
 
 
@@ -255,43 +255,43 @@ class _Options:
             raise CommandError(b"ERR could not decode requested zset member")
         self.middle = (0.0, 0.0) if score is None else decode_position(score)
 
-    def read(self, words: list[bytes], stores: bool, old: bool) -> None:
+    def read(self, args: list[bytes], stores: bool, old: bool) -> None:
         """Parse the trailing options. `old` selects the GEORADIUS syntax, and `stores` that of
         GEOSEARCHSTORE.
         """
-        words = words[::-1]  # noqa: FURB187 - the arguments stay as they are
-        while words:
-            name = words.pop().upper()
+        args = args[::-1]  # noqa: FURB187 - the arguments stay as they are
+        while args:
+            name = args.pop().upper()
             if name in self.shown and not stores:
                 self.shown[name] = True
             elif name in (b"ASC", b"DESC"):
                 self.sort = 1 if name == b"ASC" else -1
-            elif name == b"COUNT" and words:
-                self.count = integer(words.pop())
+            elif name == b"COUNT" and args:
+                self.count = integer(args.pop())
                 if self.count < 1:
                     raise CommandError(b"ERR COUNT must be > 0")
-                if words and words[-1].upper() == b"ANY":
-                    words.pop()
+                if args and args[-1].upper() == b"ANY":
+                    args.pop()
                     self.any = True
             elif name == b"STOREDIST" and stores and not old:
                 self.stores_distance = True
-            elif name in (b"STORE", b"STOREDIST") and old and words:
-                self.target, self.stores_distance = words.pop(), name == b"STOREDIST"
-            elif name == b"FROMMEMBER" and words and not old and self.middle is None:
-                self.center_on(words.pop())
-            elif name == b"FROMLONLAT" and len(words) > 1 and not old and self.middle is None:
-                self.middle = _parse_position(words.pop(), words.pop())
-            elif name == b"BYRADIUS" and len(words) > 1 and not old and self.radius < 0 and self.width < 0:
+            elif name in (b"STORE", b"STOREDIST") and old and args:
+                self.target, self.stores_distance = args.pop(), name == b"STOREDIST"
+            elif name == b"FROMMEMBER" and args and not old and self.middle is None:
+                self.center_on(args.pop())
+            elif name == b"FROMLONLAT" and len(args) > 1 and not old and self.middle is None:
+                self.middle = _parse_position(args.pop(), args.pop())
+            elif name == b"BYRADIUS" and len(args) > 1 and not old and self.radius < 0 and self.width < 0:
                 self.radius = _length(
-                    words.pop(), b"ERR need numeric radius", b"ERR radius cannot be negative"
+                    args.pop(), b"ERR need numeric radius", b"ERR radius cannot be negative"
                 )
-                self.unit = _unit(words.pop())
-            elif name == b"BYBOX" and len(words) > 2 and not old and self.radius < 0 and self.width < 0:
-                self.width = decimal(words.pop(), b"ERR need numeric width")
-                self.height = _length(words.pop(), b"ERR need numeric height", _NEGATIVE)
+                self.unit = _unit(args.pop())
+            elif name == b"BYBOX" and len(args) > 2 and not old and self.radius < 0 and self.width < 0:
+                self.width = decimal(args.pop(), b"ERR need numeric width")
+                self.height = _length(args.pop(), b"ERR need numeric height", _NEGATIVE)
                 if self.width < 0:
                     raise CommandError(_NEGATIVE)
-                self.unit = _unit(words.pop())
+                self.unit = _unit(args.pop())
             elif name == b"ANY" and not self.count:
                 raise CommandError(b"ERR the ANY argument requires COUNT argument")
             else:
@@ -311,7 +311,7 @@ class _Options:
         found = _search(ctx, self.order, area, self.count if self.any else 0)
         sort = self.sort or (1 if self.count and not self.any else 0)
         if sort:
-            found.sort(key=lambda each: each.away, reverse=sort < 0)
+            found.sort(key=lambda each: each.distance, reverse=sort < 0)
         return found[: self.count] if self.count else found
 
 
@@ -333,7 +333,7 @@ def _reply(ctx: CommandContext, options: _Options, found: list[_Found]) -> bytes
     for each in found:
         parts = [bulk(each.member)]
         if options.shown[b"WITHDIST"]:
-            parts.append(bulk(b"%.4f" % (each.away / options.unit)))
+            parts.append(bulk(b"%.4f" % (each.distance / options.unit)))
         if options.shown[b"WITHHASH"]:
             parts.append(number(int(each.score)))
         if options.shown[b"WITHCOORD"]:
@@ -345,7 +345,8 @@ def _reply(ctx: CommandContext, options: _Options, found: list[_Found]) -> bytes
 def _store_results(ctx: CommandContext, options: _Options, target: bytes) -> bytes:
     found = options.search(ctx)
     scored = [
-        (each.member, each.away / options.unit if options.stores_distance else each.score) for each in found
+        (each.member, each.distance / options.unit if options.stores_distance else each.score)
+        for each in found
     ]
     return store(ctx, target, scored)
 

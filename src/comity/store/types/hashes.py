@@ -29,7 +29,7 @@ LARGE = "the hash is large"
 
 def _tree(ctx: CommandContext, key: bytes) -> Tree | UnexpiredFields | None:
     value = ctx.value(key, HASH)
-    if value is None or not 0 < (value.facts or 0) <= ctx.now_ms:
+    if value is None or not 0 < (value.metadata or 0) <= ctx.now_ms:
         return None if value is None else value.trees[0]
     seen = visible(value, ctx.now_ms)
     return seen if len(seen) else None
@@ -51,7 +51,7 @@ def hset(ctx: CommandContext, args: list[bytes], keep_ttl: bool = False) -> byte
     for at in range(2, len(args), 2):
         place = member_key(args[at])
         added += put(place, args[at + 1]) is None
-        if value.facts and not keep_ttl:
+        if value.metadata and not keep_ttl:
             set_deadline(value, place, 0)
     ctx.save(args[1], value)
     return number(added)

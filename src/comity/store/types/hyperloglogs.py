@@ -33,8 +33,8 @@ SEED = 0xADC83B19
 _MULTIPLIER = 0xC6A4A7935BD1E995
 _WORD = (1 << 64) - 1
 
-NOT_ONE = b"WRONGTYPE Key is not a valid HyperLogLog string value."
-BROKEN = b"INVALIDOBJ Corrupted HLL object detected"
+NOT_A_HYPERLOGLOG = b"WRONGTYPE Key is not a valid HyperLogLog string value."
+CORRUPTED = b"INVALIDOBJ Corrupted HLL object detected"
 
 
 def murmur(data: bytes) -> int:
@@ -65,9 +65,9 @@ def _get_hll(ctx: CommandContext, key: bytes) -> bytes | None:
     if data is None:
         return None
     if data[:4] != b"HYLL" or len(data) < HEADER_BYTES or data[4] not in (DENSE, SPARSE):
-        raise CommandError(NOT_ONE)
+        raise CommandError(NOT_A_HYPERLOGLOG)
     if data[4] == DENSE and len(data) != BYTES:
-        raise CommandError(NOT_ONE)
+        raise CommandError(NOT_A_HYPERLOGLOG)
     return data
 
 
@@ -75,7 +75,7 @@ def _registers(data: bytes) -> bytearray:
     """Decode a dense or sparse HyperLogLog into one byte per register."""
     registers = _unpacked(data) if data[4] == DENSE else _expanded(data)
     if registers.translate(None, _POSSIBLE):
-        raise CommandError(BROKEN)
+        raise CommandError(CORRUPTED)
     return registers
 
 
@@ -109,7 +109,7 @@ def _expanded(data: bytes) -> bytearray:
         if len(found) > REGISTERS:
             break
     if len(found) != REGISTERS:
-        raise CommandError(BROKEN)
+        raise CommandError(CORRUPTED)
     return found
 
 

@@ -1,7 +1,7 @@
 """Hash field TTLs, kept in two extra trees: field to expiry time, and fields ordered by expiry time.
 
-A hash gets these trees with its first field TTL. `Value.facts` holds its earliest expiry time, as listed in
-`CommandContext.field_expiry`.
+A hash gets these trees with its first field TTL. `Value.metadata` holds its earliest expiry time, as listed
+in `CommandContext.field_expiry`.
 """
 
 from __future__ import annotations

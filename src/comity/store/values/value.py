@@ -54,13 +54,15 @@ _decode = msgspec.msgpack.Decoder(_Record).decode
 class Value:
     """A hash, list, set, sorted set or stream. Its `len` is the approximate size of its record, never 0."""
 
-    __slots__ = ("counted", "epoch", "facts", "kind", "rows", "size", "trees", "weight")
+    __slots__ = ("counted", "epoch", "kind", "metadata", "rows", "size", "trees", "weight")
 
-    def __init__(self, kind: Kind, rows: ValueRows, trees: tuple[Tree, ...], facts: Any, epoch: int) -> None:
+    def __init__(
+        self, kind: Kind, rows: ValueRows, trees: tuple[Tree, ...], metadata: Any, epoch: int
+    ) -> None:
         self.kind = kind
         self.rows = rows
         self.trees = trees
-        self.facts = facts
+        self.metadata = metadata
         """Type-specific metadata. It is replaced, never mutated, because a flush may be encoding it."""
         self.epoch = epoch
         """The flush epoch in which this object may be modified in place; see `Node.epoch`."""
@@ -91,7 +93,7 @@ class Value:
             return self
         rows = ValueRows(rows.rows, rows.number, rows.last, rows.held)
         trees = tuple([Tree(rows, tree.root, tree.valued, tree.number) for tree in self.trees])
-        return Value(self.kind, rows, trees, self.facts, rows.rows.epoch)
+        return Value(self.kind, rows, trees, self.metadata, rows.rows.epoch)
 
     def complete(self) -> None:
         """Create the optional trees of this type that do not exist yet."""
@@ -107,7 +109,7 @@ class Value:
         trees = tuple(
             [Tree(rows, _copied(tree, tree.root, rows), tree.valued, tree.number) for tree in self.trees]
         )
-        return Value(self.kind, rows, trees, self.facts, rows.rows.epoch)
+        return Value(self.kind, rows, trees, self.metadata, rows.rows.epoch)
 
     def fill(self, *contents: tuple[list[bytes], list[Any]]) -> Value:
         """Bulk-load an empty value from one sorted (keys, values) pair per tree, and return it."""
@@ -131,11 +133,11 @@ class Value:
     def record(self) -> bytes:
         """Encode the value's part of its key's record. Safe to call on any thread."""
         roots = [packed(tree.root) for tree in self.trees]
-        return encode((self.rows.number, self.rows.last, roots, self.facts, self.rows.held))
+        return encode((self.rows.number, self.rows.last, roots, self.metadata, self.rows.held))
 
     def content(self) -> Iterator[Any]:
         """Yield the logical content for a digest, independent of the row layout."""
-        yield self.kind.number, self.facts, [len(tree) for tree in self.trees]
+        yield self.kind.number, self.metadata, [len(tree) for tree in self.trees]
         for tree in self.trees:
             for keys, values in tree.spans():
                 yield from keys

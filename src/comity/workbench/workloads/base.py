@@ -131,10 +131,10 @@ class Workload(ABC):
                 key=None,
                 operations=len(history),
                 anomaly=anomaly,
-                explanation=words,
+                explanation=description,
                 witness=witness,
             )
-            for anomaly, words, witness in findings
+            for anomaly, description, witness in findings
         )
         return Judgement(tuple(islice(verdicts, MAX_FINDINGS)), figures)
 

@@ -21,8 +21,8 @@ class Echo(Workload):
 
     def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
-            words = f"hello {next(self.numbers)}"
-            yield Request({"type": "echo", "echo": words}, value=words, result=field("echo", str))
+            payload = f"hello {next(self.numbers)}"
+            yield Request({"type": "echo", "echo": payload}, value=payload, result=field("echo", str))
 
     def judge(self, history: History) -> Judgement:
         findings = (

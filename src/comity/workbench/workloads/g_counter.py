@@ -43,27 +43,27 @@ class GrowingCounter(Workload):
 def _findings(history: History) -> Iterator[Finding]:
     certain = sum(add.value for add in succeeded(history, "add"))
     unknown = [each.value for each in history.operations if each.f == "add" and each.outcome is Outcome.INFO]
-    least = certain + sum(delta for delta in unknown if delta < 0)
+    lowest = certain + sum(delta for delta in unknown if delta < 0)
     sums = 1  # Subset sums: bit n is set if some subset of the indeterminate adds gives the total least + n.
     for delta in unknown:
         sums |= sums << abs(delta)
     reads = finals(history, "read")
     for read in reads:
-        if read.result < least or not sums >> (read.result - least) & 1:
-            words = (
+        if read.result < lowest or not sums >> (read.result - lowest) & 1:
+            description = (
                 f"The final read of {node_of(read)} returned {read.result}, but the acknowledged "
                 f"additions sum to {certain}."
             )
             if unknown:
-                words += (
+                description += (
                     f" No subset of the {len(unknown)} additions with unknown outcome explains the "
                     "difference."
                 )
-            yield "wrong-sum", words, (read,)
+            yield "wrong-sum", description, (read,)
     for one, other in pairwise(reads):
         if one.result != other.result:
-            words = (
+            description = (
                 f"The final reads disagree: {node_of(one)} has {one.result}, and {node_of(other)} has "
                 f"{other.result}."
             )
-            yield "diverged", words, (one, other)
+            yield "diverged", description, (one, other)

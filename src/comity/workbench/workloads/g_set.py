@@ -54,18 +54,18 @@ class GrowingSet(Workload):
             for number in sorted(set(read.result).difference(seen)):
                 seen[number] = read
                 if number not in adds or not may_see(read, adds[number]):
-                    words = f"{node_of(read)} returned {number}, which was rejected or never sent."
-                    yield "made-up", words, (adds[number], read) if number in adds else (read,)
+                    description = f"{node_of(read)} returned {number}, which was rejected or never sent."
+                    yield "made-up", description, (adds[number], read) if number in adds else (read,)
         owed = seen | acknowledged
         for read in finals(history, "read"):
             if lost := sorted(owed.keys() - set(read.result)):
                 proof = owed[lost[0]]
                 how = "returned" if proof.f == "read" else "acknowledged"
-                words = (
+                description = (
                     f"The final read of {node_of(read)} is missing {len(lost)} of {len(owed)} "
                     f"{self.element}s. The first is {lost[0]}, which {node_of(proof)} had {how}."
                 )
-                yield "lost", words, (proof, read)
+                yield "lost", description, (proof, read)
 
 
 def _spread(adds: dict[int, Operation], reads: list[Operation]) -> dict[str, float]:

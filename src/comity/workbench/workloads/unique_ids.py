@@ -35,8 +35,8 @@ def _duplicates(history: History) -> Iterator[Finding]:
     given: dict[str, Operation] = {}
     for each in succeeded(history, "generate"):
         if (first := given.setdefault(each.result, each)) is not each:
-            words = (
+            description = (
                 f"{node_of(first)} generated the ID {each.result:.200}, and {node_of(each)} generated it "
                 "again."
             )
-            yield "duplicate", words, (first, each)
+            yield "duplicate", description, (first, each)

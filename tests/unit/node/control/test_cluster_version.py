@@ -26,7 +26,7 @@ def restart(cluster: Cluster, node: int, formats: Formats) -> None:
     cluster.start(node)
     for one in cluster.hosts.values():
         for other, host in cluster.hosts.items():
-            assert one.peers.introduced(other, "", host.incarnation, "", host.config.formats) == ""
+            assert one.peers.on_handshake(other, "", host.incarnation, "", host.config.formats) == ""
     cluster.elect()
     cluster.run(100)
 
@@ -62,7 +62,7 @@ def test_new_format_is_written_only_after_finalize_and_old_data_survives() -> No
     for node in cluster.hosts:
         assert cluster.call(node, ("MGET", "old", "new")) == b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n"
     expected = "the cluster has format 8, and node 3 reads formats 1 to 7; start a newer version of comity"
-    assert cluster.hosts[1].peers.introduced(3, "", 99, "", BEFORE) == expected
+    assert cluster.hosts[1].peers.on_handshake(3, "", 99, "", BEFORE) == expected
     cluster.formats = BEFORE
     cluster.kill(3)
     with pytest.raises(StateError, match=r"the log has format 8, and .* reads formats 1 to 7; start a newer"):

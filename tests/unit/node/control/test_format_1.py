@@ -43,7 +43,9 @@ class OldCluster(Cluster):
         for number, host in self.hosts.items():
             for peer, other in self.hosts.items():
                 if peer != number:
-                    assert not host.peers.introduced(peer, "", other.incarnation, "", other.peers.own_formats)
+                    assert not host.peers.on_handshake(
+                        peer, "", other.incarnation, "", other.peers.own_formats
+                    )
 
     def formats_in_force(self) -> set[int]:
         return {host.context.format for host in self.hosts.values()}

@@ -42,7 +42,7 @@ class NamedDisks(Cluster):
     def dial(self, source, target):
         host = self.hosts[source]
         hello = (source, "", host.incarnation, self.names[source], host.config.formats)
-        if reason := self.hosts[target].peers.introduced(*hello):
+        if reason := self.hosts[target].peers.on_handshake(*hello):
             host.peers.refused(target, reason)
         else:
             self.cut.discard((source, target))
@@ -136,11 +136,11 @@ def test_node_that_first_met_the_empty_directory_takes_the_name_in_the_catalogue
     cluster.kill(2)
     cluster.start(3)
     late = cluster.hosts[3].peers
-    assert late.introduced(2, "", 9, "empty", SUPPORTED) == ""
+    assert late.on_handshake(2, "", 9, "empty", SUPPORTED) == ""
     cluster.run(2000)
     assert "comity rebuild" in late.rejected[2]
     cluster.hosts[3].peer_input.frame(2, [])
-    assert 2 not in late.heard_ns
+    assert 2 not in late.last_contact_ns
     cluster.start(2)
     assert (2, 3) not in cluster.cut
     assert not late.rejected
@@ -161,8 +161,8 @@ def test_empty_member_that_one_peer_refuses_does_not_vote_with_a_peer_that_never
 def test_node_that_is_not_a_member_may_change_its_directory():
     peers = formed().hosts[1].peers
     assert (
-        peers.introduced(4, "", 1, "first", SUPPORTED)
-        == peers.introduced(4, "", 1, "second", SUPPORTED)
+        peers.on_handshake(4, "", 1, "first", SUPPORTED)
+        == peers.on_handshake(4, "", 1, "second", SUPPORTED)
         == ""
     )
 
@@ -190,12 +190,12 @@ def test_node_that_connected_before_it_was_invited_must_show_its_invitation():
     cluster = AclCluster()
     leader = cluster.hosts[1].default.core.leader
     for host in cluster.hosts.values():
-        assert host.peers.introduced(4, "", 1, "disk 4", SUPPORTED) == ""
+        assert host.peers.on_handshake(4, "", 1, "disk 4", SUPPORTED) == ""
     invitation = cluster.call(leader, ("COMITY.TOKEN", "INVITE", 4), within_ms=2000).split()[1].decode()
     cluster.hosts[leader].administer("default", AddMember(Member(4, "host4:1")), lambda _: None)
     cluster.run(500)
     for host in cluster.hosts.values():
         assert "start it with --join-token" in host.peers.rejected[4]
-        assert host.peers.introduced(4, "", 2, "disk 4", SUPPORTED, invitation) == ""
+        assert host.peers.on_handshake(4, "", 2, "disk 4", SUPPORTED, invitation) == ""
     cluster.run(500)
     assert not any(host.peers.rejected for host in cluster.hosts.values())

@@ -190,14 +190,14 @@ def test_node_id_with_an_empty_data_directory_cannot_be_added_again() -> None:
     host = cluster.hosts[leader(cluster)]
     gone = next(node for node in cluster.hosts if node != leader(cluster))
     outcomes: list[Outcome] = []
-    host.peers.introduced(gone, "", 1, "its directory", SUPPORTED)
+    host.peers.on_handshake(gone, "", 1, "its directory", SUPPORTED)
     remove(cluster, gone)
-    host.peers.introduced(gone, "", 1, "an empty one", SUPPORTED)
+    host.peers.on_handshake(gone, "", 1, "an empty one", SUPPORTED)
     host.administer("default", AddMember(cluster.members[gone - 1]), outcomes.append)
     (outcome,) = outcomes
     assert isinstance(outcome, Refused)
     assert "is back with an empty data directory" in outcome.detail
-    assert host.peers.introduced(gone, "", 2, "its directory", SUPPORTED) == ""
+    assert host.peers.on_handshake(gone, "", 2, "its directory", SUPPORTED) == ""
     administer(cluster, AddMember(cluster.members[gone - 1]))
 
 

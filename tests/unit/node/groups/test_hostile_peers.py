@@ -131,7 +131,7 @@ def test_replica_that_is_asked_to_discard_committed_entries_stops_and_keeps_them
     forged = Append(term, 1, term, 0, []) if previous_index else Append(term, 0, 0, 0, [Entry(term, 0, b"")])
     last = cast("RaftCore", host.default.core).log.last
     host.peer_input.frame(faulty, [(0, KIND_CORE, host.default.protocol.codec.encode(forged))])
-    assert "committed" in host.peers.contradicted
+    assert "committed" in host.peers.last_contradiction
     assert f"node {faulty} contradicts entries that this node has committed" in (host.fatal or "")
     cluster.turn(other)
     cluster.kill(other)

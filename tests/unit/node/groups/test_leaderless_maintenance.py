@@ -193,7 +193,7 @@ def test_keys_that_do_not_fit_in_the_index_are_reclaimed():
 def test_a_keyspace_without_ttls_has_no_timer_and_inspects_no_write(mode):
     nodes = Nodes(mode, count=1)
     fill(nodes, range(3))
-    assert nodes.replica(1).reclaimer.due_ns > nodes.now_ns + DAY_MS * 1_000_000
+    assert nodes.replica(1).reclaimer.deadline_ns > nodes.now_ns + DAY_MS * 1_000_000
     assert not nodes.replica(1).reclaimer.watching
 
 

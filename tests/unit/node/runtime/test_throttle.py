@@ -28,7 +28,7 @@ def test_snapshot_reads_pause_between_chunks_unless_urgent_or_for_a_voter() -> N
     def read(*requests: SnapshotRead) -> int:
         for request in requests:
             host.default.snapshot(request)
-        host.jobs.consider()
+        host.jobs.tick()
         count = 0
         while taken := host.jobs.take():
             host.context.now_ns += took_ns

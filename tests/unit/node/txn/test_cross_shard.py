@@ -14,7 +14,7 @@ from comity.formats.versions import FIRST
 from comity.node.txn.wait_queue import YIELD_NS, QueuedTxn, TxnWaitQueue
 from comity.protocols.two_phase import Request, Step
 from comity.store.commands import two_phase
-from comity.store.commands.migration import MOVED, SEE
+from comity.store.commands.migration import MOVED, READ_KEYS
 from comity.store.commands.two_phase import encode_versions
 from comity.store.meta import decode_meta
 from comity.store.txn_table import TxnOutcome, TxnTable
@@ -493,9 +493,9 @@ def test_reads_with_a_stale_shard_map_version_get_moved() -> None:
     cluster.call(1, ("SET", "a", "1"))
     machine = cluster.hosts[1].default.machine
     machine.context.frozen_version = 7
-    for command in (encode_versions(6, [b"a"]), [SEE, b"1000", b"6", b"a"]):
+    for command in (encode_versions(6, [b"a"]), [READ_KEYS, b"1000", b"6", b"a"]):
         assert machine.read([command], 2) == [MOVED]
-    for command in (encode_versions(7, [b"a"]), [SEE, b"1000", b"7", b"a"]):
+    for command in (encode_versions(7, [b"a"]), [READ_KEYS, b"1000", b"7", b"a"]):
         assert machine.read([command], 2)[0].startswith(b"$")
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from comity.protocols.paxos import Acceptance, Acceptor, Learner, Proposer, decree
+from comity.protocols.paxos import Acceptance, Acceptor, Learner, Proposer, value_to_propose
 from comity.protocols.paxos.ballots import NONE, Ballot, Counter
 from comity.protocols.paxos.learner import Quorum
 from comity.protocols.paxos.quorums import is_quorum, majority
@@ -56,14 +56,14 @@ def test_proposer_takes_the_value_of_the_highest_ballot() -> None:
     proposer = Proposer((7, 1), majority_of(3))
     assert not proposer.promise(1, (2, 3), b"old")
     assert proposer.promise(2, (5, 2), b"new")
-    assert decree(proposer.found(), b"own") == b"new"
+    assert value_to_propose(proposer.found(), b"own") == b"new"
 
 
 def test_proposer_uses_own_value_if_quorum_accepted_nothing() -> None:
     proposer = Proposer((7, 1), majority_of(3))
     proposer.promise(1, NONE, None)
     assert proposer.promise(3, NONE, None)
-    assert decree(proposer.found(), b"own") == b"own"
+    assert value_to_propose(proposer.found(), b"own") == b"own"
 
 
 def test_duplicate_promise_counts_once() -> None:
@@ -202,7 +202,7 @@ class Decree:
         if current is None or current.ballot != ballot:
             return
         if kind == "promise" and current.promise(acceptor, accepted, value):
-            chosen = decree(current.found(), b"of %d" % proposer)
+            chosen = value_to_propose(current.found(), b"of %d" % proposer)
             assert self.values.setdefault(ballot, chosen) == chosen
             current.propose(chosen)
             for other in self.acceptors:

@@ -85,16 +85,16 @@ def route(arrows: Sequence[Arrow], boxes: Mapping[int, Box]) -> list[RoutedArrow
         if arrow.source == arrow.target:
             continue
         best = None
-        least = math.inf
+        min_cost = math.inf
         for curve in _curves(arrow, boxes):
             base = _cost(curve, arrow, boxes, drawn, chips)
             for rank, along in enumerate(LABEL_POSITIONS):
-                if base >= least:
+                if base >= min_cost:
                     break
                 chip = _chip(curve, along, arrow.label)
                 cost = base + 0.5 * rank + _chip_cost(chip, boxes, drawn, chips)
-                if cost < least:
-                    best, least = (curve, chip), cost
+                if cost < min_cost:
+                    best, min_cost = (curve, chip), cost
         assert best is not None
         curve, chip = best
         drawn.append(curve)

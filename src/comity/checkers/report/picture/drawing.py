@@ -76,8 +76,8 @@ class _Drawing:
         rows: list[list[tuple[str, str, float, float]]] = [[]]
         x = MARGIN
         pills = self.shown.pills()
-        for place, (words, colour) in enumerate(pills):
-            wide = width_of(words, bold=True) + 22 if colour else width_of(words)
+        for place, (label, colour) in enumerate(pills):
+            wide = width_of(label, bold=True) + 22 if colour else width_of(label)
             needed = wide
             if not colour:
                 for other, other_colour in itertools.takewhile(lambda pill: pill[1], pills[place + 1 :]):
@@ -86,7 +86,7 @@ class _Drawing:
             if x + needed > MIN_WIDTH - MARGIN and rows[-1]:
                 rows.append([])
                 x = MARGIN
-            rows[-1].append((words, colour, x, wide))
+            rows[-1].append((label, colour, x, wide))
             x += wide + 8
         return rows
 
@@ -100,12 +100,12 @@ class _Drawing:
     def _header(self) -> Iterator[Markup]:
         y = TOP
         for row in self.pills:
-            for words, colour, x, wide in row:
+            for label, colour, x, wide in row:
                 if colour:
                     yield rect(x, y - 9, wide, 22, rx=11, class_=colour)
-                    yield text(x + wide / 2, y + 6.5, words, f"{colour}word", "middle")
+                    yield text(x + wide / 2, y + 6.5, label, f"{colour}word", "middle")
                 else:
-                    yield text(x, y + 6.5, words, "dim")
+                    yield text(x, y + 6.5, label, "dim")
             y += PILLS
         if self.shown.omission_note():
             yield text(MARGIN, y + 4, self.shown.omission_note(), "dim")
@@ -210,11 +210,11 @@ class _Drawing:
             text(right - 46, y + 4, "time", "dim", "end"),
         ]
         x, room = MARGIN, right - 90
-        for sign, words, indent in self._legend_entries():
-            wide = indent + width_of(words)
+        for sign, label, indent in self._legend_entries():
+            wide = indent + width_of(label)
             if x > MARGIN and x + wide > room:
                 x, y, room = MARGIN, y + 26, right
-            meaning = text(indent, 4, words, "dim")
+            meaning = text(indent, 4, label, "dim")
             parts.append(element("g", *sign, meaning, transform=f"translate({x:.1f} {y:.1f})"))
             x += wide + 22
         return parts, y + 26
@@ -223,11 +223,11 @@ class _Drawing:
         """Yield (symbol, caption, caption offset) for each legend entry."""
         order, violation = self.shown.order, self.shown.violation
         if order:
-            words = "longest valid order" if violation else "a valid order"
-            yield _badge(8.5, 0, 1), words, 24
+            label = "longest valid order" if violation else "a valid order"
+            yield _badge(8.5, 0, 1), label, 24
         if self.shown.stuck & self.bars.keys():
-            words = "cannot be ordered" if order else "impossible response"
-            yield _cross(8.5, 0), words, 24
+            label = "cannot be ordered" if order else "impossible response"
+            yield _cross(8.5, 0), label, 24
         if any(is_open(bar.operation) for bar in self.bars.values()):
             sign = path("M24 -7H5q-5 0 -5 5V2q0 5 5 5H24", class_="bar")
             yield [element("g", sign, class_="info")], "outcome unknown", 32
@@ -256,11 +256,11 @@ def _cross(x: float, y: float) -> list[Markup]:
     return [circle(x, y, 8.5, class_="cross"), tick]
 
 
-def _chip(left: float, top: float, words: str) -> list[Markup]:
+def _chip(left: float, top: float, label: str) -> list[Markup]:
     """Draw the label of an arrow."""
-    wide = chip_width(words)
+    wide = chip_width(label)
     ground = rect(left, top, wide, CHIP_HEIGHT, rx=9, class_="chip")
-    return [ground, text(left + wide / 2, top + 13, words, "kind")]
+    return [ground, text(left + wide / 2, top + 13, label, "kind")]
 
 
 def _kind_of(edge: Edge) -> str:
@@ -276,10 +276,11 @@ def _kind_of(edge: Edge) -> str:
 
 def _tooltip(o: Operation) -> str:
     """Return the tooltip text of an operation."""
-    said = "" if o.outcome is not Outcome.OK else f" → {json.dumps(thaw(o.result), default=str)}"
+    result_text = "" if o.outcome is not Outcome.OK else f" → {json.dumps(thaw(o.result), default=str)}"
     end = "" if o.completed is None else f" to {o.completed}"
     arguments = json.dumps([thaw(o.key), thaw(o.value)], default=str)
-    words = (
-        f"#{o.index} {name_of(o.process)}: {o.f} {arguments}{said}, {o.outcome.value}, event {o.invoked}{end}"
+    description = (
+        f"#{o.index} {name_of(o.process)}: {o.f} {arguments}{result_text}, "
+        f"{o.outcome.value}, event {o.invoked}{end}"
     )
-    return shortened(words, 400)
+    return shortened(description, 400)

@@ -31,14 +31,14 @@ def label_of(o: Operation, narrow: bool) -> list[str]:
     if o.f in {"txn", "transaction"} and isinstance(steps, tuple) and all(map(_is_step, steps)):
         return _lines([_step(step, ok) for step in steps] or ["txn"], narrow)
     first = shortened(o.f, NAME_CHARACTERS) + ("" if o.key is None else f" {_value(o.key)}")
-    words = [] if o.value is None else [_value(o.value)]
-    says = o.f in _SHOWS_NIL_RESULT if o.result is None else o.result != o.value
-    if ok and says:
-        words.append(f"→ {_value(o.result)}")
-    said = " ".join(words)
-    if narrow and said:
-        return [first, said]
-    return [f"{first} {said}".rstrip()]
+    parts = [] if o.value is None else [_value(o.value)]
+    shows_result = o.f in _SHOWS_NIL_RESULT if o.result is None else o.result != o.value
+    if ok and shows_result:
+        parts.append(f"→ {_value(o.result)}")
+    joined = " ".join(parts)
+    if narrow and joined:
+        return [first, joined]
+    return [f"{first} {joined}".rstrip()]
 
 
 def bar_width(o: Operation, narrow: bool) -> float:
@@ -51,10 +51,10 @@ def name_of(process: Process) -> str:
     return f"process {process}" if isinstance(process, int) else shortened(process, NAME_CHARACTERS)
 
 
-def width_of(words: str, *, bold: bool = False) -> float:
-    """Estimate the width of `words` in a 12 or 13 px sans-serif font, erring on the wide side."""
+def width_of(text: str, *, bold: bool = False) -> float:
+    """Estimate the width of `text` in a 12 or 13 px sans-serif font, erring on the wide side."""
     width = 0.0
-    for character in words:
+    for character in text:
         if character in _NARROW:
             width += 4.4
         elif character in _WIDE or unicodedata.east_asian_width(character) in "WF":
@@ -81,10 +81,10 @@ def _step(step: Any, ok: bool) -> str:
 
 def _lines(pieces: list[str], narrow: bool) -> list[str]:
     """Wrap `pieces` into at most `MAX_LINES` lines, ending with an ellipsis if some do not fit."""
-    most = NARROW_CHARACTERS if narrow else LINE_CHARACTERS
+    max_characters = NARROW_CHARACTERS if narrow else LINE_CHARACTERS
     lines: list[str] = []
     for piece in pieces:
-        if lines and _columns_of(lines[-1]) + 2 + _columns_of(piece) <= most:
+        if lines and _columns_of(lines[-1]) + 2 + _columns_of(piece) <= max_characters:
             lines[-1] += "  " + piece
         else:
             lines.append(piece)
@@ -113,6 +113,6 @@ def _value(value: Any) -> str:
     return shortened(json.dumps(value, default=str), VALUE_CHARACTERS)
 
 
-def shortened(text: str, most: int) -> str:
-    """Truncate `text` to `most` characters, including an ellipsis."""
-    return text if len(text) <= most else text[: most - 1] + "…"
+def shortened(text: str, max_characters: int) -> str:
+    """Truncate `text` to `max_characters` characters, including an ellipsis."""
+    return text if len(text) <= max_characters else text[: max_characters - 1] + "…"

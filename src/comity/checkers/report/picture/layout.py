@@ -177,8 +177,8 @@ class Layout:
         right = at + STEP
         for o in self.shown.operations:
             if is_open(o):
-                said = 0.0 if o.completed is None else width_of(NO_REPLY_LABEL) + 8
-                right = max(right, x[o.completed or o.invoked] + said + STEP)
+                label_width = 0.0 if o.completed is None else width_of(NO_REPLY_LABEL) + 8
+                right = max(right, x[o.completed or o.invoked] + label_width + STEP)
                 right = max(right, x[o.invoked] + bar_width(o, self.narrow) + STEP)
         if self.shown.faults:
             place, event = self.shown.faults[-1]

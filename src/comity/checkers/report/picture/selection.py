@@ -64,12 +64,12 @@ class Selection:
     def _title(self) -> str:
         verdict = self.verdict
         if verdict is not None and self.violation:
-            words = f"{verdict.anomaly}: not {verdict.model}" if verdict.anomaly else f"not {verdict.model}"
+            title = f"{verdict.anomaly}: not {verdict.model}" if verdict.anomaly else f"not {verdict.model}"
         elif self.analysis is not None:
-            words = self.analysis.established.partition(";")[0]
+            title = self.analysis.established.partition(";")[0]
         else:
-            words = f"{verdict.model}: {verdict.status.value}" if verdict is not None else ""
-        return words[:1].upper() + words[1:]
+            title = f"{verdict.model}: {verdict.status.value}" if verdict is not None else ""
+        return title[:1].upper() + title[1:]
 
     def _cycle(self) -> tuple[Edge, ...]:
         """Return the verdict's cycle, or else that of another verdict about the same operations."""

@@ -8,7 +8,7 @@ from itertools import islice
 import msgspec
 
 from comity.store.client_sessions import ClientRecord, SessionTable, compact, for_keyspace
-from comity.store.commands.migration import REMEMBER
+from comity.store.commands.migration import IMPORT_SESSIONS
 
 CLIENTS_PER_COMMAND = 256
 TRACES_PER_COMMAND = 5000
@@ -48,4 +48,8 @@ class ClientExport:
     def _command(self, records: list[tuple[bytes, ClientRecord]], traces: list[bytes]) -> list[bytes]:
         if self._prefix:
             records = [(client, for_keyspace(record, self._prefix)) for client, record in records]
-        return [REMEMBER, _encode([(client, compact(record)) for client, record in records]), _encode(traces)]
+        return [
+            IMPORT_SESSIONS,
+            _encode([(client, compact(record)) for client, record in records]),
+            _encode(traces),
+        ]

@@ -35,7 +35,7 @@ from comity.protocols.engine.contract import (
     place_of,
 )
 from comity.replica import NEVER
-from comity.store.commands.migration import GIVE, decode_give_reply
+from comity.store.commands.migration import EXPORT_KEY, decode_give_reply
 
 Result = TypeVar("Result")
 
@@ -135,7 +135,7 @@ class ExternalSource(MigrationSource):
             key = row.place[PLACE_BYTES:]
             self._keys.pop(key, None)
             try:
-                reply = semantics.read([[GIVE, key]], key, row.value)
+                reply = semantics.read([[EXPORT_KEY, key]], key, row.value)
                 self._read.append((key, decode_give_reply(reply)))
             except (ValueError, msgspec.MsgspecError):
                 self.fatal_error = (

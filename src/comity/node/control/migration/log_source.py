@@ -9,7 +9,7 @@ from comity.formats import resp
 from comity.node.control.migration.client_export import ClientExport
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
-from comity.store.commands.migration import SEAL, copy_commands
+from comity.store.commands.migration import FREEZE, copy_commands
 from comity.store.commands.patches import PatchSender, is_large
 from comity.store.layout import Cell
 from comity.store.migration_cursor import MigrationCursor
@@ -183,7 +183,7 @@ class LogSource(MigrationSource):
         if self._pending_freeze == since:
             return
         self._pending_freeze = since
-        if submit(self.group, [[SEAL, b"%d" % since]], on_reply, new_session(self.group.context)):
+        if submit(self.group, [[FREEZE, b"%d" % since]], on_reply, new_session(self.group.context)):
             self._pending_freeze = 0
 
     def unfreeze(self) -> None:

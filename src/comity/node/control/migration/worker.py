@@ -37,7 +37,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import MigrationProgress
 from comity.protocols.engine.contract import EngineError, Rejected, Space
 from comity.replica import NEVER, KeyedProtocol
-from comity.store.commands.migration import GIVE, GONE, as_element_commands
+from comity.store.commands.migration import DELETE_MIGRATED, EXPORT_KEY, as_element_commands
 from comity.store.errors import CommandError
 
 MIN_BATCH, MAX_BATCH = 16, 512
@@ -273,7 +273,7 @@ class MigrationWorker:
             if differing := self.verifier.find_mismatches(keys, replies, self.context.wall_ms):
                 on_mismatch(differing)
 
-        self._send(target, [[GIVE, key] for key, _ in keys], on_done=read)
+        self._send(target, [[EXPORT_KEY, key] for key, _ in keys], on_done=read)
 
     def _on_mismatch(self, found: KeyCopies) -> None:
         assert self.verifier is not None
@@ -372,7 +372,7 @@ class MigrationWorker:
                 key for key, commands in self.source.next_batch(self.batch_size) if commands[0][0] != b"DEL"
             ]
             if keys:
-                self._send(source, [[GONE, *keys]], keys)
+                self._send(source, [[DELETE_MIGRATED, *keys]], keys)
                 self.deadline_ns = 0
             self.done = self.source.is_drained and not self.inflight_commands
 
@@ -400,7 +400,7 @@ class MigrationWorker:
                 return
         size = sum([len(word) for args in commands for word in args])
         connection = new_session(self.context)
-        if commands[0][0] == GIVE:
+        if commands[0][0] == EXPORT_KEY:
             connection.level, connection.tokens[number] = (
                 group.guarantees.levels[0],
                 self.read_tokens.get(number, b""),

@@ -23,36 +23,36 @@ class ExpirySweeper:
 
     def __init__(self, group: KeyedReplica, core: EngineCore) -> None:
         self.group, self.core, self.context = group, core, group.context
-        self.due_ns = self.context.now_ns + SWEEP_NS
+        self.deadline_ns = self.context.now_ns + SWEEP_NS
         self._start = VALUES + bytes([core.context.stream("sweep").below(256)])
 
     def tick(self) -> None:
         """Scan the next page of rows if it is due."""
         core, start, space = self.core, self._start, self.core.space
-        if self.context.now_ns < self.due_ns:
+        if self.context.now_ns < self.deadline_ns:
             return
         if self.group.internal_operations or self.group.closed_reason or not self.group.can_migrate:
             self._pause()
             return
-        self.due_ns = NEVER
+        self.deadline_ns = NEVER
         if core.abilities is None or not core.abilities.expiry:
             core.ask(lambda engine: engine.scan(space, start, end_of(VALUES), PAGE), self._page, self._pause)
 
     def _pause(self, error: EngineError | None = None) -> None:
         if error is not None and not isinstance(error, Fenced):
             self.core.last_error = str(error)
-        self.due_ns = self.context.now_ns + SWEEP_NS
+        self.deadline_ns = self.context.now_ns + SWEEP_NS
 
     def _page(self, rows: list[Row]) -> None:
         self.core.last_error = ""
         expired = list(filter(self.core.expired, rows))
         rest_ns = SWEEP_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
-        hurries = 10 * len(expired) >= len(rows) and bool(rows or self._start != VALUES)
+        many_expired = 10 * len(expired) >= len(rows) and bool(rows or self._start != VALUES)
         self._start = rows[-1].place + b"\0" if rows else VALUES
 
         def go_on(_: object = None) -> None:
             if not self.group.internal_operations:
-                self.due_ns = self.context.now_ns + (FAST_SWEEP_NS if hurries else rest_ns)
+                self.deadline_ns = self.context.now_ns + (FAST_SWEEP_NS if many_expired else rest_ns)
 
         for row in expired:
             self.group.export_key(row.place[PLACE_BYTES:], go_on)  # Reading an expired key deletes it.
@@ -70,7 +70,7 @@ class ExternalWatch:
         self.group, self.core, self.context = group, core, group.context
         self.reliable = False
         """Whether every later change to a key that is read now will cause an invalidation."""
-        self.due_ns = NEVER
+        self.deadline_ns = NEVER
         self._polling = False
         self._changes: deque[tuple[int, list[bytes]]] = deque()
 
@@ -84,9 +84,9 @@ class ExternalWatch:
             return
         if not (self.context.changes.enabled and core.abilities and core.abilities.watch):
             self._lose()
-            self.due_ns = NEVER
-        elif self.due_ns == NEVER or self.context.now_ns >= self.due_ns:
-            self._polling, self.due_ns = True, NEVER
+            self.deadline_ns = NEVER
+        elif self.deadline_ns == NEVER or self.context.now_ns >= self.deadline_ns:
+            self._polling, self.deadline_ns = True, NEVER
             core.ask(lambda engine: engine.changes(space), self._changed, self._failed)
 
     def wrote(self, key: bytes) -> None:
@@ -95,7 +95,7 @@ class ExternalWatch:
             self._invalidate([key])
 
     def _changed(self, places: list[bytes] | None) -> None:
-        self._polling, self.due_ns = False, self.context.now_ns + WATCH_NS
+        self._polling, self.deadline_ns = False, self.context.now_ns + WATCH_NS
         if places is None:
             self._lose()
         else:
@@ -104,7 +104,7 @@ class ExternalWatch:
             self.core.expiring = []
 
     def _failed(self, error: EngineError) -> None:
-        self._polling, self.due_ns = False, self.context.now_ns + SECOND_NS
+        self._polling, self.deadline_ns = False, self.context.now_ns + SECOND_NS
         self._lose()
 
     def _lose(self) -> None:

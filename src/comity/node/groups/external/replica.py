@@ -12,7 +12,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
 from comity.node.groups.external.scan import ExternalScan
-from comity.node.groups.keyed.replica import KeyedReplica, refusal_of
+from comity.node.groups.keyed.replica import KeyedReplica, rejection_reply
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED, OVERLOADED
@@ -103,8 +103,8 @@ class ExternalGroup(KeyedReplica):
             self.watcher.wrote(part.key)
         super()._on_outcome(request, part, outcome)
 
-    def _refusal(self, outcome: Refused, *, late: bool = False) -> bytes:
-        return LEFT if outcome is FENCED else refusal_of(outcome)
+    def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
+        return LEFT if outcome is FENCED else rejection_reply(outcome)
 
     def _reply(self, owner: KeyedRequest, answers: list[bytes]) -> None:
         """Deliver the replies. Trailing commands that were fenced are rerouted to the new owner of their
@@ -125,7 +125,7 @@ class ExternalGroup(KeyedReplica):
         """Return the last observed size of a large value, or 0 for any other key."""
         return self.core.sizes.get(key, 0)
 
-    def count_keys(self, most: int = 0) -> tuple[int | None, bool]:
+    def count_keys(self, limit: int = 0) -> tuple[int | None, bool]:
         """Return an unknown count, because only the backend has the keys."""
         return None, False
 
@@ -143,4 +143,4 @@ class ExternalGroup(KeyedReplica):
         self.watcher.tick()
 
     def deadline_ns(self) -> int:
-        return min(super().deadline_ns(), self.sweeper.due_ns, self.watcher.due_ns)
+        return min(super().deadline_ns(), self.sweeper.deadline_ns, self.watcher.deadline_ns)

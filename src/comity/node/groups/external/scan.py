@@ -35,7 +35,7 @@ class ExternalScan:
     ) -> None:
         self.context, self.core, self.run, self.done = context, core, run, done
         self.name = run.info.name
-        self.most = {"dbsize": MAX_EXACT_COUNT, "randomkey": 10}.get(self.name, HASHES)
+        self.rows_left = {"dbsize": MAX_EXACT_COUNT, "randomkey": 10}.get(self.name, HASHES)
         """The number of rows that may still be examined."""
         self.type_name = b""
         self.found: list[bytes] = []
@@ -48,7 +48,7 @@ class ExternalScan:
         try:
             if self.name == "scan":
                 options = scan_options(args)
-                self.start, self.most = options.position, min(options.count, PAGE)
+                self.start, self.rows_left = options.position, min(options.count, PAGE)
                 pattern, self.type_name = options.pattern, options.type_name
             elif self.name == "randomkey":
                 self.start = self.context.next_request_id() * SPREAD % HASHES
@@ -61,9 +61,9 @@ class ExternalScan:
         self._request_page(VALUES + self.start.to_bytes(8, "big"))
 
     def _request_page(self, start: bytes) -> None:
-        space, most = self.core.space, min(max(self.most, 10), PAGE) + 1
+        space, limit = self.core.space, min(max(self.rows_left, 10), PAGE) + 1
         self.core.ask(
-            lambda engine: engine.scan(space, start, end_of(VALUES), most), self._page, self._failed
+            lambda engine: engine.scan(space, start, end_of(VALUES), limit), self._page, self._failed
         )
 
     def _failed(self, error: EngineError) -> None:
@@ -82,9 +82,9 @@ class ExternalScan:
         """Process a page. Return the reply, or None if another page was requested."""
         for row in rows:
             place, key = int.from_bytes(row.place[1:PLACE_BYTES], "big"), row.place[PLACE_BYTES:]
-            if self.most <= 0 and place != self.last and (self.count or self.name != "randomkey"):
+            if self.rows_left <= 0 and place != self.last and (self.count or self.name != "randomkey"):
                 return self._answer(place)
-            self.most, self.last = self.most - 1, place
+            self.rows_left, self.last = self.rows_left - 1, place
             lives = not self.core.expired(row)
             if lives and self.type_name in (b"", type_of(row.value or b"")) and self.matches(key):
                 self.count += 1

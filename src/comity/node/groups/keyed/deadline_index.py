@@ -50,7 +50,7 @@ class DeadlineIndex:
     def scanning(self) -> bool:
         return self._position is not None
 
-    def written(self, puts: Iterable[Put]) -> bool:
+    def index_writes(self, puts: Iterable[Put]) -> bool:
         """Index the records written in one event-loop turn, and return True if any has a deadline."""
         found = False
         for name, cell in puts:

@@ -44,7 +44,7 @@ class LeaderlessEviction:
         self._position: int | None = None
         """The hash at which the current pass continues; None between passes."""
         self._counted_bytes = 0
-        self._owed_bytes = 0
+        self._bytes_to_evict = 0
         """The bytes that the current pass still has to evict."""
         self._began_ns = 0
         self._resume_ns = 0
@@ -55,9 +55,9 @@ class LeaderlessEviction:
 
     def configure(self, budget: MemoryBudget | None) -> None:
         """Set the memory budget to enforce. None disables eviction."""
-        self.budget, self._owed_bytes = budget, 0
+        self.budget, self._bytes_to_evict = budget, 0
         ranked = budget is not None and budget.policy.endswith(("lru", "lfu"))
-        self.replica.uses = (self.replica.uses or AccessTracker()) if ranked else None
+        self.replica.access_tracker = (self.replica.access_tracker or AccessTracker()) if ranked else None
 
     def poll(self, now_ns: int, reachable: Collection[int]) -> int:
         """Run the next step of a pass if one is due, and return the nanoseconds until the next call."""
@@ -67,8 +67,8 @@ class LeaderlessEviction:
         if self._deleting:
             return STEP_NS
         if self._position is None:
-            self._owed_bytes = self._part_of(min(budget.excess(self), self.weight), reachable)
-            if self._owed_bytes <= 0 and (
+            self._bytes_to_evict = self._share_of(min(budget.excess(self), self.weight), reachable)
+            if self._bytes_to_evict <= 0 and (
                 now_ns < self._resume_ns or replica.machine.applied == self._measured
             ):
                 return PAUSE_NS
@@ -85,7 +85,7 @@ class LeaderlessEviction:
             self._resume_ns = now_ns + max(PAUSE_NS, PAUSE_FACTOR * (now_ns - self._began_ns))
         return STEP_NS
 
-    def _part_of(self, excess: int, reachable: Collection[int]) -> int:
+    def _share_of(self, excess: int, reachable: Collection[int]) -> int:
         """Return how many of the shard's `excess` bytes this replica must evict."""
         nodes, own = self.replica.core.current.nodes, self.replica.context.node
         if self.replica.guarantees.replication_factor < len(nodes):
@@ -119,30 +119,30 @@ class LeaderlessEviction:
     def _evict(self, budget: MemoryBudget, weights: dict[bytes, int]) -> None:
         """Delete the keys of one step that the policy ranks lowest."""
         replica = self.replica
-        if self._owed_bytes <= 0 or replica.rejection() is not None:
+        if self._bytes_to_evict <= 0 or replica.rejection() is not None:
             return
         keys = list(weights)
-        if (uses := replica.uses) is not None:
+        if (uses := replica.access_tracker) is not None:
             uses.generation_keys = max(MIN_GENERATION_KEYS, len(replica.machine) // 4)
             rank = uses.lru_rank if budget.policy.endswith("lru") else uses.lfu_rank
             keys.sort(key=lambda key: rank(key, replica.machine.written_at(CLIENT + key)))
         victims: list[bytes] = []
-        owed_bytes = self._owed_bytes
+        bytes_to_evict = self._bytes_to_evict
         for key in keys[: -(-len(keys) // EVICT_ONE_IN)]:
-            if owed_bytes <= 0:
+            if bytes_to_evict <= 0:
                 break
             victims.append(key)
-            owed_bytes -= weights[key]
+            bytes_to_evict -= weights[key]
         if not victims:
             return
         self._deleting = True
-        accepted = submit_one_batch(replica, [[b"DEL", key] for key in victims], self._deleted)
+        accepted = submit_one_batch(replica, [[b"DEL", key] for key in victims], self._on_deleted)
         if not accepted:
             self._deleting = False
         freed_bytes = sum(weights[key] for key in victims[:accepted])
-        self._owed_bytes -= freed_bytes
+        self._bytes_to_evict -= freed_bytes
         self._counted_bytes -= freed_bytes
 
-    def _deleted(self, replies: list[bytes]) -> None:
+    def _on_deleted(self, replies: list[bytes]) -> None:
         self._deleting = False
         self._measured = -1  # A DEL may have failed, so the next pass has to measure again.

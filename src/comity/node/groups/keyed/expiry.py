@@ -48,7 +48,7 @@ WINDOW = 128
 WINDOW_BYTES = 8 << 20
 
 
-class Reclaimer:
+class ExpiryReclaimer:
     """The background task that removes the expired keys and hash fields of one replica.
 
     After an initial scan, it sets no timer and inspects no writes until the keyspace uses a TTL.
@@ -58,7 +58,7 @@ class Reclaimer:
         self.group = group
         self.context = group.context
         self.index = DeadlineIndex(group.machine, self._deadline)
-        self.due_ns = 0
+        self.deadline_ns = 0
         self.watching = False
         """Whether writes are indexed. It is set when this node coordinates a write with a TTL, a scan finds a
         TTL, or another replica requests this node's time.
@@ -70,7 +70,7 @@ class Reclaimer:
         """The wall-clock time, in milliseconds, that each replica has reported since the last round of
         requests.
         """
-        self._asked_ns = -IDLE_NS
+        self._requested_ns = -IDLE_NS
         self._marker: tuple[bytes, int] | None = None
         """The session token of the pending gossip marker, and the time up to which data may be reclaimed once
         every replica has the marker.
@@ -94,16 +94,16 @@ class Reclaimer:
         except (ValueError, msgspec.MsgspecError, ReplicaError):
             return 0
 
-    def written(self, puts: Iterable[Put]) -> None:
+    def on_written(self, puts: Iterable[Put]) -> None:
         """Index the writes of one event-loop turn. The caller skips this until the keyspace is known to use
         TTLs.
         """
         self._watch()
-        if self.index.written(puts):
+        if self.index.index_writes(puts):
             self._arm()
 
     def _arm(self) -> None:
-        self.due_ns = min(self.due_ns, self.context.now_ns + IDLE_NS)
+        self.deadline_ns = min(self.deadline_ns, self.context.now_ns + IDLE_NS)
 
     def _watch(self, *, announce: bool = True) -> None:
         """Start indexing writes, and scan for earlier ones. With `announce`, make the other replicas do the
@@ -113,19 +113,19 @@ class Reclaimer:
             self.watching = True
             self.rescan()
             if announce:
-                self._ask_clocks()
+                self._request_clocks()
 
     def rescan(self) -> None:
         """Scan all stored records for deadlines again, because the replica that indexed them may have left
         the view.
         """
         self.index.rescan()
-        self.due_ns = self.context.now_ns
+        self.deadline_ns = self.context.now_ns
 
-    def link_up(self, peer: int) -> None:
+    def on_link_up(self, peer: int) -> None:
         """Notify a reconnected replica that the keyspace uses TTLs, by requesting its time."""
         if self.index.first_ms != NEVER and peer in self.group.core.current.nodes:
-            self._ask_clock(peer)
+            self._request_clock(peer)
 
     # -- clocks
 
@@ -140,19 +140,19 @@ class Reclaimer:
     def on_clock(self, peer: int, reply: messages.ClockReply) -> None:
         """Record a replica's time."""
         self._clocks[peer] = reply.wall_ms
-        self.due_ns = min(self.due_ns, self.context.now_ns + BUSY_NS)
+        self.deadline_ns = min(self.deadline_ns, self.context.now_ns + BUSY_NS)
         self.context.dirty[self.group.key] = None
 
-    def _ask_clocks(self) -> None:
+    def _request_clocks(self) -> None:
         context = self.context
-        if context.now_ns - self._asked_ns < IDLE_NS:
+        if context.now_ns - self._requested_ns < IDLE_NS:
             return
-        self._asked_ns, self._clocks = context.now_ns, {}
+        self._requested_ns, self._clocks = context.now_ns, {}
         for node in self.group.core.current.nodes:
             if node != context.node:
-                self._ask_clock(node)
+                self._request_clock(node)
 
-    def _ask_clock(self, peer: int) -> None:
+    def _request_clock(self, peer: int) -> None:
         if self.context.format >= WITH_ENTRY_FORMATS:
             self.context.send(peer, self.group.number, messages.KIND_CLOCK_REQUEST, b"")
 
@@ -164,7 +164,7 @@ class Reclaimer:
 
     # -- steps
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Run one bounded step of scanning and reclaiming, and schedule the next."""
         index, context = self.index, self.context
         before_ms, busy = self._agreed_ms(), False
@@ -176,11 +176,11 @@ class Reclaimer:
             self._watch(announce=index.first_ms != NEVER)
         if index.first_ms <= context.wall_ms - MARGIN_MS and self._may_write():
             busy = self._reclaim(before_ms if self._stability is None else self._stable(before_ms))
-            self._ask_clocks()
+            self._request_clocks()
         if busy or index.scanning:
-            self.due_ns = context.now_ns + BUSY_NS
+            self.deadline_ns = context.now_ns + BUSY_NS
         else:
-            self.due_ns = NEVER if index.first_ms == NEVER else context.now_ns + IDLE_NS
+            self.deadline_ns = NEVER if index.first_ms == NEVER else context.now_ns + IDLE_NS
 
     def _may_write(self) -> bool:
         """Return True if this replica may reclaim data now.
@@ -218,7 +218,7 @@ class Reclaimer:
                 size += len(cell)
                 self._reclaim_key(key, cell, before_ms)
         if self._stability is not None and not index.has_due(before_ms):
-            self._mark()
+            self._write_marker()
         return index.has_due(before_ms)
 
     def _reclaim_key(self, key: bytes, cell: bytes, before_ms: int) -> None:
@@ -237,9 +237,9 @@ class Reclaimer:
             self._trimming.trim(self.context.now_ns, key, remainder)
         else:
             self._running[key] = len(cell)
-            self._write(key, Reclaim(before_ms), partial(self._reclaimed, key))
+            self._write(key, Reclaim(before_ms), partial(self._on_reclaimed, key))
 
-    def _reclaimed(self, key: bytes, outcome: Outcome) -> None:
+    def _on_reclaimed(self, key: bytes, outcome: Outcome) -> None:
         """Index `key` again if it still has a deadline: the operation may have failed, or left other fields
         with a TTL.
         """
@@ -249,7 +249,7 @@ class Reclaimer:
             self.index.add(key, max(deadline_ms, self.context.wall_ms - MARGIN_MS + STAGGER_MS))
             self._arm()
 
-    def _mark(self) -> None:
+    def _write_marker(self) -> None:
         """Write a gossip marker if expired keys are waiting for one.
 
         Once the marker is stable, this replica has every write that the others accepted before receiving it.
@@ -259,10 +259,10 @@ class Reclaimer:
         if not waits and not self._running and self.index.has_due(before_ms):
             key = self.index.first_key
             self._running[key] = 0
-            self._write(key, Marker(), partial(self._marked, key, before_ms))
+            self._write(key, Marker(), partial(self._on_marker_written, key, before_ms))
 
-    def _marked(self, key: bytes, before_ms: int, outcome: Outcome) -> None:
-        self._reclaimed(key, outcome)
+    def _on_marker_written(self, key: bytes, before_ms: int, outcome: Outcome) -> None:
+        self._on_reclaimed(key, outcome)
         if isinstance(outcome, Answered):
             self._marker = (outcome.token, before_ms)
 

@@ -33,7 +33,7 @@ class KeyWalk:
         self.pages: dict[int, PageReply] = {}
         self.since_ns = run.arrived_ns
         """The time at which the command arrived or last completed a page."""
-        self.due_ns = run.arrived_ns
+        self.deadline_ns = run.arrived_ns
         self.request = 0
         """The ID of the catch-up read that a listing in a gossip keyspace is waiting for, or 0."""
         self._found: list[bytes] = []
@@ -54,7 +54,7 @@ class KeyWalk:
             self.position, self.count, self._wraps = number * SPREAD % HASHES, RANDOM_CELLS, True
         matcher(self.pattern)
 
-    def take(self, keys: list[ListedKey], following: int) -> bytes | None:
+    def on_page(self, keys: list[ListedKey], following: int) -> bytes | None:
         """Consume a merged page, and return the command's reply, or None if more pages are needed."""
         self.position = following
         if self.name == "dbsize":

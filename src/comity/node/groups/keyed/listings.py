@@ -25,7 +25,7 @@ from comity.store import replies
 from comity.store.errors import CommandError
 
 RETRY_NS = 100 * MILLISECOND_NS
-MOST_WALKS = 1024
+MAX_WALKS = 1024
 
 
 class Listings:
@@ -36,7 +36,7 @@ class Listings:
         self.context = group.context
         self.walks: dict[KeyWalk, None] = {}
         self._versioned = group.core if isinstance(group.core, VersionedCore) else None
-        self._silent: set[int] = set()
+        self._unresponsive: set[int] = set()
         """The replicas that an `eventual` listing does not wait for until they respond again."""
 
     @property
@@ -47,14 +47,14 @@ class Listings:
         return self._versioned is not None and self.context.format >= WITH_ENTRY_FORMATS
 
     @property
-    def due_ns(self) -> int:
+    def deadline_ns(self) -> int:
         """Return the earliest deadline of any listing in progress."""
-        return min([walk.due_ns for walk in self.walks], default=NEVER)
+        return min([walk.deadline_ns for walk in self.walks], default=NEVER)
 
     def begin(self, run: CommandGroup) -> None:
         """Start a KEYS, SCAN, DBSIZE or RANDOMKEY command, or reject it if too many are in progress."""
         group, connection = self.group, run.connection
-        if len(self.walks) >= MOST_WALKS:
+        if len(self.walks) >= MAX_WALKS:
             group.clients.answer(connection, OVERLOADED)
             return
         try:
@@ -66,27 +66,27 @@ class Listings:
         self.walks[walk] = None
         self.context.dirty[group.key] = None
         if group.semantics.kind == "lattice":
-            walk.due_ns = walk.since_ns + self.context.bounds.request_deadline_ns
-            walk.request = group.catch_up(run, partial(self._caught_up, walk))
+            walk.deadline_ns = walk.since_ns + self.context.bounds.request_deadline_ns
+            walk.request = group.catch_up(run, partial(self._on_caught_up, walk))
 
-    def _caught_up(self, walk: KeyWalk, outcome: Outcome) -> None:
+    def _on_caught_up(self, walk: KeyWalk, outcome: Outcome) -> None:
         walk.request = 0
         if isinstance(outcome, Answered):
-            walk.due_ns = self.context.now_ns
+            walk.deadline_ns = self.context.now_ns
             self.context.dirty[self.group.key] = None
         else:
             self._end(walk, self.group.error_of(outcome))
 
-    def wake(self) -> None:
+    def on_timer(self) -> None:
         """Advance each listing that is due by at most one page, and fail those that have timed out."""
         now_ns = self.context.now_ns
-        for walk in [walk for walk in self.walks if walk.due_ns <= now_ns]:
+        for walk in [walk for walk in self.walks if walk.deadline_ns <= now_ns]:
             if now_ns - walk.since_ns >= self.context.bounds.request_deadline_ns:
                 self._fail(walk, NO_QUORUM)
             else:
                 self._collect(walk)
 
-    def give_up(self) -> None:
+    def fail_all(self) -> None:
         """Fail all listings in progress, because this node no longer serves the keyspace."""
         for walk in list(self.walks):
             self._fail(walk, NO_QUORUM)
@@ -112,7 +112,7 @@ class Listings:
         request = PageRequest(
             context.incarnation, walk.number, walk.epoch, walk.position, walk.count, walk.pattern
         )
-        walk.due_ns = context.now_ns + RETRY_NS
+        walk.deadline_ns = context.now_ns + RETRY_NS
         try:
             if context.node not in walk.pages and (page := self._page(request)):
                 walk.pages[context.node] = page
@@ -121,8 +121,8 @@ class Listings:
             return
         missing = [node for node in self._peers() if node not in walk.pages]
         if retry:
-            self._silent.update(missing)
-        if not self._covered(walk):
+            self._unresponsive.update(missing)
+        if not self._has_enough_pages(walk):
             for node in missing:
                 context.send(node, self.group.number, messages.KIND_PAGE_REQUEST, messages.encode(request))
         self._merge(walk)
@@ -131,20 +131,20 @@ class Listings:
         view = self.group.core.current
         return sorted({*view.nodes, *view.outgoing} - {self.context.node}) if self.merges else []
 
-    def _covered(self, walk: KeyWalk) -> bool:
+    def _has_enough_pages(self, walk: KeyWalk) -> bool:
         if self._versioned is None or not self.merges:
             return True
-        return self._versioned.covers(walk.pages)
+        return self._versioned.is_read_quorum(walk.pages)
 
     def _merge(self, walk: KeyWalk) -> None:
         """Merge the replicas' pages and advance `walk`, if enough replicas have responded."""
-        if not self._covered(walk):
-            waits = any(node not in walk.pages and node not in self._silent for node in self._peers())
+        if not self._has_enough_pages(walk):
+            waits = any(node not in walk.pages and node not in self._unresponsive for node in self._peers())
             if waits or not walk.pages or walk.run.level != EVENTUAL:
                 return
-        reply = walk.take(*merge_pages(walk.pages.values(), self.context.wall_ms))
+        reply = walk.on_page(*merge_pages(walk.pages.values(), self.context.wall_ms))
         walk.number, walk.pages, walk.since_ns = 0, {}, self.context.now_ns
-        walk.due_ns = self.context.now_ns + 1  # The next page waits for another turn.
+        walk.deadline_ns = self.context.now_ns + 1  # The next page waits for another turn.
         if reply is not None:
             self._end(walk, reply)
 
@@ -175,7 +175,7 @@ class Listings:
 
     def on_reply(self, peer: int, page: PageReply) -> None:
         """Add a replica's page to the listing that requested it. Stale pages are ignored."""
-        self._silent.discard(peer)
+        self._unresponsive.discard(peer)
         if page.incarnation != self.context.incarnation:
             return
         for walk in self.walks:

@@ -23,12 +23,12 @@ def read_page(cells: KeyedStore, request: PageRequest, describe: Describe) -> Pa
 
     Keys with the same hash are never split across pages. Raises `CommandError` for a bad pattern.
     """
-    matches, most = matcher(request.pattern), max(min(request.count, PAGE_CELLS), 1)
+    matches, limit = matcher(request.pattern), max(min(request.count, PAGE_CELLS), 1)
     keys: list[ListedKey] = []
     key_bytes = cell_bytes = 0
     last = -1
     for visited, (place, name, cell) in enumerate(cells.peek_walk(request.position)):
-        full = visited >= most or key_bytes >= PAGE_KEY_BYTES or cell_bytes >= PAGE_CELL_BYTES
+        full = visited >= limit or key_bytes >= PAGE_KEY_BYTES or cell_bytes >= PAGE_CELL_BYTES
         if full and place != last:
             return PageReply(request.incarnation, request.number, keys, place)
         last, cell_bytes = place, cell_bytes + len(cell)

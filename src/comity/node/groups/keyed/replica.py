@@ -19,7 +19,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.idempotency import NODE_CLIENT_PREFIX
-from comity.node.groups.keyed.expiry import Reclaimer
+from comity.node.groups.keyed.expiry import ExpiryReclaimer
 from comity.node.groups.keyed.listings import Listings
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, ReplyMerger
 from comity.node.groups.local import KeyedReplicaBase
@@ -47,7 +47,7 @@ from comity.replica import (
 from comity.store import scan
 from comity.store.access_tracker import AccessTracker
 from comity.store.command_table import keys_of, wrong_arity
-from comity.store.commands.migration import GIVE
+from comity.store.commands.migration import EXPORT_KEY
 from comity.store.keyed_store import CLIENT, KeyedStore
 from comity.store.limits import FORMAT_1_REQUEST_BYTES
 from comity.store.registers import padded_length
@@ -77,7 +77,7 @@ different keys.
 ONE_BY_ONE = {"mget": b"GET", "mset": b"SET"}
 """The single-key form of each `per_key` command that has a different name."""
 
-TOO_MUCH = "ERR the reply would exceed %d bytes: request fewer keys at a time"
+REPLY_TOO_LARGE = "ERR the reply would exceed %d bytes: request fewer keys at a time"
 NOT_READ = (
     b"-TRYAGAIN too many large replies are pending on this node: nothing was done; request fewer "
     b"keys at a time\r\n"
@@ -92,7 +92,7 @@ class KeyedReplica(KeyedReplicaBase):
     """Connects this node's clients to the core and the store of one leaderless group."""
 
     validates_commands = True
-    uses: AccessTracker | None = None
+    access_tracker: AccessTracker | None = None
     """Recent accesses to keys, while an LRU or LFU eviction policy needs them."""
 
     def __init__(
@@ -138,7 +138,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.kept_bytes = 0
         """The total size of the large replies that wait for the rest of their request."""
         self.key_listings = Listings(self)
-        self.reclaimer = Reclaimer(self)
+        self.reclaimer = ExpiryReclaimer(self)
 
     # -- commands
 
@@ -178,9 +178,11 @@ class KeyedReplica(KeyedReplicaBase):
             elif run.level == LINEARIZABLE:
                 reason = "it would not be atomic on several keys; send one command per key"
             elif route.name == "mget":
-                most = self.bounds.waiting_bytes
+                max_bytes = self.bounds.waiting_bytes
                 return (
-                    None if self._estimate_bytes(route, args, keys) <= most else resp.error(TOO_MUCH % most)
+                    None
+                    if self._estimate_bytes(route, args, keys) <= max_bytes
+                    else resp.error(REPLY_TOO_LARGE % max_bytes)
                 )
         if reason is None:
             return None
@@ -231,8 +233,8 @@ class KeyedReplica(KeyedReplicaBase):
             self.key_listings.begin(run)
             return
         connection.begin(LOG, self.number, run.count)
-        if self.uses is not None and run.finish is None:
-            self.uses.record_reads(run.commands, self.machine.applied)
+        if self.access_tracker is not None and run.finish is None:
+            self.access_tracker.record_reads(run.commands, self.machine.applied)
         run.size = sum([sum(map(len, args)) for args in run.commands])
         self.waiting_bytes += run.size
         quorums = (connection.read_quorum, connection.write_quorum)
@@ -270,11 +272,11 @@ class KeyedReplica(KeyedReplicaBase):
             gather = ReplyMerger(route.name, writes, [b""] * len(keys), len(keys))
             name = ONE_BY_ONE.get(route.name, args[0])
             for position, key in enumerate(keys):
-                words = [name, key, args[2 + 2 * position]] if route.name == "mset" else [name, key]
-                self._begin(KeyedSubRequest(owner, slot, key, words, writes, gather, position))
+                key_args = [name, key, args[2 + 2 * position]] if route.name == "mset" else [name, key]
+                self._begin(KeyedSubRequest(owner, slot, key, key_args, writes, gather, position))
 
-    def count_keys(self, most: int = scan.MAX_EXACT_COUNT) -> tuple[int | None, bool]:
-        return scan.count_cells(self.machine.peek_walk, self._exists, most)
+    def count_keys(self, limit: int = scan.MAX_EXACT_COUNT) -> tuple[int | None, bool]:
+        return scan.count_cells(self.machine.peek_walk, self._exists, limit)
 
     def _exists(self, cell: bytes) -> bool:
         value = self.core.client_value(cell)
@@ -345,7 +347,7 @@ class KeyedReplica(KeyedReplicaBase):
 
     def on_link_up(self, peer: int) -> None:
         """Tell a reconnected peer, which may have missed it, that the keyspace uses TTLs."""
-        self.reclaimer.link_up(peer)
+        self.reclaimer.on_link_up(peer)
 
     def apply_view(self, view: View) -> None:
         """Apply a view, and rescan for expired keys, because responsibility for them may have changed."""
@@ -396,7 +398,7 @@ class KeyedReplica(KeyedReplicaBase):
 
     def error_of(self, outcome: Outcome) -> bytes:
         """Return the error reply for an operation that did not succeed."""
-        return self._refusal(outcome) if isinstance(outcome, Refused) else INDETERMINATE
+        return self._rejection_reply(outcome) if isinstance(outcome, Refused) else INDETERMINATE
 
     def export_key(
         self, key: bytes, then: Callable[[Outcome], None], token: bytes = b"", quorum: int = 0
@@ -406,7 +408,7 @@ class KeyedReplica(KeyedReplicaBase):
         """
         operation = KeyOperation(
             key=key,
-            payload=self.semantics.payload(2, [[GIVE, key]], key),
+            payload=self.semantics.payload(2, [[EXPORT_KEY, key]], key),
             writes=False,
             level=self.guarantees.levels[0],
             token=token or self._floor(),
@@ -429,12 +431,12 @@ class KeyedReplica(KeyedReplicaBase):
                     tokens[self.number] = self.core.join_tokens(before, token) if before else token
             self._done(part, outcome.reply)
         elif isinstance(outcome, Refused):
-            self._done(part, self._refusal(outcome))
+            self._done(part, self._rejection_reply(outcome))
         else:
             self._done(part, INDETERMINATE)
 
-    def _refusal(self, outcome: Refused, *, late: bool = False) -> bytes:
-        return NO_QUORUM if late else refusal_of(outcome)
+    def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
+        return NO_QUORUM if late else rejection_reply(outcome)
 
     def _done(self, part: KeyedSubRequest, answer: bytes) -> None:
         owner = part.owner
@@ -508,9 +510,9 @@ class KeyedReplica(KeyedReplicaBase):
     def send_pending(self, now_ns: int) -> None:
         """Advance key listings and expiry, and start the held requests for which there is capacity now."""
         if self.key_listings.walks:
-            self.key_listings.wake()
-        if self.reclaimer.due_ns <= now_ns:
-            self.reclaimer.wake()
+            self.key_listings.on_timer()
+        if self.reclaimer.deadline_ns <= now_ns:
+            self.reclaimer.on_timer()
         self.poll_ns = NEVER
         while self.held:
             owner = next(iter(self.held.values()))
@@ -523,7 +525,7 @@ class KeyedReplica(KeyedReplicaBase):
     def records(self) -> Sequence[Record]:
         """Return this turn's changes to the store as one WAL record."""
         if self.reclaimer.watching or self.semantics.meaning.made_deadline:
-            self.reclaimer.written(self.machine.puts)
+            self.reclaimer.on_written(self.machine.puts)
         record = self.machine.record()
         if record is None:
             return ()
@@ -535,14 +537,14 @@ class KeyedReplica(KeyedReplicaBase):
         return (Record(*record),)
 
     def deadline_ns(self) -> int:
-        deadline = min(self.core.deadline_ns, self.poll_ns, self.reclaimer.due_ns)
+        deadline = min(self.core.deadline_ns, self.poll_ns, self.reclaimer.deadline_ns)
         if self.key_listings.walks:
-            deadline = min(deadline, self.key_listings.due_ns)
+            deadline = min(deadline, self.key_listings.deadline_ns)
         if self.runs:
             deadline = min(deadline, self.oldest_ns() + self.bounds.request_deadline_ns)
         return deadline
 
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         """Run the core's timer, and time out requests."""
         if self.core.deadline_ns <= now_ns:
             self.core.wake(now_ns)
@@ -558,13 +560,14 @@ class KeyedReplica(KeyedReplicaBase):
             self._deliver(owner, [OVERLOADED] * owner.missing)
             return
         behind = [part for waiting in owner.busy.values() for part in waiting]
-        asked, owner.in_flight, owner.busy = owner.in_flight, {}, {}
+        in_flight, owner.in_flight, owner.busy = owner.in_flight, {}, {}
         self.queued_operations -= len(behind)
-        for request, part in asked.items():
+        for request, part in in_flight.items():
             del self.core_callbacks[request]
             outcome = self.core.abandon(now_ns, request)
             self._answer(
-                part, self._refusal(outcome, late=True) if isinstance(outcome, Refused) else INDETERMINATE
+                part,
+                self._rejection_reply(outcome, late=True) if isinstance(outcome, Refused) else INDETERMINATE,
             )
         for part in behind:
             self._answer(part, NO_QUORUM)
@@ -580,7 +583,7 @@ class KeyedReplica(KeyedReplicaBase):
     def fail_pending(self) -> None:
         for owner in list(self.runs.values()):
             self._time_out(owner, self.context.now_ns)
-        self.key_listings.give_up()
+        self.key_listings.fail_all()
 
     # -- compaction
 
@@ -640,7 +643,7 @@ class KeyedReplica(KeyedReplicaBase):
         ), "operations are under way that belong to no run, or are no more"
 
 
-def refusal_of(outcome: Refused) -> bytes:
+def rejection_reply(outcome: Refused) -> bytes:
     """Return the error reply for an operation that the core rejected."""
     if outcome.reason == REASON_INVALID:
         return resp.error(f"ERR {outcome.detail}")

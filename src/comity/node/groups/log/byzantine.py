@@ -53,10 +53,10 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         machine: ByzantineStateMachine,
     ) -> None:
         super().__init__(context, clients, peers, jobs, number, name, protocol, core, machine)
-        self.orders = SignedRequests(self.context, self.clients, self.core, self.key)
+        self.signed_requests = SignedRequests(self.context, self.clients, self.core, self.key)
         self._members = self.core.members
         self._opening: SnapshotRead | None = None
-        self._told_time_ns = 0
+        self._expiry_checked_ns = 0
 
     # -- ordinary clients
 
@@ -88,14 +88,14 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         """Execute the commands of local clients. Reject proxied commands, and writes that do not fit in a
         block.
         """
-        most = self.core.options.block_bytes - BATCH_BYTES
+        max_bytes = self.core.options.block_bytes - BATCH_BYTES
         if (
             run.connection.proxied_group >= 0 and not run.connection.is_subrequest
         ) or run.connection.importing:
             error = f"ERR keyspace '{self.name}' is Byzantine and does not accept proxied commands"
-        elif run.mode != READ and run.size > BATCH_BYTES and max(map(_size, run.commands)) > most:
+        elif run.mode != READ and run.size > BATCH_BYTES and max(map(_size, run.commands)) > max_bytes:
             error = (
-                f"ERR a command for '{self.name}' can have at most {most} bytes (block_bytes): "
+                f"ERR a command for '{self.name}' can have at most {max_bytes} bytes (block_bytes): "
                 "nothing was done"
             )
         else:
@@ -117,17 +117,17 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         """
         self.writes.push(now_ns, self.context.node)
         self.reads.start_round(now_ns)
-        self.orders.check()
-        if now_ns >= self._told_time_ns + SECOND_NS and not self.core.pool:
-            self._told_time_ns = now_ns
+        self.signed_requests.check()
+        if now_ns >= self._expiry_checked_ns + SECOND_NS and not self.core.pool:
+            self._expiry_checked_ns = now_ns
             if (self.machine.next_expiry_ms() or NEVER) <= self.context.wall_ms:
                 self.core.submit_signed(BARRIER, b"")
 
-    def apply(self, now_ns: int, most: int) -> bool:
+    def apply(self, now_ns: int, limit: int) -> bool:
         """Apply decided blocks, and take a requested checkpoint once the engine is flushed up to
         its height.
         """
-        more = super().apply(now_ns, most)
+        more = super().apply(now_ns, limit)
         if self.core.members is not self._members:
             self._members = self.core.members
             self.peers.members_changed()
@@ -143,7 +143,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         stamp_ms, batches, orders = contents_of(entry.payload)
         for answer in self.machine.apply_block(entry.index, entry.term, stamp_ms, batches):
             if answer.origin >= FIRST_SESSION_ORIGIN:
-                self.orders.done(orders.pop(0), entry.index, answer.replies)
+                self.signed_requests.done(orders.pop(0), entry.index, answer.replies)
             else:
                 self.writes.answer(answer.sequence, answer.replies)
         own = self.context.node, self.context.incarnation
@@ -154,10 +154,10 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
                 pending.sent = False  # It was ordered before its predecessor and skipped, so resend it.
                 self.context.dirty[self.key] = None
 
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         """Also time out signed requests. The core's timer fires often enough while any are pending."""
-        super().wake(now_ns)
-        self.orders.expire(now_ns - self.bounds.request_deadline_ns)
+        super().on_timer(now_ns)
+        self.signed_requests.expire(now_ns - self.bounds.request_deadline_ns)
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """Reject the message: only the core communicates with the other replicas."""
@@ -179,10 +179,10 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
 
     def _read(self, request: SnapshotRead) -> None:
         found: list[SnapshotChunkData | None] = [None]
-        most, kept = self.core.options.chunk_bytes, set(self.core.transfer_server.checkpoints)
+        max_bytes, kept = self.core.options.chunk_bytes, set(self.core.transfer_server.checkpoints)
 
         def run() -> None:
-            found[0] = self.machine.checkpoint_chunk(request.cursor, request.snapshot, most, kept)
+            found[0] = self.machine.checkpoint_chunk(request.cursor, request.snapshot, max_bytes, kept)
 
         def then() -> None:
             data, chunk = found[0], None

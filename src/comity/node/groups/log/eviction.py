@@ -70,8 +70,8 @@ class Eviction:
         if self.policy == "noeviction":
             return OUT_OF_MEMORY if self.budget.is_full(self) else None
         context = self.machine.context
-        mortal = context.expiry.count if self.policy.startswith("volatile") else context.keys
-        return OUT_OF_MEMORY if not mortal and self.excess() > 0 else None
+        evictable = context.expiry.count if self.policy.startswith("volatile") else context.keys
+        return OUT_OF_MEMORY if not evictable and self.excess() > 0 else None
 
     # -- choosing victims
 
@@ -83,18 +83,18 @@ class Eviction:
             self.machine.access_tracker.generation_keys = max(
                 MIN_GENERATION_KEYS, self.machine.context.keys // 4
             )
-        words = [NAME]
+        args = [NAME]
         for _ in range(MAX_SAMPLES):
             for key, cell in self._sample_victims():
-                words += (key, b"%d" % cell[1])
+                args += (key, b"%d" % cell[1])
                 excess -= weight_of(key, cell[0])
                 if excess <= 0:
                     break
             if excess <= 0:
                 break
-        if len(words) > 1:
+        if len(args) > 1:
             self._in_flight = True
-            submit(self.log, [words], self._done)
+            submit(self.log, [args], self._done)
 
     def _sample_victims(self) -> list[tuple[bytes, Cell]]:
         """Sample keys from a pseudo-random position in hash order, and return those that the policy ranks

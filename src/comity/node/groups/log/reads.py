@@ -137,20 +137,20 @@ class ReadPipeline:
         else:
             self.awaiting_apply.append((outcome.index, found.started_ms, found.runs))
 
-    def _is_readable(self, index: int, asked_ms: int) -> bool:
+    def _is_readable(self, index: int, requested_ms: int) -> bool:
         """Return whether reads with this read index and expiry cutoff can run now.
 
         The index must be applied. The leader also waits until the log's clock has expired the keys that were
-        due at `asked_ms`; the entry that advances the clock is already on its way.
+        due at `requested_ms`; the entry that advances the clock is already on its way.
         """
         log = self.log
         machine = log.machine
         if index > machine.applied or log.installing or log.frozen:
             return False
-        if machine.stamp_ms >= asked_ms or not log.is_leader or self.disk.wal_blocked_reason:
+        if machine.stamp_ms >= requested_ms or not log.is_leader or self.disk.wal_blocked_reason:
             return True
         due = machine.next_expiry_ms()
-        return due is None or due > asked_ms
+        return due is None or due > requested_ms
 
     def _has_budget(self) -> bool:
         """Return whether this turn's budget for read replies is not used up. If it is, schedule
@@ -208,11 +208,11 @@ class ReadPipeline:
     def release(self) -> None:
         """Execute the reads whose index has been applied."""
         at, self.awaiting_apply = self.awaiting_apply, []
-        for index, asked_ms, runs in at:
-            if self._has_budget() and self._is_readable(index, asked_ms):
+        for index, requested_ms, runs in at:
+            if self._has_budget() and self._is_readable(index, requested_ms):
                 self._execute(runs)
             else:
-                self.awaiting_apply.append((index, asked_ms, runs))
+                self.awaiting_apply.append((index, requested_ms, runs))
 
     def requeue_unsent(self) -> None:
         """Requeue all unanswered reads, because their keys may have a new owner."""
@@ -267,7 +267,9 @@ class ReadPipeline:
 
         self.waiting = fresh(self.waiting)
         self.awaiting_apply = [
-            (index, asked_ms, kept) for index, asked_ms, runs in self.awaiting_apply if (kept := fresh(runs))
+            (index, requested_ms, kept)
+            for index, requested_ms, runs in self.awaiting_apply
+            if (kept := fresh(runs))
         ]
         if self.round is not None:
             self.round.runs = fresh(self.round.runs)

@@ -105,9 +105,9 @@ class LogReplica(LogReplicaBase):
     def submit(self, run: CommandGroup) -> None:
         """Pass the commands to the read path or the write path."""
         self.commands += run.count
-        carrier = self.reads if run.mode == READ else self.writes
-        carrier.submit(run)
-        if not carrier.held:  # Otherwise the event that they wait for schedules a turn.
+        pipeline = self.reads if run.mode == READ else self.writes
+        pipeline.submit(run)
+        if not pipeline.held:  # Otherwise the event that they wait for schedules a turn.
             self.context.dirty[self.key] = None
 
     def can_pipeline(self, connection: Connection, kind: int) -> bool:
@@ -208,8 +208,8 @@ class LogReplica(LogReplicaBase):
         self._deferred_turns += 1
         return True
 
-    def apply(self, now_ns: int, most: int) -> bool:
-        """Apply about `most` bytes of committed entries, and release the reads that waited for them.
+    def apply(self, now_ns: int, limit: int) -> bool:
+        """Apply about `limit` bytes of committed entries, and release the reads that waited for them.
 
         Return whether more can be applied without waiting for a flush. A replica that no client uses yet
         applies in the background, at a throttled rate.
@@ -226,7 +226,7 @@ class LogReplica(LogReplicaBase):
         self._deferred_turns = 0
         changes, tails = machine.changes, self.context.backup_buffer
         size = 0
-        while self.committed and size < most and not jobs.full:
+        while self.committed and size < limit and not jobs.full:
             entry = self.committed.popleft()
             size += len(entry.payload)
             self.committed_bytes -= len(entry.payload)
@@ -313,7 +313,7 @@ class LogReplica(LogReplicaBase):
     def oldest_ns(self) -> int:
         return min(self.writes.oldest_ns(), self.reads.oldest_ns())
 
-    def wake(self, now_ns: int) -> None:
+    def on_timer(self, now_ns: int) -> None:
         """Run the core's timer, look for undecided transactions, retry reads and time out requests."""
         if self.core.deadline_ns <= now_ns:
             self.core.wake(now_ns)
@@ -394,10 +394,10 @@ class LogReplica(LogReplicaBase):
         """Return the core's hard state and compaction point as WAL records."""
         return self.core.checkpoint()
 
-    def retained_records(self, most_bytes: int) -> Sequence[Record]:
+    def retained_records(self, max_bytes: int) -> Sequence[Record]:
         """Return the core's log entries, unless they are too large or a snapshot is about to replace them."""
         entries = self.core.entries  # A core that predates this method may keep its log under the name.
-        return entries(most_bytes) if callable(entries) and not self.installing else ()
+        return entries(max_bytes) if callable(entries) and not self.installing else ()
 
     # -- introspection
 
@@ -426,7 +426,7 @@ class LogReplica(LogReplicaBase):
     def view(self) -> View | None:
         return getattr(self.core, "current", None) if self.uses_views else None
 
-    def count_keys(self, most: int = MAX_EXACT_COUNT) -> tuple[int | None, bool]:
+    def count_keys(self, limit: int = MAX_EXACT_COUNT) -> tuple[int | None, bool]:
         return self.machine.stats()["keys"], True
 
     def digest(self) -> tuple[int, bytes]:

@@ -53,7 +53,7 @@ class SignedRequests:
         signing.
         """
 
-    def take(self, run: CommandGroup, request: Request) -> None:
+    def submit(self, run: CommandGroup, request: Request) -> None:
         """Queue a client's signed request for verification, or reject it if the queue is full."""
         size = sum([len(each.payload) for _, each in self.unchecked])
         if len(self.unchecked) >= MAX_UNVERIFIED or size > KEPT_BYTES:
@@ -111,19 +111,19 @@ class SignedRequests:
         digest = request.digest(self.core.identity)
         if digest in self.kept:
             return
-        testimony = self.kept[digest] = SignedReply(digest, height, replies, self.context.node)
-        self.kept_bytes += _size(testimony)
+        signed_reply = self.kept[digest] = SignedReply(digest, height, replies, self.context.node)
+        self.kept_bytes += _size(signed_reply)
         while self.kept_bytes > KEPT_BYTES and len(self.kept) > 1:
             _, oldest = self.kept.popitem(last=False)
             self.kept_bytes -= _size(oldest)
             self._replies.pop(oldest.request, None)
         if runs := self.waiting.pop(digest, None):
-            self.clients.deliver(runs, [self._reply(testimony)] * len(runs))
+            self.clients.deliver(runs, [self._reply(signed_reply)] * len(runs))
 
-    def _reply(self, testimony: SignedReply) -> bytes:
-        if testimony.request not in self._replies:
-            self._replies[testimony.request] = resp.bulk(testimony.signed(self.core.context.secret))
-        return self._replies[testimony.request]
+    def _reply(self, signed_reply: SignedReply) -> bytes:
+        if signed_reply.request not in self._replies:
+            self._replies[signed_reply.request] = resp.bulk(signed_reply.signed(self.core.context.secret))
+        return self._replies[signed_reply.request]
 
     def expire(self, limit_ns: int) -> None:
         """Report the requests that arrived at or before `limit_ns` as indeterminate."""
@@ -131,6 +131,6 @@ class SignedRequests:
             self.clients.deliver_error(self.waiting.pop(digest), INDETERMINATE)
 
 
-def _size(testimony: SignedReply) -> int:
-    replies = testimony.replies or ()
+def _size(signed_reply: SignedReply) -> int:
+    replies = signed_reply.replies or ()
     return ANSWER_BYTES + sum(map(len, replies)) + 40 * len(replies)

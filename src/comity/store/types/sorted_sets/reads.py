@@ -112,13 +112,13 @@ def query_range(
     `options` holds the options that the command allows, plus REVERSED if it always runs backwards.
     """
     offset, count, limited, with_scores, reverse = 0, -1, False, False, b"REVERSED" in options
-    words = iter(args[at + 3 :])
-    for word in words:
+    remaining = iter(args[at + 3 :])
+    for word in remaining:
         name = word.upper()
         if name not in options:
             raise syntax_error()
         if name == b"LIMIT":
-            low, high = next(words, None), next(words, None)
+            low, high = next(remaining, None), next(remaining, None)
             if low is None or high is None:
                 raise syntax_error()
             offset, count, limited = integer(low), integer(high), True

@@ -64,16 +64,22 @@ def _signed(number: int) -> int:
 
 def encode_stream(value: Value) -> bytes:
     """Encode a stream as a DUMP payload without the footer."""
-    tree, facts = value.trees[0], metadata_of(value)
+    tree, metadata = value.trees[0], metadata_of(value)
     starts = range(0, len(tree), ENTRIES)
     parts = [bytes((NEWEST,)), length(len(starts))]
     for start in starts:
         spans = tree.spans(start, min(start + ENTRIES, len(tree)))
         parts.append(_pack([pair for span in spans for pair in zip(*span, strict=True)]))
     first = tree.at(0)[0] if len(tree) else ZERO_ID
-    parts += [length(len(tree)), _id(facts.last), _id(first), _id(facts.deleted), length(facts.added)]
-    parts.append(length(len(facts.groups)))
-    for name, group in facts.groups.items():
+    parts += [
+        length(len(tree)),
+        _id(metadata.last),
+        _id(first),
+        _id(metadata.deleted),
+        length(metadata.added),
+    ]
+    parts.append(length(len(metadata.groups)))
+    for name, group in metadata.groups.items():
         pel = PendingEntries(value, group)
         places = pel.all()
         parts += [string(name), _id(group.last), length(group.read % (2 * INT64_LIMIT)), length(len(places))]
@@ -160,27 +166,27 @@ def _read(value: Value, reader: _StreamReader, form: int) -> Value:
             tree.put(place, pack(fields))
     if reader.length()[0] != len(tree):
         raise FormatError("another number of entries than it says")
-    facts = StreamMetadata(last=reader.id(), added=len(tree))
+    metadata = StreamMetadata(last=reader.id(), added=len(tree))
     if form > OLDEST:
         reader.id()
-        facts = facts._replace(deleted=reader.id(), added=reader.count())
-    if facts.last < last:
+        metadata = metadata._replace(deleted=reader.id(), added=reader.count())
+    if metadata.last < last:
         raise FormatError("entries behind the last one")
     for _ in range(reader.length()[0]):
-        facts = _group(reader, value, facts, form)
+        metadata = _group(reader, value, metadata, form)
     if reader.at != len(reader.data):
         raise FormatError("more than a stream")
-    value.facts = facts
+    value.metadata = metadata
     return value
 
 
-def _group(reader: _StreamReader, value: Value, facts: StreamMetadata, form: int) -> StreamMetadata:
+def _group(reader: _StreamReader, value: Value, metadata: StreamMetadata, form: int) -> StreamMetadata:
     """Read one consumer group into the stream, and return the updated metadata."""
     name, last = reader.string(), reader.id()
-    if name in facts.groups:
+    if name in metadata.groups:
         raise FormatError("a group that is there twice")
     read = reader.length()[0] if form > OLDEST else INT64_LIMIT
-    number = facts.numbers + 1
+    number = metadata.numbers + 1
     group = Group(number, last, read if read < INT64_LIMIT else UNKNOWN, {})
     pending = {reader.take(16): (reader.time(), reader.count()) for _ in range(reader.length()[0])}
     pel = PendingEntries(value, group)
@@ -195,4 +201,4 @@ def _group(reader: _StreamReader, value: Value, facts: StreamMetadata, form: int
             pel.deliver(place, consumer, *pending.pop(place))
     if pending:
         raise FormatError("entries that are pending for nobody")
-    return facts._replace(groups={**facts.groups, name: group}, numbers=number)
+    return metadata._replace(groups={**metadata.groups, name: group}, numbers=number)

@@ -55,29 +55,29 @@ class _Trim(NamedTuple):
 _NO_TRIM = _Trim()
 
 
-def _trim_of(words: list[bytes], at: int) -> tuple[_Trim, int]:
+def _trim_of(args: list[bytes], at: int) -> tuple[_Trim, int]:
     """Parse the trimming options at index `at`, and return them with the index that follows."""
-    by_length = words[at].upper() == b"MAXLEN"
+    by_length = args[at].upper() == b"MAXLEN"
     at += 1
-    about = at < len(words) and words[at] == b"~"
-    if at < len(words) and words[at] in (b"~", b"="):
+    about = at < len(args) and args[at] == b"~"
+    if at < len(args) and args[at] in (b"~", b"="):
         at += 1
-    if at >= len(words):
+    if at >= len(args):
         raise syntax_error()
     if by_length:
-        trim = _Trim(length=integer(words[at]))
+        trim = _Trim(length=integer(args[at]))
         if trim.length < 0:
             raise CommandError(b"ERR The MAXLEN argument must be >= 0.")
     else:
-        trim = _Trim(min_id=parse_id(words[at]))
+        trim = _Trim(min_id=parse_id(args[at]))
     trim = trim._replace(approximate=about)
     at += 1
-    if at < len(words) and words[at].upper() == b"LIMIT":
+    if at < len(args) and args[at].upper() == b"LIMIT":
         if not about:
             raise CommandError(b"ERR syntax error, LIMIT cannot be used without the special ~ option")
-        if at + 1 == len(words):
+        if at + 1 == len(args):
             raise syntax_error()
-        limit = positive(words[at + 1], b"ERR The LIMIT argument must be >= 0.")
+        limit = positive(args[at + 1], b"ERR The LIMIT argument must be >= 0.")
         trim = trim._replace(limit=limit or -1)
         at += 2
     return trim, at
@@ -135,7 +135,7 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     tree, (last, deleted, added, groups, numbers) = value.trees[0], metadata_of(value)
     place = _new_id(ctx, args[at], last)
     tree.put(place, pack(fields))
-    value.facts = StreamMetadata(place, deleted, added + 1, groups, numbers)
+    value.metadata = StreamMetadata(place, deleted, added + 1, groups, numbers)
     if trim is not _NO_TRIM:
         _trimmed(tree, trim, added + 1)
     ctx.save(args[1], value)
@@ -167,8 +167,8 @@ def xdel(ctx: CommandContext, args: list[bytes]) -> bytes:
     value = ctx.for_update(args[1], STREAM)
     gone = [place for place in places if value.trees[0].remove(place)]
     if gone:
-        facts = metadata_of(value)
-        value.facts = facts._replace(deleted=max(facts.deleted, *gone))
+        metadata = metadata_of(value)
+        value.metadata = metadata._replace(deleted=max(metadata.deleted, *gone))
         ctx.save(args[1], value)
     return count_of(len(gone))
 
@@ -194,8 +194,8 @@ def xsetid(ctx: CommandContext, args: list[bytes]) -> bytes:
     found = stream(ctx, args[1])
     if found is None:
         raise CommandError(NO_SUCH_KEY)
-    tree, facts = found
-    if last < facts.deleted:
+    tree, metadata = found
+    if last < metadata.deleted:
         raise CommandError(b"ERR The ID specified in XSETID is smaller than current max_deleted_entry_id")
     if len(tree):
         if last < tree.at(len(tree) - 1)[0]:
@@ -205,8 +205,12 @@ def xsetid(ctx: CommandContext, args: list[bytes]) -> bytes:
                 b"ERR The entries_added specified in XSETID is smaller than the target stream length"
             )
     value = ctx.for_update(args[1], STREAM)
-    value.facts = StreamMetadata(
-        last, deleted or facts.deleted, added if added >= 0 else facts.added, facts.groups, facts.numbers
+    value.metadata = StreamMetadata(
+        last,
+        deleted or metadata.deleted,
+        added if added >= 0 else metadata.added,
+        metadata.groups,
+        metadata.numbers,
     )
     ctx.save(args[1], value)
     return OK

@@ -42,61 +42,61 @@ def no_group(key: bytes, group: bytes) -> CommandError:
     return CommandError(b"NOGROUP No such consumer group '%b' for key name '%b'" % (group, key))
 
 
-def with_group(facts: StreamMetadata, name: bytes, group: Group | None) -> StreamMetadata:
+def with_group(metadata: StreamMetadata, name: bytes, group: Group | None) -> StreamMetadata:
     """Return stream metadata with the group `name` replaced by `group`, or removed if that is None."""
-    groups = {each: held for each, held in facts.groups.items() if each != name}
+    groups = {each: held for each, held in metadata.groups.items() if each != name}
     if group is not None:
-        groups = {**facts.groups, name: group}
-    return facts._replace(groups=groups)
+        groups = {**metadata.groups, name: group}
+    return metadata._replace(groups=groups)
 
 
 def with_consumer(
-    facts: StreamMetadata, name: bytes, consumer_name: bytes, now_ms: int, active: bool
+    metadata: StreamMetadata, name: bytes, consumer_name: bytes, now_ms: int, active: bool
 ) -> tuple[StreamMetadata, Consumer]:
     """Create or update a consumer, and return the new stream metadata and the consumer.
 
     Its seen time becomes `now_ms`, and so does its active time if `active` is set.
     """
-    group = facts.groups[name]
+    group = metadata.groups[name]
     consumer = group.consumers.get(consumer_name)
     if consumer is None:
-        facts = facts._replace(numbers=facts.numbers + 1)
-        consumer = Consumer(facts.numbers, now_ms, -1)
+        metadata = metadata._replace(numbers=metadata.numbers + 1)
+        consumer = Consumer(metadata.numbers, now_ms, -1)
     consumer = Consumer(consumer.number, now_ms, now_ms if active else consumer.active_ms)
     group = group._replace(consumers={**group.consumers, consumer_name: consumer})
-    return with_group(facts, name, group), consumer
+    return with_group(metadata, name, group), consumer
 
 
-def _place(facts: StreamMetadata, text: bytes) -> bytes:
-    return {b"$": facts.last, b"-": ZERO_ID, b"+": LAST_ID}.get(text) or parse_id(text)
+def _parse_group_position(metadata: StreamMetadata, text: bytes) -> bytes:
+    return {b"$": metadata.last, b"-": ZERO_ID, b"+": LAST_ID}.get(text) or parse_id(text)
 
 
-def _read_count(words: list[bytes], at: int) -> int:
+def _read_count(args: list[bytes], at: int) -> int:
     """Parse an optional ENTRIESREAD at index `at`. Return `UNKNOWN` if it is absent."""
-    if len(words) == at:
+    if len(args) == at:
         return UNKNOWN
-    if len(words) != at + 2 or words[at].upper() != b"ENTRIESREAD":
+    if len(args) != at + 2 or args[at].upper() != b"ENTRIESREAD":
         raise syntax_error()
-    read = integer(words[at + 1])
+    read = integer(args[at + 1])
     if read < 0 and read != UNKNOWN:
         raise CommandError(b"ERR value for ENTRIESREAD must be positive or -1")
     return read
 
 
 def _create(ctx: CommandContext, args: list[bytes]) -> bytes:
-    words = [word for word in args[5:] if word.upper() != b"MKSTREAM"]
-    makes = len(words) < len(args[5:])
-    read = _read_count(words, 0)
+    options = [word for word in args[5:] if word.upper() != b"MKSTREAM"]
+    makes = len(options) < len(args[5:])
+    read = _read_count(options, 0)
     found = stream(ctx, args[2])
     if found is None and not makes:
         raise CommandError(NO_KEY)
-    facts = StreamMetadata() if found is None else found[1]
-    place = _place(facts, args[4])
-    if args[3] in facts.groups:
+    metadata = StreamMetadata() if found is None else found[1]
+    place = _parse_group_position(metadata, args[4])
+    if args[3] in metadata.groups:
         raise CommandError(b"BUSYGROUP Consumer Group name already exists")
     value = ctx.for_update(args[2], STREAM)
-    facts = facts._replace(numbers=facts.numbers + 1)
-    value.facts = with_group(facts, args[3], Group(facts.numbers, place, read, {}))
+    metadata = metadata._replace(numbers=metadata.numbers + 1)
+    value.metadata = with_group(metadata, args[3], Group(metadata.numbers, place, read, {}))
     ctx.save(args[2], value)
     return OK
 
@@ -114,8 +114,10 @@ def _writable_group(ctx: CommandContext, args: list[bytes]) -> tuple[Value, Stre
 
 def _set_id(ctx: CommandContext, args: list[bytes]) -> bytes:
     read = _read_count(args, 5)
-    value, facts, group = _writable_group(ctx, args)
-    value.facts = with_group(facts, args[3], group._replace(last=_place(facts, args[4]), read=read))
+    value, metadata, group = _writable_group(ctx, args)
+    value.metadata = with_group(
+        metadata, args[3], group._replace(last=_parse_group_position(metadata, args[4]), read=read)
+    )
     ctx.save(args[2], value)
     return OK
 
@@ -126,31 +128,31 @@ def _destroy(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(NO_KEY)
     if args[3] not in found[1].groups:
         return ZERO
-    value, facts, group = _writable_group(ctx, args)
+    value, metadata, group = _writable_group(ctx, args)
     PendingEntries(value, group).clear()
-    value.facts = with_group(facts, args[3], None)
+    value.metadata = with_group(metadata, args[3], None)
     ctx.save(args[2], value)
     ctx.signal_ready(args[2])  # Wake the group's blocked consumers, so that they get an error.
     return ONE
 
 
 def _create_consumer(ctx: CommandContext, args: list[bytes]) -> bytes:
-    value, facts, group = _writable_group(ctx, args)
+    value, metadata, group = _writable_group(ctx, args)
     if args[4] in group.consumers:
         return ZERO
-    value.facts, _ = with_consumer(facts, args[3], args[4], ctx.now_ms, active=False)
+    value.metadata, _ = with_consumer(metadata, args[3], args[4], ctx.now_ms, active=False)
     ctx.save(args[2], value)
     return ONE
 
 
 def _delete_consumer(ctx: CommandContext, args: list[bytes]) -> bytes:
-    value, facts, group = _writable_group(ctx, args)
+    value, metadata, group = _writable_group(ctx, args)
     consumer = group.consumers.get(args[4])
     if consumer is None:
         return ZERO
     gone = PendingEntries(value, group).remove_consumer(consumer)
     consumers = {name: held for name, held in group.consumers.items() if name != args[4]}
-    value.facts = with_group(facts, args[3], group._replace(consumers=consumers))
+    value.metadata = with_group(metadata, args[3], group._replace(consumers=consumers))
     ctx.save(args[2], value)
     return count_of(gone)
 
@@ -238,24 +240,24 @@ def _deliver_new(
     ctx: CommandContext, value: Value, name: bytes, consumer_name: bytes, count: int, no_ack: bool
 ) -> bytes | None:
     """Deliver entries that are new to the group, and return their reply, or None if there are none."""
-    tree, facts = value.trees[0], metadata_of(value)
-    group = facts.groups[name]
+    tree, metadata = value.trees[0], metadata_of(value)
+    group = metadata.groups[name]
     news = entries_between(tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
-    value.facts, consumer = with_consumer(facts, name, consumer_name, ctx.now_ms, active=bool(news))
+    value.metadata, consumer = with_consumer(metadata, name, consumer_name, ctx.now_ms, active=bool(news))
     if not news:
         return None
     pel, read = PendingEntries(value, group), group.read
     before, first = group.last, tree.at(0)[0]
     for place, _ in news:
-        if read != UNKNOWN and before >= first and not has_gap(tree, facts, before):
+        if read != UNKNOWN and before >= first and not has_gap(tree, metadata, before):
             read += 1
-        elif facts.added:
-            read = entries_up_to(tree, facts, place)
+        elif metadata.added:
+            read = entries_up_to(tree, metadata, place)
         before = place
         if not no_ack:
             pel.deliver(place, consumer, ctx.now_ms, 1)
-    facts = metadata_of(value)
-    value.facts = with_group(facts, name, facts.groups[name]._replace(last=news[-1][0], read=read))
+    metadata = metadata_of(value)
+    value.metadata = with_group(metadata, name, metadata.groups[name]._replace(last=news[-1][0], read=read))
     return entries(news, ctx)
 
 
@@ -263,9 +265,9 @@ def _deliver_pending(
     ctx: CommandContext, value: Value, name: bytes, consumer_name: bytes, after: bytes, count: int
 ) -> bytes:
     """Redeliver a consumer's pending entries after the ID `after`, and return their reply."""
-    facts = metadata_of(value)
-    value.facts, consumer = with_consumer(facts, name, consumer_name, ctx.now_ms, active=False)
-    pel, tree = PendingEntries(value, facts.groups[name]), value.trees[0]
+    metadata = metadata_of(value)
+    value.metadata, consumer = with_consumer(metadata, name, consumer_name, ctx.now_ms, active=False)
+    pel, tree = PendingEntries(value, metadata.groups[name]), value.trees[0]
     places = pel.of(consumer, next_id(after) if after != LAST_ID else LAST_ID, LAST_ID, count)
     for place in places:
         pel.deliver(place, consumer, ctx.now_ms, pel.get(place)[2] + 1)

@@ -147,13 +147,13 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
     held_by, _, _ = _of_group(ctx, args[1], args[2])
     charge_removed(ctx, [b"" if just_id else held_by.trees[0].get(place) or b"" for place in places])
     value = ctx.for_update(args[1], STREAM)
-    facts = metadata_of(value)
-    group = facts.groups[args[2]]
+    metadata = metadata_of(value)
+    group = metadata.groups[args[2]]
     if last > group.last:
         group = group._replace(last=last)
-        facts = facts._replace(groups={**facts.groups, args[2]: group})
+        metadata = metadata._replace(groups={**metadata.groups, args[2]: group})
     pel, tree = PendingEntries(value, group), value.trees[0]
-    value.facts, consumer = with_consumer(facts, args[2], args[3], ctx.now_ms, active=False)
+    value.metadata, consumer = with_consumer(metadata, args[2], args[3], ctx.now_ms, active=False)
     replies: list[bytes] = []
     for place in places:
         held = pel.get(place) if place in pel else None
@@ -166,7 +166,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
         pel.deliver(place, consumer, when_ms, delivered)
         replies.append(bulk(format_id(place)) if just_id else entry(place, tree.get(place), ctx))
     if replies:
-        value.facts, _ = with_consumer(metadata_of(value), args[2], args[3], ctx.now_ms, active=True)
+        value.metadata, _ = with_consumer(metadata_of(value), args[2], args[3], ctx.now_ms, active=True)
     ctx.save(args[1], value)
     return array(replies)
 
@@ -193,9 +193,9 @@ def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
     places, following = _claimable(ctx, read, group, first, count, min_idle_ms)
     charge_removed(ctx, [b"" if just_id else read.trees[0].get(place) or b"" for place in places])
     value = ctx.for_update(args[1], STREAM)
-    facts = metadata_of(value)
-    pel, tree = PendingEntries(value, facts.groups[args[2]]), value.trees[0]
-    value.facts, consumer = with_consumer(facts, args[2], args[3], ctx.now_ms, active=False)
+    metadata = metadata_of(value)
+    pel, tree = PendingEntries(value, metadata.groups[args[2]]), value.trees[0]
+    value.metadata, consumer = with_consumer(metadata, args[2], args[3], ctx.now_ms, active=False)
     claimed: list[bytes] = []
     gone: list[bytes] = []
     for place in places:
@@ -206,7 +206,7 @@ def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
         pel.deliver(place, consumer, ctx.now_ms, pel.get(place)[2] + (not just_id))
         claimed.append(bulk(format_id(place)) if just_id else entry(place, tree.get(place), ctx))
     if claimed:
-        value.facts, _ = with_consumer(metadata_of(value), args[2], args[3], ctx.now_ms, active=True)
+        value.metadata, _ = with_consumer(metadata_of(value), args[2], args[3], ctx.now_ms, active=True)
     ctx.save(args[1], value)
     return array([bulk(following), array(claimed), array(gone)])
 
@@ -217,9 +217,9 @@ def _claimable(
     """Return up to `count` pending IDs that are idle or deleted, and the cursor for the next XAUTOCLAIM."""
     pel, tree = PendingEntries(value, group), value.trees[0]
     found: list[bytes] = []
-    looked_at = pel.all(first, LAST_ID, SCAN_FACTOR * count + 1)
-    ctx.charge_visits(len(looked_at))
-    for seen, place in enumerate(looked_at):
+    candidates = pel.all(first, LAST_ID, SCAN_FACTOR * count + 1)
+    ctx.charge_visits(len(candidates))
+    for seen, place in enumerate(candidates):
         if seen == SCAN_FACTOR * count or len(found) == count:
             return found, format_id(place)
         if place not in tree or ctx.now_ms - pel.get(place)[1] >= min_idle_ms:

@@ -62,7 +62,7 @@ class StreamMetadata(NamedTuple):
 
 def metadata_of(value: Value) -> StreamMetadata:
     """Return a stream's metadata, converting it from its decoded msgpack form if needed."""
-    held = value.facts
+    held = value.metadata
     if held.__class__ is StreamMetadata:
         return held
     if held is None:
@@ -178,25 +178,25 @@ def entries(found: list[Entry], ctx: CommandContext) -> bytes:
 # -- entry counts, for consumer group lag
 
 
-def has_gap(tree: Tree, facts: StreamMetadata, after: bytes) -> bool:
+def has_gap(tree: Tree, metadata: StreamMetadata, after: bytes) -> bool:
     """Return True if an entry at or after the ID `after` may have been deleted, which invalidates read
     counts.
     """
-    deleted = facts.deleted
+    deleted = metadata.deleted
     return deleted != ZERO_ID and after <= deleted and len(tree) > 0 and tree.at(0)[0] <= deleted
 
 
-def entries_up_to(tree: Tree, facts: StreamMetadata, place: bytes) -> int:
+def entries_up_to(tree: Tree, metadata: StreamMetadata, place: bytes) -> int:
     """Return the number of entries ever added up to the ID `place`, or `UNKNOWN` if it cannot be derived."""
-    if not facts.added:
+    if not metadata.added:
         return 0
-    if not len(tree) and place <= facts.last:
-        return facts.added
-    if place != ZERO_ID and place < facts.deleted:
+    if not len(tree) and place <= metadata.last:
+        return metadata.added
+    if place != ZERO_ID and place < metadata.deleted:
         return UNKNOWN
-    if place >= facts.last:
-        return facts.added if place == facts.last else UNKNOWN
+    if place >= metadata.last:
+        return metadata.added if place == metadata.last else UNKNOWN
     first = tree.at(0)[0] if len(tree) else ZERO_ID
-    if place > first or (facts.deleted != ZERO_ID and facts.deleted >= first):
+    if place > first or (metadata.deleted != ZERO_ID and metadata.deleted >= first):
         return UNKNOWN
-    return facts.added - len(tree) + (place == first)
+    return metadata.added - len(tree) + (place == first)

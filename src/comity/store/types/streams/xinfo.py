@@ -34,14 +34,14 @@ def _fields(fields: Fields, ctx: CommandContext) -> bytes:
     return mapping([(bulk(name.encode()), value) for name, value in fields.items()], ctx.protocol)
 
 
-def _lag(tree: Tree, facts: StreamMetadata, group: Group, ctx: CommandContext) -> bytes:
+def _lag(tree: Tree, metadata: StreamMetadata, group: Group, ctx: CommandContext) -> bytes:
     """Return the number of entries that a group has yet to read as a reply, or null if that is unknown."""
     read = group.read
-    if not facts.added:
+    if not metadata.added:
         return number(0)
-    if read == UNKNOWN or read > facts.added or has_gap(tree, facts, group.last):
-        read = entries_up_to(tree, facts, group.last)
-    return ctx.null if read == UNKNOWN else number(facts.added - read)
+    if read == UNKNOWN or read > metadata.added or has_gap(tree, metadata, group.last):
+        read = entries_up_to(tree, metadata, group.last)
+    return ctx.null if read == UNKNOWN else number(metadata.added - read)
 
 
 def _read(group: Group, ctx: CommandContext) -> bytes:
@@ -49,15 +49,15 @@ def _read(group: Group, ctx: CommandContext) -> bytes:
 
 
 def _stream(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
-    tree, facts = value.trees[0], metadata_of(value)
+    tree, metadata = value.trees[0], metadata_of(value)
     common = {
         "length": number(len(tree)),
         # Emulate Redis, which stores 100 entries per node.
         "radix-tree-keys": number(-(-len(tree) // 100)),
         "radix-tree-nodes": number(1 - -len(tree) // 100),
-        "last-generated-id": bulk(format_id(facts.last)),
-        "max-deleted-entry-id": bulk(format_id(facts.deleted)),
-        "entries-added": number(facts.added),
+        "last-generated-id": bulk(format_id(metadata.last)),
+        "max-deleted-entry-id": bulk(format_id(metadata.deleted)),
+        "entries-added": number(metadata.added),
         "recorded-first-entry-id": bulk(format_id(tree.at(0)[0] if len(tree) else ZERO_ID)),
     }
     if len(args) == 3:
@@ -66,7 +66,7 @@ def _stream(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
         ends = [entry(*found[0], ctx) if found else ctx.null for found in (first, last)]
         fields = {
             **common,
-            "groups": number(len(facts.groups)),
+            "groups": number(len(metadata.groups)),
             "first-entry": ends[0],
             "last-entry": ends[1],
         }
@@ -80,7 +80,7 @@ def _stream(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
     count = max(0, integer(args[5])) if len(args) == 6 else 10
     count = count or -1
     shown = array([entry(*each, ctx) for each in entries_between(tree, ZERO_ID, LAST_ID, count)])
-    groups = array([_full(ctx, value, name, group, count) for name, group in sorted(facts.groups.items())])
+    groups = array([_full(ctx, value, name, group, count) for name, group in sorted(metadata.groups.items())])
     return _fields({**common, "entries": shown, "groups": groups}, ctx)
 
 
@@ -89,8 +89,8 @@ def _full(ctx: CommandContext, value: Value, name: bytes, group: Group, count: i
     names = {consumer.number: consumer_name for consumer_name, consumer in group.consumers.items()}
     pending = []
     for place in pel.all(count=count):
-        holder, at_ms, times = pel.get(place)
-        pending.append(array([bulk(format_id(place)), bulk(names[holder]), number(at_ms), number(times)]))
+        owner, at_ms, times = pel.get(place)
+        pending.append(array([bulk(format_id(place)), bulk(names[owner]), number(at_ms), number(times)]))
     consumers = []
     for consumer_name, consumer in sorted(group.consumers.items()):
         held = [(place, pel.get(place)) for place in pel.of(consumer, count=count)]
@@ -117,16 +117,16 @@ def _full(ctx: CommandContext, value: Value, name: bytes, group: Group, count: i
 
 
 def _groups(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
-    facts = metadata_of(value)
+    metadata = metadata_of(value)
     found = []
-    for name, group in sorted(facts.groups.items()):
+    for name, group in sorted(metadata.groups.items()):
         fields = {
             "name": bulk(name),
             "consumers": number(len(group.consumers)),
             "pending": number(len(PendingEntries(value, group))),
             "last-delivered-id": bulk(format_id(group.last)),
             "entries-read": _read(group, ctx),
-            "lag": _lag(value.trees[0], facts, group, ctx),
+            "lag": _lag(value.trees[0], metadata, group, ctx),
         }
         found.append(_fields(fields, ctx))
     return array(found)

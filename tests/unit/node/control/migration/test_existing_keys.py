@@ -12,7 +12,7 @@ from comity.node import Host
 from comity.node.control.migration import client_export, worker
 from comity.node.control.migration.worker import InflightCopy, MigrationWorker
 from comity.node.runtime.config import MILLISECOND_NS
-from comity.store.commands.migration import REMEMBER
+from comity.store.commands.migration import IMPORT_SESSIONS
 from comity.store.migration_cursor import MigrationCursor
 
 MODES = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
@@ -135,7 +135,7 @@ def test_export_of_client_records_is_retried_after_tryagain(monkeypatch: pytest.
     def refuse_first(
         driver: MigrationWorker, number: int, commands: Any, keys: Any = None, on_done: Any = None
     ) -> None:
-        if commands[0][0] == REMEMBER and len(rejected) < 3:
+        if commands[0][0] == IMPORT_SESSIONS and len(rejected) < 3:
             rejected.append(number)
             on_done([b"-TRYAGAIN there is no leader\r\n"])
         else:
