@@ -52,6 +52,17 @@ class Hints:
                 except msgspec.DecodeError:
                     continue
                 self.index(int.from_bytes(cell_key[1:9], "big"), cell_key[9:], hint)
+        self._restored = sorted(
+            (
+                (expires_ms, target, key)
+                for target, held in self.by_target.items()
+                for key, (expires_ms, _) in held.items()
+            ),
+            reverse=True,
+        )
+        """(expiry in ms, target, key) of the hints found at startup, the earliest last. They are indexed in
+        storage order, which is unrelated to their expiry. Some may have been delivered or renewed since.
+        """
 
     def index(self, target: NodeId, key: bytes, hint: Hint) -> None:
         """Add a stored hint to the index and the totals, replacing any earlier entry."""
@@ -114,7 +125,15 @@ class Hints:
         for target in list(self.by_target):
             for key, (expires_ms, _) in list(islice(self.by_target[target].items(), MAX_EXPIRED_PER_PASS)):
                 if expires_ms > now_ms:
-                    break  # Hints are indexed in order of arrival, so the rest are newer.
+                    break  # The rest arrived later, or are in `_restored`.
+                self.drop(target, key)
+                self.report.count("hints_expired")
+        for _ in range(MAX_EXPIRED_PER_PASS):
+            if not self._restored or self._restored[-1][0] > now_ms:
+                break
+            _, target, key = self._restored.pop()
+            entry = self.by_target.get(target, {}).get(key)
+            if entry is not None and entry[0] <= now_ms:
                 self.drop(target, key)
                 self.report.count("hints_expired")
 

@@ -175,6 +175,28 @@ def test_hints_are_bounded_and_expire() -> None:
     assert core.status()["counts"]["hints_expired"] == 2
 
 
+def test_hints_expire_on_time_after_a_restart() -> None:
+    cluster = Cluster(
+        1, (1, 2, 3, 4), fast(n=3, w=1, sloppy=True, hint_expiry_ns=4 * SECOND, tombstone_grace_ns=4 * SECOND)
+    )
+    cluster.crash(2)
+    cell = encode_copy(Copy(((1, EPOCH_MS * MS, (b"v",)),)))
+    keys = [b"%d" % key for key in range(200) if preference(b"%d" % key, (1, 2, 3, 4))[3] == 4]
+    for batch in (keys[:10], keys[10:20]):
+        for key in batch:
+            assert cluster.nodes[4].core.accept(cluster.now_ns, 1, Store(7, key, cell, 2))
+        cluster.end_turn(cluster.nodes[4])
+        cluster.run(1500 * MS)
+    cluster.crash(4)
+    cluster.restart(4)
+    hints = cluster.nodes[4].core.hints
+    assert hints.count == 20
+    cluster.run(1800 * MS)
+    assert set(hints.by_target[2]) == set(keys[10:20])
+    cluster.run(1500 * MS)
+    assert hints.count == 0
+
+
 def test_anti_entropy_brings_a_replica_that_missed_everything_up_to_date() -> None:
     cluster = Cluster(1, options=fast(merkle_depth=8, sync_keys=16))
     cluster.crash(3)
