@@ -148,8 +148,8 @@ class Cluster:
                 work()
                 host.on_task_done(number)
                 pending.append(at)
-            for errand in turn.engine_calls:
-                self.errand(at, errand)
+            for call in turn.engine_calls:
+                self.call_backend(at, call)
                 pending.append(at)
             for job in turn.jobs:
                 self._run(host, job)
@@ -160,9 +160,9 @@ class Cluster:
                     self.hosts[peer].peer_input.frame(at, envelopes)
                     pending.append(peer)
 
-    def errand(self, node: int, errand: EngineCall) -> None:
+    def call_backend(self, node: int, call: EngineCall) -> None:
         """Execute a call to the simulated external backend and complete it immediately."""
-        then, result = execute_call(self.foreign, errand)
+        then, result = execute_call(self.foreign, call)
         then(result)
 
     def turned(self, node: int, turn: Turn) -> None:
@@ -200,7 +200,7 @@ class Cluster:
                     leader = host.default.core.leader
                     if all(other.default.core.leader == leader for other in hosts):
                         return leader
-        raise AssertionError("nobody was elected in 3 s")
+        raise AssertionError("no leader was elected within 3 s")
 
     def connect(self, node: int, clustered: bool = False) -> int:
         """Open a client connection and return its ID. With `clustered`, connect to the cluster port."""

@@ -1,6 +1,6 @@
 """One node without I/O, between an I/O driver and the replication protocols.
 
-An I/O driver (`server/`, `simulator/`) reports events to the `Host` and carries out each `Turn`.
+An I/O driver (`server/`, `simulator/`) reports events to the `Host` and executes each `Turn`.
 Each layer imports only from those below it, which `make lint` checks:
 
     host.py      the event loop

@@ -39,7 +39,7 @@ class EngineWorker:
         self._queue.put((self.used_s, call))
         if self.threads < min(self.waiting, MAX_THREADS):
             self.threads += 1
-            threading.Thread(target=self._work, name="comity-errands", daemon=True).start()
+            threading.Thread(target=self._work, name="comity-backend", daemon=True).start()
 
     def _work(self) -> None:
         while (found := self._queue.get()) is not None:

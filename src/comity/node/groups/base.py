@@ -172,7 +172,7 @@ class MigratingGroup(GroupHandle):
 
     def submit(self, run: CommandGroup) -> None:
         """Fail an assertion: the dispatcher parks every command before it gets here."""
-        raise AssertionError("a command was admitted whose keys nobody has")
+        raise AssertionError("a command was admitted for a group that cannot execute it")
 
 
 class UnavailableGroup(GroupHandle):

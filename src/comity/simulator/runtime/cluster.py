@@ -88,8 +88,8 @@ class Cluster(Environment):
         if isinstance(protocol, Protocol) and protocol.views:
             # The controller may drop suspected replicas from the view at any time. So one replica must be
             # reachable, and the controller must consider it alive.
-            governors = [host.keyspaces.controller for host in hosts if host.control.is_leader]
-            known = [node for node in left if all(governor.is_alive(node) for governor in governors)]
+            controllers = [host.keyspaces.controller for host in hosts if host.control.is_leader]
+            known = [node for node in left if all(controller.is_alive(node) for controller in controllers)]
             return any(self._is_reachable(node) for node in known)
         return 2 * len(left) > len(found.view.nodes)
 

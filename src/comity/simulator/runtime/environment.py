@@ -116,9 +116,9 @@ class Environment(ABC):
 
     def inject_suspicions(self, host: Host) -> None:
         """Patch a node's controller so that it considers the nodes in `suspected` dead."""
-        governor = host.keyspaces.controller
-        alive = governor.is_alive
-        governor.is_alive = lambda node: node not in self.suspected and alive(node)  # type: ignore[method-assign]
+        controller = host.keyspaces.controller
+        alive = controller.is_alive
+        controller.is_alive = lambda node: node not in self.suspected and alive(node)  # type: ignore[method-assign]
 
     # -- clients
 

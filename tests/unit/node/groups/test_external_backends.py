@@ -25,16 +25,16 @@ class BackendCluster(Cluster):
     delayed: list[EngineCall] | None = None
     """The backend calls of node 3 that are being delayed, or None if calls run immediately."""
 
-    def errand(self, node: int, engine_call: EngineCall) -> None:
+    def call_backend(self, node: int, engine_call: EngineCall) -> None:
         if node == 3 and self.delayed is not None:
             self.delayed.append(engine_call)
         else:
-            super().errand(node, engine_call)
+            super().call_backend(node, engine_call)
 
     def release_calls(self) -> None:
         held, self.delayed = self.delayed or [], None
         for engine_call in held:
-            self.errand(3, engine_call)
+            self.call_backend(3, engine_call)
         self.turn(3)
         self.run(200)
 
@@ -203,7 +203,9 @@ def test_proxied_write_between_two_fenced_listings_executes_once(cluster: Backen
 def test_keyspace_with_an_unreachable_backend_can_be_dropped_during_a_migration(
     cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster, "errand", lambda _, engine_call: engine_call.failed(Unavailable("gone")))
+    monkeypatch.setattr(
+        cluster, "call_backend", lambda _, engine_call: engine_call.failed(Unavailable("gone"))
+    )
     assert cluster.change("ALTER far REPLICATION raft")["state"] == "moving"
     assert cluster.ask("KEYSPACE DROP far DELETE") == OK
     assert cluster.ask("SET far:a 2") == OK
@@ -217,7 +219,9 @@ def test_partitioned_node_does_not_serve_a_dropped_keyspace(
     alone = leader % 3 + 1
     cluster.cut = {pair for node in cluster.hosts for pair in ((node, alone), (alone, node))}
     if not reached:  # An unreachable backend does not block the drop.
-        monkeypatch.setattr(cluster, "errand", lambda _, engine_call: engine_call.failed(Unavailable("gone")))
+        monkeypatch.setattr(
+            cluster, "call_backend", lambda _, engine_call: engine_call.failed(Unavailable("gone"))
+        )
     assert cluster.ask("KEYSPACE DROP far DELETE", leader) == OK
     assert cluster.ask("SET far:a new", leader) == OK
     assert cluster.ask("GET far:a", alone)[:1] in (b"", b"-")
