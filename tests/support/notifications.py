@@ -41,7 +41,7 @@ def send_alert(addresses: str) -> tuple[bool, list[dict[str, Any]]]:
         done: asyncio.Future[bool] = loop.create_future()
         driver = SimpleNamespace(
             loop=loop,
-            note=lambda event, **fields: notes.append(fields),
+            log_event=lambda event, **fields: notes.append(fields),
             deliver=lambda stimulus, *given: stimulus(*given),
         )
         alert_notifier = notifier.AlertNotifier("shop", cast("HostLoop", driver))

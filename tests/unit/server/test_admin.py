@@ -49,7 +49,7 @@ class Admin:
         driver = SimpleNamespace(
             loop=asyncio.get_running_loop(),
             host=host,
-            note=lambda *given, **fields: None,
+            log_event=lambda *given, **fields: None,
             deliver=lambda handler, *args: handler(*args),
             enter=lambda handler, *args: handler(*args),
         )

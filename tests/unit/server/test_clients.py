@@ -65,7 +65,10 @@ class Port:
             call_soon=self.later.append,
         )
         driver = SimpleNamespace(
-            host=host, loop=loop, note=lambda *_, **__: None, deliver=lambda handler, *args: handler(*args)
+            host=host,
+            loop=loop,
+            log_event=lambda *_, **__: None,
+            deliver=lambda handler, *args: handler(*args),
         )
         self.port = ClientPort(cast("HostLoop", driver))
 

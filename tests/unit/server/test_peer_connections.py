@@ -50,7 +50,7 @@ class FakePeers:
     def directory_rejection(self, peer: int, incarnation: int, directory: str) -> str:
         return self.rejection_reason
 
-    def introduced(
+    def on_handshake(
         self,
         peer: int,
         address: str,
@@ -104,7 +104,7 @@ class Node:
         )
         driver = SimpleNamespace(
             loop=asyncio.get_running_loop(),
-            note=lambda event, **fields: self.logged.append((event, fields)),
+            log_event=lambda event, **fields: self.logged.append((event, fields)),
             host=SimpleNamespace(config=config, incarnation=1, peers=self.peers, peer_input=self.peers),
             deliver=lambda handler, *args: handler(*args),
         )
