@@ -30,7 +30,8 @@ class OriginRecord(msgspec.Struct, array_like=True, gc=False):
 class OriginRow:
     """The deduplication state of one origin: its newest incarnation and the last sequence applied.
 
-    `used` is the log index of its last batch. `refusals` counts its batches that hit a lock (see `Batch`).
+    `used` is the log index of its last batch. `refusals` counts its batches that were rejected because of a
+    locked key (see `Batch`).
     """
 
     __slots__ = ("incarnation", "last", "refusals", "used")

@@ -56,7 +56,9 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     format: Annotated[int, msgspec.Meta(ge=WITH_ENGINES, le=SUPPORTED.newest)] = WITH_ENGINES
     """The cluster format under whose rules the entry is applied. Entries before format 8 name none."""
     rewind_ttl_ms: Natural | None = None
-    """If set, the log's time goes back to `stamp_ms`, and TTLs up to this length are kept. Since format 8."""
+    """If set, the log's time goes back to `stamp_ms`, and keys with at most this much time left keep their
+    remaining TTL. Since format 8.
+    """
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -302,8 +302,8 @@ def compact(record: ClientRecord) -> object:
 def for_keyspace(record: ClientRecord, prefix: bytes) -> ClientRecord:
     """Convert a record that migrates between the keyspace with key prefix `prefix` and another keyspace.
 
-    A reply without a digest may belong to either keyspace, so it must not be replayed there. It becomes a
-    floor, which makes the outcome of its sequence unknown.
+    Replies without a digest may belong to either keyspace, so they must not be replayed. They are dropped,
+    and retries up to their highest sequence get an indeterminate error for keys with that prefix.
     """
     if not record.last:
         return record

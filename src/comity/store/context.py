@@ -226,8 +226,8 @@ class CommandContext(WriteBackCache):
         self.visited += count
 
     def charge_local_visits(self, count: int) -> None:
-        """Count scanned keys for a command whose reply may differ between replicas, and so cannot be in
-        CLIENT ONCE.
+        """Count scanned keys like `charge_visits`, for a command whose reply may differ between replicas.
+        Raise `CommandError` inside CLIENT ONCE, which stores the reply as replicated state.
         """
         if self.once:
             raise CommandError(NOT_ALLOWED_IN_ONCE)

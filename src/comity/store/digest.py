@@ -13,7 +13,7 @@ from comity.store.meta import encode_buckets
 
 DIGEST_BYTES = 32
 SAMPLED, SAMPLED_BYTES = 100, 1 << 20
-"""A sample covers at most this many keys and elements per key, and about this many bytes."""
+"""A sample covers at most `SAMPLED` keys and `SAMPLED` elements of each, and about `SAMPLED_BYTES`."""
 
 
 def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) -> bytes:

@@ -102,8 +102,8 @@ def execute_batch(
 def read_all(
     ctx: CommandContext, commands: Sequence[list[bytes]], left: int, failed: FailureHandler
 ) -> list[bytes]:
-    """Execute read commands and return their replies. Stop once they cost `left` bytes, counting scan work
-    too.
+    """Execute read commands and return their replies. Stop after the one that brings the reply bytes, plus a
+    charge for scanned keys, to `left`.
     """
     answers: list[bytes] = []
     append = answers.append

@@ -94,8 +94,8 @@ def _named(name: bytes) -> Command | None:
 
 
 def _names(args: list[bytes]) -> list[bytes]:
-    """Return the names after the subcommand. They are limited because each yields a reply about 100 times
-    longer.
+    """Return the command names after the subcommand. Raise `CommandError` for more than `MAX_NAMES`, because
+    each yields a reply about 100 times its length.
     """
     if len(args) > 2 + MAX_NAMES:
         raise CommandError(b"ERR %b accepts at most %d names" % (b" ".join(args[:2]).upper(), MAX_NAMES))

@@ -116,7 +116,7 @@ class KeyedStore:
         self._keys += (value is not None) - (old[0] is not None)
 
     def walk(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
-        """Yield (hash, key, value) in that order, starting at the hash `position`."""
+        """Yield (hash, key, value) in hash order, starting at the hash `position`."""
         for item in self.peek_walk(position):
             self._turn_bytes += len(item[2])
             yield item
@@ -199,8 +199,10 @@ class KeyedStore:
         return 0 if self.applied == self.flushed else 1 + self._cells.bytes_to_flush()
 
     def begin_flush(self, version: int = SUPPORTED.newest) -> FlushJob | None:
-        """Return a job that flushes in format `version`, or None if there is no work or a flush or turn is
-        open.
+        """Return a job that flushes in format `version` or the stored format, whichever is newer.
+
+        Return None if there is nothing to flush, a flush is in progress, or some writes are not yet in a WAL
+        record.
         """
         if self._job is not None or self.applied == self.flushed or self._turn:
             return None

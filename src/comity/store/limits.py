@@ -14,8 +14,8 @@ FORMAT_1_REQUEST_BYTES = 64 << 20
 """The default limit on a request in format 1, and so the longest string in a gossip keyspace."""
 
 COPY_COST_DIVISOR = 16
-"""Copying this many bytes costs about as much as generating, logging and flushing one, and is
-charged as one.
+"""Copying this many bytes costs about as much as generating, logging and flushing one byte, and is charged as
+one byte.
 """
 
 KEY_OVERHEAD_BYTES = 200

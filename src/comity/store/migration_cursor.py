@@ -45,8 +45,8 @@ class MigrationCursor:
         self._known = context.index
         """The log index up to which all changes have been queued."""
         self._gone: set[bytes] = set()
-        """Keys sent as deleted since the last flush. Deleted cells have no version to compare with
-        `_known`.
+        """Keys sent as deleted since the last flush. They are listed because a deleted cell has no log index
+        that shows whether it was already sent.
         """
         self._flushed: deque[Iterator[bytes]] = deque()
         self._queued: dict[bytes, None] = {}

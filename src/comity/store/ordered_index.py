@@ -32,9 +32,7 @@ _decode = msgspec.msgpack.Decoder(_Record).decode
 
 
 class OrderedIndex:
-    """All keys of a group in byte order, including expired ones. It is restored from the output of
-    `record`.
-    """
+    """All keys of a group in byte order, including expired ones that are not reclaimed yet."""
 
     __slots__ = ("_changed", "_tree")
 

@@ -4,10 +4,10 @@ A sequence alone does not identify a request. Each keyspace may be counted separ
 inherits the records of the groups that its keys came from. So a receipt holds a digest of the command, and
 its reply is replayed only for that command.
 
-The invariant: for every request that was executed here or in a predecessor of this group, either its receipt
-is kept, or its sequence is at most the floor of its scope. The scope is the key prefix that selects a
-keyspace. Floors are per scope so that a thousand requests to one keyspace do not make sequence 1 look like an
-old retry in another.
+A request's scope is the key prefix that selects its keyspace, and a scope's floor is the highest sequence
+whose receipt was evicted. The invariant: for every request that was executed here or in a predecessor of this
+group, either its receipt is kept, or its sequence is at most the floor of its scope. Floors are per scope so
+that a thousand requests to one keyspace do not make sequence 1 look like an old retry in another.
 """
 
 from __future__ import annotations
@@ -34,9 +34,11 @@ DIGEST_BYTES = 8
 ANY_SCOPE = -1
 """The scope of a request whose keys are not known. Its floor applies to every scope, and vice versa."""
 MAX_SCOPES = 64
-"""Floors per client. Beyond this number, the lowest floor is applied to every scope."""
+"""The maximum number of scopes for which a client's highest evicted sequence is kept. Beyond it, the lowest
+of these sequences is applied to every scope.
+"""
 INHERITED_WINDOWS = 2
-"""A client keeps this many times more inherited receipts than receipts of its own."""
+"""A client may keep this many times as many inherited receipts as receipts of its own."""
 
 _Key = TypeVar("_Key")
 _encode = msgspec.msgpack.Encoder().encode

@@ -11,7 +11,7 @@ ALL = 1 << 62
 
 
 def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
-    """Set the time back to `to_ms`. Do nothing while a transaction locks a key that would change.
+    """Set the log's time back to `to_ms`, unless a transaction locks a key whose expiry time would change.
 
     Keys and fields that have expired stay expired. Those with at most `short_ttl_ms` left keep their
     remaining TTL, so that locks taken at the wrong time expire. The others keep their deadline.
@@ -37,7 +37,9 @@ def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
 
 
 def _entries(index: ExpiryIndex, until_ms: int) -> list[Entry]:
-    """Return the entries up to that time. The index shows only its first, so take them out and restore it."""
+    """Return the index entries that expire at or before `until_ms`. The index exposes only its earliest
+    entry, so they are removed one by one and then added back.
+    """
     found = []
     while (first := index.first()) is not None and first[0] <= until_ms:
         index.remove(*first)

@@ -15,8 +15,8 @@ NAME = b"COMITY.CATALOGUE"
 
 
 def catalogue(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
-    """COMITY.CATALOGUE version data: replace the catalogue and increment its version, if that still
-    matches.
+    """COMITY.CATALOGUE version data: replace the catalogue and increment its version, if `version` is the
+    current one.
     """
     if integer(args[1]) != ctx.catalogue_version:
         raise CommandError(CONFLICT)

@@ -30,13 +30,15 @@ _ALL_ROWS = range(LAST_ROW + 1)
 
 
 class Excerpt(msgspec.Struct, array_like=True):
-    """The record of a large value and some of its rows, all from one version."""
+    """Part of a large collection: its metadata, its tree roots and some other tree nodes (`rows`), all from
+    one version.
+    """
 
     kind: int
     facts: Any
     expires_ms: int
     weight: int
-    """The weight of the whole value."""
+    """The approximate memory size of the whole value."""
     last_row: int
     roots: list[Packed]
     rows: dict[int, Packed]
@@ -82,7 +84,7 @@ def _rows_below(
 
 
 def _excerpt(value: Value, expires_ms: int, wanted: Collection[int], room: int) -> tuple[Excerpt, int]:
-    """Return an excerpt and its weight. It is incomplete if the weight exceeds `room`."""
+    """Return an excerpt and its approximate size in bytes. It is incomplete if that size exceeds `room`."""
     roots = [packed(tree.root) for tree in value.trees]
     excerpt = Excerpt(
         value.kind.number, value.metadata, expires_ms, value.counted, value.rows.last, roots, {}

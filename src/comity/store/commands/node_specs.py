@@ -1,4 +1,6 @@
-"""Table entries for the commands that the node handles, and handlers for those that a transaction can log."""
+"""Table entries for the commands that a node answers itself, and handlers for those that may also reach the
+log inside a transaction.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""`CLIENT ONCE ... EXEC` from format 8 on: what a participant remembers of its part of a transaction.
+"""Stores and replays one group's replies to its part of a `CLIENT ONCE ... EXEC` transaction, from format 8
+on.
 
-A retry may be divided among other groups than the first attempt was, after a split, a merge or a new
-keyspace. So the digest covers the whole transaction, and each reply is stored with the position of its
-command in it.
+After a split, a merge or a new keyspace, a retry may be divided among the groups differently from the first
+attempt. So the digest covers the whole transaction, and each reply is stored with the position of its command
+in it.
 """
 
 from __future__ import annotations

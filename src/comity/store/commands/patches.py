@@ -66,7 +66,8 @@ def _put(value: Value, tree: int, key: bytes, element: Any) -> Edit:
 
 
 class PatchSender:
-    """Keeps a copy of one value up to date: it sends the elements in chunks, and the edits made meanwhile.
+    """Builds the patches that keep a remote copy of one collection up to date: its elements in chunks, and
+    the edits made meanwhile.
 
     A hash field always travels with its value and its expiry time, because the receiver reclaims expired
     fields by its own clock.
@@ -76,7 +77,7 @@ class PatchSender:
         """Start recording edits. `copied` says whether the receiver already has the whole value."""
         self.number = value.rows.number
         self.complete = copied
-        """Whether every element has been sent."""
+        """Whether every element is already at the receiver or in a patch returned by `commands`."""
         self._first = not copied
         self._length = len(value.trees[0]) if copied else 0
         self._tree, self._next_key = 0, b""
@@ -84,7 +85,7 @@ class PatchSender:
         self._journal = self._journals[self.number] = Journal(value.elements, self._length)
 
     def follows(self, data: Any) -> bool:
-        """Return whether this is the same value, and all its edits were recorded."""
+        """Return whether `data` is the collection being tracked, and all its edits were recorded."""
         return (
             data.__class__ is Value
             and data.rows.number == self.number

@@ -102,8 +102,8 @@ def _named(args: list[bytes]) -> tuple[TxnId, list[int]]:
 
 
 def versions(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.VERSIONS version key...: return the keys' WATCH versions, if the catalogue `version`
-    is current.
+    """COMITY.VERSIONS version key...: return the keys' WATCH versions, or MOVED if the catalogue `version` is
+    older than the group's last migration freeze.
     """
     if integer(args[1]) < ctx.frozen_version:
         return MOVED
@@ -212,7 +212,9 @@ def store_replies(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def query_vote(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.ASK name: return this group's vote. If it has not voted, record a permanent no."""
+    """COMITY.ASK name: return this group's vote. If it has not voted, record a permanent no, unless the
+    transaction is so old that its outcome may have been forgotten.
+    """
     name, participants = _named(args)
     if name in ctx.txns.votes:
         return OK
@@ -238,7 +240,9 @@ def decide(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def forget(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.FORGET name exactly: garbage-collect an outcome that all participants know."""
+    """COMITY.FORGET name exactly: garbage-collect an outcome that all participants know. If `exactly` is 0,
+    do so for a range of its coordinator's transactions; see `TxnTable.forget`.
+    """
     ctx.txns.forget(_named(args)[0], exactly=args[2] == b"1")
     return OK
 

@@ -11,8 +11,9 @@ seen, and only writes above their node's floor are live.
   the anomalies of embedded counters (Baquero, Almeida & Lerche 2016).
 - The value is that of the register (0 if there is none) plus all live increments.
 
-Position 2c is a node's dot c, and 2c-1 is "just before dot c". A node's floor, total, register and deadline
-are each totally ordered by position, so an entry is a lattice and a key is a map of entries.
+A node's c-th write (its dot c) has position 2c, and 2c-1 is "just before dot c". A node's floor, total,
+register and deadline are each totally ordered by position, so an entry is a lattice and a key is a map of
+entries.
 """
 
 from __future__ import annotations

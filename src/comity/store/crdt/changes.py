@@ -1,7 +1,7 @@
 """Delta mutators: how a client's writes change the CRDT entries of a key.
 
-All writes of one payload share a dot, and only their combined delta is published, so intermediate states need
-not be monotonic.
+All writes of one operation share a dot (node ID and write counter), and only their combined delta is
+published, so intermediate states need not be monotonic.
 """
 
 from __future__ import annotations

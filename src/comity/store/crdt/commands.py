@@ -160,8 +160,8 @@ ENTRY_BYTES = 32
 
 
 class CrdtContext:
-    """An adapter that presents one gossip key to command handlers as the part of `CommandContext`
-    they use.
+    """Presents one key of a gossip keyspace to command handlers, by implementing the part of `CommandContext`
+    that they use.
     """
 
     made_deadline = False

@@ -30,13 +30,13 @@ class RowCipher(Protocol):
         """Encrypt and authenticate `data`, with `place` as associated data."""
 
     def decrypt(self, data: bytes, place: bytes = b"") -> bytes:
-        """Decrypt and verify the output of `seal`."""
+        """Decrypt and verify the output of `encrypt`."""
 
     def encrypt_name(self, name: bytes) -> bytes:
         """Encrypt a key name deterministically, so that it can be looked up."""
 
     def decrypt_name(self, hidden: bytes) -> bytes:
-        """Decrypt the output of `hide`."""
+        """Decrypt the output of `encrypt_name`."""
 
 
 class EncryptedView:
@@ -77,8 +77,8 @@ class EncryptedView:
         yield from self._in_order(together, start, end, writes)
 
     def _in_order(self, together: list[Row], start: bytes, end: bytes, writes: int) -> Iterator[Row]:
-        """Decrypt rows that share a plain-text prefix and yield them by name. `writes` tags the
-        cached order.
+        """Decrypt rows that share a plain-text prefix, and yield those in [start, end) in key order. If there
+        are many, cache their order under the write count `writes`.
         """
         if not together:
             return

@@ -66,8 +66,9 @@ TABLE_BYTES, SMALLEST_TABLE_BYTES = 64 << 20, 1 << 20
 TABLES_PER_DISK = 128
 """A compaction frees its inputs only when it ends, so a small disk needs small tables."""
 BASE_LEVEL_TABLES, STEP_TABLES, HEADROOM_TABLES = 4, 8, 16
-"""In tables: the size of the first sorted level, the input of one compaction, and the free space that is kept
-for compactions."""
+"""As multiples of the SST file size: the size of the first sorted level, the input of one compaction, and the
+free space that is kept for compactions.
+"""
 SMALL_DISK_LEVEL_ZERO_FILES = 6
 
 MAX_OPENING_BYTES = 8 << 20

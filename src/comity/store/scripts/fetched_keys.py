@@ -27,7 +27,7 @@ _decode = msgspec.msgpack.Decoder(list[Fetched]).decode
 ROUNDS_BEFORE_WHOLE = 8
 """After this many excerpts of one value, the whole value is fetched if it is small enough."""
 MAX_EXCERPTS = 64
-"""After this many, all rows are requested, which fails if the value is too large."""
+"""After this many excerpts of one value, all its rows are requested, which fails if it is too large."""
 
 _CACHE_BYTES = 1 << 20
 
