@@ -130,7 +130,10 @@ class BlockStore:
         self.flush_needed = True
 
     def decide(self, certificate: Certificate, locked: Certificate | None) -> list[Request]:
-        """Store a decided block and return its requests. The record omits a block already in `locked`."""
+        """Store a decided block and return its requests.
+
+        The WAL record omits the block if `locked`, which is already stored, has the same block and round.
+        """
         has = locked is not None and (locked.round, locked.block) == (certificate.round, certificate.block)
         self._write(
             certificate.height, msgspec.structs.replace(certificate, block=b"") if has else certificate

@@ -53,7 +53,7 @@ class CatchUp:
         return None
 
     def request_decisions(self, peer: NodeId) -> None:
-        """Request missing decisions from `peer`, at most once per height. The retry timer covers losses."""
+        """Request missing decisions from `peer` by sending our status, at most once per height."""
         if self._requested.get(peer) != self.block_store.last:
             self._requested[peer] = self.block_store.last
             self.effects().send.append(Send(peer, self.status()))

@@ -65,7 +65,7 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return quorum_of(len(self.replicas))
 
     def proposer(self, height: int, round_: int) -> NodeId:
-        """Return the round's proposer. It rotates, so that no replica can censor a request for long."""
+        """Return the round's proposer. The role rotates, so that no replica can censor a request for long."""
         return sorted(self.replicas)[(height + round_) % len(self.replicas)]
 
     def verify_replica(self, node: NodeId, digest: bytes, signature: bytes) -> bool:

@@ -1,4 +1,7 @@
-"""The Tendermint state machine of one replica. "Line N" refers to algorithm 1 of the paper."""
+"""The Tendermint state machine of one replica.
+
+"Line N" refers to algorithm 1 of Buchman, Kwon & Milosevic (2018).
+"""
 
 from __future__ import annotations
 
@@ -55,8 +58,8 @@ from comity.replica import (
 )
 
 RESEND_PERIOD = 8
-"""A stalled replica resends its votes after 1, 2 and 4 retry intervals, and then at multiples of this. It
-also limits the requests resent per interval.
+"""A stalled replica resends its votes after 1, 2 and 4 retry intervals, and then at multiples of this number.
+It is also the maximum number of requests resent per interval.
 """
 
 
@@ -125,7 +128,7 @@ class ByzantineCore(Core):
         self.retry(now_ns)
 
     def wake(self, now_ns: int) -> None:
-        """Schedule a `take`, which handles all timers."""
+        """Mark this replica as busy, so that the next `take` handles the expired timers."""
         self._dirty = True
 
     @property
@@ -188,12 +191,15 @@ class ByzantineCore(Core):
     # -- requests
 
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
-        """Sign `payload` and submit it for ordering. Only replicas that the charter marks as open may."""
+        """Sign `payload` and submit it for ordering.
+
+        The request is refused unless the charter allows this replica to sign for ordinary Redis clients.
+        """
         taken = self.submit_signed(messages.BATCHES, payload)
         self.effects.reply.append(Reply(request, Accepted(0) if taken else Refused(REASON_OVERLOADED)))
 
     def read(self, now_ns: int, request: RequestId) -> None:
-        """Order a barrier request, whose height is then the read index."""
+        """Start a linearizable read by submitting an empty request. Its block's height is the read index."""
         if digest := self.submit_signed(messages.BARRIER, b""):
             self.barriers[digest] = request
         else:
@@ -241,7 +247,9 @@ class ByzantineCore(Core):
         return message.height == self.height.number
 
     def record_validation(self, valid: bool) -> bool:
-        """Count a failed validation, or schedule a turn after a successful one. Return `valid`."""
+        """Count the message as dropped if it is not `valid`, or else mark this replica as busy. Return
+        `valid`.
+        """
         self.dropped += not valid
         self._dirty |= valid
         return valid
@@ -410,7 +418,10 @@ class ByzantineCore(Core):
         return True
 
     def is_valid(self, data: bytes) -> bool:
-        """Return the paper's valid(v): the block's time and size are in range and its requests authorized."""
+        """Return True if the block's time and size are in range and its requests are authorized and signed.
+
+        This is the paper's valid(v).
+        """
         block = messages.read_block(data)
         return (
             block is not None
@@ -422,9 +433,7 @@ class ByzantineCore(Core):
         )
 
     def vote(self, step: Literal[1, 2], digest: bytes, block: bytes = b"") -> None:
-        """Sign and send a vote, as a proposal if `block` is given. No replica counts it until it is
-        durable.
-        """
+        """Sign a vote and broadcast it once it is durable, as a proposal if `block` is given."""
         height = self.height
         vote = Vote(height.number, height.round, step, digest, self.node)
         signature = signatures.sign(self.context.secret, vote.digest(self.identity))
@@ -483,7 +492,10 @@ class ByzantineCore(Core):
                 self._dirty = True
 
     def compact(self, now_ns: int, index: int) -> None:
-        """Compact the block store, keeping the blocks after a served checkpoint up to `max_log_bytes`."""
+        """Drop old blocks up to `index`, keeping a tail for lagging replicas.
+
+        Blocks that follow a checkpoint being transferred are kept too, within `max_log_bytes`.
+        """
         self.block_store.compact(min([index, *self.transfer_server.checkpoints]), self.options.keep_log_bytes)
         self.block_store.compact(index, self.options.max_log_bytes)
 
@@ -496,8 +508,9 @@ class ByzantineCore(Core):
         return self.block_store.checkpoint()
 
     def entries(self, most_bytes: int) -> Sequence[Record]:
-        """Return the records of decisions and current votes, or none if several decisions exceed
-        the limit.
+        """Return the WAL records of the retained decisions and the current votes.
+
+        Return nothing if there are several decisions and their total size exceeds `most_bytes`.
         """
         return (
             self.block_store.entries()

@@ -99,7 +99,10 @@ class Height:
             self.add_certificate(certificate, proposal.vote.block)
 
     def add_certificate(self, certificate: Certificate, block: bytes) -> None:
-        """Record a certificate for digest `block`, as the decision or the valid value (lines 42 and 49)."""
+        """Record a certificate for the digest `block`.
+
+        Precommits decide the height. Prevotes replace the paper's validValue if their round is later.
+        """
         if certificate.step == PRECOMMIT:
             self.decision = certificate
             return
@@ -119,9 +122,10 @@ class Height:
         self.add_certificate(certificate, digest_of(certificate.block))
 
     def allows(self, block: bytes) -> bool:
-        """Return True if we are unlocked, or a quorum prevoted `block` in or after the locked round.
+        """Return True if our lock permits a prevote for the digest `block` (lines 23 and 29 of the
+        algorithm).
 
-        See lines 23 and 29.
+        It does if we hold no lock, or if a quorum prevoted for the block in or after the locked round.
         """
         return self.locked is None or self.prevoted.get(block, -1) >= self.locked.round
 
@@ -135,7 +139,7 @@ class Height:
         return sum([reached >= here for reached in self.reached.values()]) >= self.quorum
 
     def honest_round(self) -> int:
-        """Return the latest round that f+1 replicas, and so an honest one, have reached (line 55)."""
+        """Return the latest round that f+1 replicas, and thus at least one honest replica, have reached."""
         rounds = sorted([round_ for round_, _ in self.reached.values()], reverse=True)
         max_faulty = self.charter.max_faulty
         return rounds[max_faulty] if len(rounds) > max_faulty else 0

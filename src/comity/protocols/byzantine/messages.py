@@ -21,7 +21,7 @@ NIL = b""
 """The digest in a vote for no block."""
 
 BATCHES: Final = 0
-"""The request kind for commands that an open replica signs for ordinary Redis clients."""
+"""The request kind for commands that a replica signs on behalf of ordinary Redis clients."""
 BARRIER: Final = 1
 """The request kind for an empty read barrier."""
 AMENDMENT: Final = 2
@@ -129,7 +129,7 @@ class Status(Message, frozen=True, tag=6):
 
 
 class SnapshotWanted(Message, frozen=True, tag=7):
-    """A request to take a checkpoint at the next multiple of `stride`, and reply with an offer."""
+    """A request to take a checkpoint at the next height that is a multiple of `stride`, and to offer it."""
 
     height: Natural
     attempt: Natural

@@ -14,7 +14,7 @@ class ByzantineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     propose_ns: int = 200 * MILLISECOND_NS
     """The proposal timeout in the first round. Each later round adds half of it."""
     vote_ns: int = 30 * MILLISECOND_NS
-    """The timeout for further votes after a quorum has voted without agreeing. It grows likewise."""
+    """The timeout for further votes after a quorum has voted without agreeing. Each round adds half of it."""
     retry_ns: int = 100 * MILLISECOND_NS
     """The retransmission interval."""
     idle_ns: int = 1000 * MILLISECOND_NS

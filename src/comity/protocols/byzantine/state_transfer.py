@@ -33,7 +33,7 @@ MIN_CHECKPOINT_INTERVAL, CHECKPOINT_LIFETIME, OFFER_TIMEOUT = 5, 100, 10
 checkpoint, and the first timeout for matching offers.
 """
 CHECKPOINT_COOLDOWN_FACTOR = 5
-"""A peer must also wait this many times the duration of its last checkpoint, which limits abuse."""
+"""A peer's next checkpoint also waits this many times as long as its last one took, to limit abuse."""
 
 
 class Checkpoint(msgspec.Struct, eq=False):
@@ -93,8 +93,9 @@ class StateTransferServer:
         return taken.offer is not None and not transfer.reading and now_ns - transfer.began_ns >= min_ns
 
     def on_applied(self, now_ns: int, height: int, charter: Charter, *, idle: bool) -> None:
-        """Take a checkpoint at the just-applied `height` if a waiting request's stride matches, or
-        if `idle`.
+        """Start a checkpoint at the just-applied `height` for the peers that are waiting for one.
+
+        Unless this replica is `idle`, the height must be a multiple of the stride that the peer requested.
         """
         for transfer in self.transfers.values():
             if transfer.checkpoint is None and (idle or not height % transfer.wanted.stride):
@@ -171,8 +172,10 @@ class StateTransferClient:
         self._until_ns = 0
 
     def retry(self, now_ns: int, height: int, peers: Iterable[NodeId]) -> None:
-        """Retry a chunk from the next source, or request offers again, with a larger stride after a
-        timeout.
+        """Run the retry timer: request a timed-out chunk from the next source, or ask all peers for offers.
+
+        Each timeout without matching offers doubles the requested checkpoint stride, up to a limit. A
+        transfer that is obsolete or keeps timing out is abandoned.
         """
         if self.staging:
             return

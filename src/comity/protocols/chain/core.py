@@ -82,13 +82,13 @@ class ChainCore(LoggedCore):
         self.acknowledgement_due = False
         """Whether to send the predecessor an AppendReply at the end of this turn."""
         self.peer_reads: dict[NodeId, int] = {}
-        """Tail only: each peer's ReadIndex batch that waits until `knows_commit` holds."""
+        """Tail only: the ID of each peer's version query that waits until the commit index is known."""
         self.min_commit = 0
         """Tail only: the highest index that this replica may have reported as committed before a restart."""
         self.reported: tuple[NodeId, ...] = ()
-        """The counted joining nodes that are reported as caught up. Their WAL record is durable."""
+        """The joining nodes reported as caught up. They are durably recorded as required for commits."""
         self.to_report: dict[NodeId, int] = {}
-        """The counted nodes not yet reported, each with the value that `disk.synced` must reach first."""
+        """The joining nodes that will be reported as caught up, each once `disk.synced` reaches its value."""
         self.handlers: dict[type, Handler] = {
             Append: self.on_append,
             AppendReply: self.on_append_reply,
@@ -199,7 +199,7 @@ class ChainCore(LoggedCore):
             handler(now_ns, sender, message)
 
     def accepts_epoch(self, epoch: int) -> bool:
-        """Return True if `epoch`, a message's fencing token, is that of the current view."""
+        """Return True if a message's `epoch` is that of the current view."""
         return epoch == self.chain.epoch
 
     def persisted(self, now_ns: int, records: int) -> None:
@@ -363,9 +363,7 @@ class ChainCore(LoggedCore):
         self.followers.pending = self.acknowledgement_due = True
 
     def learn_commit(self, index: int) -> None:
-        """Adopt a commit index reported by a peer. It is capped at the end of our log; peers will
-        repeat it.
-        """
+        """Adopt a peer's commit index, capped at the end of our log, and commit as far as possible."""
         self.reported_commit = max(self.reported_commit, min(index, self.log.last))
         self.follow_commit()
 
@@ -390,7 +388,7 @@ class ChainCore(LoggedCore):
         self.history.remember("count", now_ns, node)
 
     def report_caught_up(self) -> None:
-        """Report as caught up the counted nodes whose WAL record has become durable."""
+        """Report joining nodes as caught up once the WAL record that requires them for commits is durable."""
         for node, written in list(self.to_report.items()):
             if written <= self.disk.synced:
                 del self.to_report[node]
@@ -405,7 +403,9 @@ class ChainCore(LoggedCore):
     # -- reads, at any replica (CRAQ 2.3)
 
     def read(self, now_ns: int, request: RequestId) -> None:
-        """Request an index at which a local read is linearizable."""
+        """Reply with an index at which a local read is linearizable, querying other replicas first
+        if needed.
+        """
         waiting = len(self.queries.waiting)
         if self.chain.position.role is OUT:
             self.reply(request, Refused(REASON_NO_LEADER, "this node is not an active member of the chain"))
@@ -444,13 +444,19 @@ class ChainCore(LoggedCore):
         )
 
     def can_read_locally(self) -> bool:
-        """Return True if this replica knows the commit index, provided that its view is still current."""
+        """Return True if this replica's commit index is up to date, provided that its view is still
+        current.
+        """
         if not self.chain.position.in_chain or self.incoming.installing:
             return False
         return (self.has_epoch_entry() and self.is_clean()) or self.knows_commit()
 
     def send_query(self, now_ns: int) -> None:
-        """Send one version query for all waiting reads, unless one is already in flight."""
+        """Send one version query for all waiting reads.
+
+        Nothing is sent while a query is in flight, or while this is a tail that does not know the commit
+        index.
+        """
         queries = self.queries
         if (
             queries.waiting
@@ -527,7 +533,7 @@ class ChainCore(LoggedCore):
             self.incoming.stage(now_ns, sender, message)
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """Resume a snapshot transfer that was waiting for the disk."""
+        """Acknowledge a snapshot chunk that the host has staged, so that the transfer continues."""
         self.incoming.staged(self.chain.epoch, self.chain.position.predecessor)
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:

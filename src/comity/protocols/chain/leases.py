@@ -99,7 +99,7 @@ class Leases:
     # -- holding a lease
 
     def renew(self) -> None:
-        """Recompute the lease's expiry from the oldest required grant."""
+        """Recompute the lease's expiry time from the oldest of the peers' grants that it depends on."""
         granted = self.granted_ns
         if not self.chain.position.in_chain:
             self.until_ns = LONG_AGO_NS
@@ -114,7 +114,7 @@ class Leases:
     # -- granting leases
 
     def wait_ns(self) -> int:
-        """Return how long a grant binds the grantor."""
+        """Return how long a lease that this replica grants may remain valid, by this replica's clock."""
         return self.options.lease_wait_ns
 
     def fence_for(self, now_ns: int, view: View) -> int:
@@ -141,12 +141,15 @@ class Leases:
         return first or chain.node in chain.view.nodes or chain.node in chain.counted
 
     def fence_after_restart(self, now_ns: int) -> int:
-        """Return the fence after a restart, assuming that a lease was granted just before it."""
+        """Return the time until which a restarted replica must not forward or commit entries.
+
+        It may have granted a lease just before the restart, unless its disk is empty or leases are off.
+        """
         wait_ns = self.wait_ns()
         return LONG_AGO_NS if self.fresh or not wait_ns else now_ns + wait_ns
 
     def fenced(self, now_ns: int) -> bool:
-        """Return True if an excluded node may still hold a lease."""
+        """Return True if forwarding and commits must wait, because a removed node may still hold a lease."""
         return now_ns < self.fence_ns
 
     def find_violation(self) -> str:

@@ -60,7 +60,9 @@ class ReadIndex(messages.ReadIndex, frozen=True, tag=4):
 
 
 class ReadIndexReply(messages.Message, frozen=True, tag=5):
-    """A confirmation of the epoch. The tail adds its commit index and the counted joining nodes."""
+    """A reply that confirms the epoch. The tail adds its commit index and the joining nodes that commits
+    require.
+    """
 
     number: Natural
     index: Natural

@@ -1,4 +1,4 @@
-"""Version queries: reads that must wait for other replicas (Terrace & Freedman 2009, section 2.3).
+"""Version queries, which ask other replicas for a read index (Terrace & Freedman 2009, section 2.3).
 
 One query covers a whole batch of reads. Reads that arrive while it is in flight wait for the next.
 """
@@ -39,12 +39,14 @@ class VersionQueries:
         self.answers: dict[NodeId, bool] = {}
         """For each queried node, whether it has replied."""
         self.everyone = False
-        """Whether all grantors were queried, because this replica had no lease."""
+        """Whether the query went to all peers that must confirm the view, because this replica had
+        no lease.
+        """
         self.index = -1
         """The commit index that the tail reported, or -1 until it replies."""
         self.retry_ns = NEVER
         self.clean = self.dirty = 0
-        """The counts of completed reads that were clean and dirty on arrival."""
+        """The numbers of completed reads that did (clean) and did not (dirty) find the commit index known."""
 
     def wait(self, now_ns: int, request: RequestId, clean: bool) -> None:
         """Queue a read for the next query."""

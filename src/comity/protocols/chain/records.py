@@ -39,7 +39,7 @@ def counted_record(epoch: int, nodes: tuple[NodeId, ...]) -> Record:
 
 
 class DurableState(msgspec.Struct):
-    """A chain replica's recovered view, counted joining nodes and log."""
+    """A chain replica's recovered state: its view, the joining nodes required for commits, and its log."""
 
     view: View
     counted: tuple[NodeId, ...]

@@ -140,7 +140,7 @@ class Engine(Protocol):
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
         """Return one row per key in `places`.
 
-        A prefix may be returned instead: at least two rows, unless the first reaches `ANSWER_BYTES`.
+        The result may cover only the first keys: at least two, unless the first row reaches `ANSWER_BYTES`.
         """
 
     def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
@@ -159,7 +159,9 @@ class Engine(Protocol):
         """Return the row keys written since the previous call, or None if they are unknown."""
 
     def erase(self, name: str) -> bool:
-        """Delete a batch of the rows of space `name`, keeping its fence. Return True if none remain."""
+        """Delete a batch of the rows of space `name`, keeping its fencing epoch. Return True if
+        none remain.
+        """
 
     def close(self) -> None:
         """Release the driver's connections."""

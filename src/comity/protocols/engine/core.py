@@ -63,7 +63,7 @@ class Semantics(RegisterSemantics, Protocol):
         """Return True if `payload` is a blind write that always leaves a value, so no read is needed."""
 
     def expiry(self, value: bytes | None) -> tuple[int, int]:
-        """Return the times (ms) at which the first part and the whole of `value` expire, 0 for never."""
+        """Return the times (ms) at which the first part of `value`, and all of it, expire; 0 means never."""
 
 
 class EngineCore(KeyedCore):
@@ -199,8 +199,9 @@ class EngineCore(KeyedCore):
             self._settle(key, {})
 
     def _change(self, keys: list[bytes], unknown: list[bytes], found: list[Row]) -> None:
-        """Apply the operations to the rows read: reply if nothing changed, and write what fits in
-        one call.
+        """Apply the waiting operations to the rows that were read, and write the changed rows in one call.
+
+        Operations that change nothing are answered at once. Keys that do not fit in the call are requeued.
         """
         assert self.abilities is not None
         known, unread = dict(zip(unknown, found, strict=False)), set(unknown[len(found) :])

@@ -26,7 +26,7 @@ class Clock:
         return max(self.context.wall_ms(), 0) * MILLISECOND_NS
 
     def next(self) -> int:
-        """Allocate a timestamp above all that this clock has allocated or adopted."""
+        """Return a new timestamp, higher than all that this clock has issued or adopted from peers."""
         self.time = self.time.tick(self.wall_ns())
         return self.time.pack()
 

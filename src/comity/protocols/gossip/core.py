@@ -101,7 +101,9 @@ class GossipCore(RegisterCore):
     # -- lifecycle
 
     def start(self, now_ns: int) -> None:
-        """Adopt the initial view, resume any interrupted state transfer, and pull from every peer."""
+        """Adopt the initial view, resume any interrupted state transfer, and schedule a pull from
+        every peer.
+        """
         metadata = self.metadata
         self.report.remember("start", now_ns, metadata.view.epoch, metadata.counter)
         self.view(now_ns, self.context.view)
@@ -185,7 +187,10 @@ class GossipCore(RegisterCore):
     # -- peers
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """Validate a peer's message and handle it, unless the peer is fenced."""
+        """Validate and handle a peer's message.
+
+        The data of a peer that was removed and readmitted is ignored until that peer has reset its state.
+        """
         self.now_ns = now_ns
         peer = self.membership.peers.get(sender)
         if type(message) is not Gossip:
@@ -242,8 +247,10 @@ class GossipCore(RegisterCore):
     # -- views
 
     def view(self, now_ns: int, view: View) -> None:
-        """Adopt a newer view, and bootstrap, reset or wait for a state transfer as this replica's history
-        requires.
+        """Adopt a newer view.
+
+        A replica that was removed and readmitted resets its state. A new replica waits for a peer's state, or
+        starts empty if no peer can have any.
         """
         self.now_ns = now_ns
         before, metadata, membership = self.metadata.view, self.metadata, self.membership
@@ -276,9 +283,7 @@ class GossipCore(RegisterCore):
         self.metadata_dirty = True
 
     def reset_replica(self, now_ns: int) -> None:
-        """Discard the local state after a removal: fetch a peer's full state, and write under a new origin
-        ID.
-        """
+        """Reset this replica: start replacing its state with a peer's, and write under a new origin ID."""
         metadata, epoch, peers = self.metadata, self.metadata.view.epoch, self.membership.peers.values()
         self.report.remember("start over", epoch)
         self.context.note("gossip.start_over", epoch=epoch)
@@ -303,15 +308,19 @@ class GossipCore(RegisterCore):
         self.begin_transfer(now_ns, wipe=True)
 
     def learn_admissions(self, now_ns: int, message: Gossip) -> None:
-        """Merge a peer's list of admissions, and reset this replica if it turns out to have been removed."""
+        """Merge a peer's list of the epochs in which nodes were added. Reset this replica if it was
+        readmitted.
+        """
         if self.membership.merge_admissions(message.admitted):
             self.metadata_dirty = True
         if self.membership.must_reset():
             self.reset_replica(now_ns)
 
     def on_peer_status(self, now_ns: int, message: Gossip) -> None:
-        """Use the status of a peer in the same view to confirm our membership and, if we have no state, to
-        get one.
+        """Handle the status of a peer in the same view.
+
+        It may confirm this replica's membership. A replica without state starts a state transfer, or starts
+        empty if no peer has any state.
         """
         membership, metadata = self.membership, self.metadata
         if not membership.confirmed and (message.ready or membership.all_peers_in_view()):
@@ -369,7 +378,7 @@ class GossipCore(RegisterCore):
         return ""
 
     def may_deliver(self, batch: Batch) -> bool:
-        """Return True if the batch's causal dependencies are applied and no state transfer is receiving."""
+        """Return True if the batch's causal dependencies are applied and no state transfer awaits chunks."""
         return (
             not self.incoming.receiving
             and self.is_next_from_origin(batch)
@@ -479,8 +488,8 @@ class GossipCore(RegisterCore):
         return None
 
     def can_execute(self, operation: KeyOperation, seen: Counts) -> bool:
-        """Return True if the replica is ready and has caught up with the session. Eventual reads
-        never wait.
+        """Return True if the replica is ready and has all writes in `seen`. Eventual reads can always
+        execute.
         """
         if operation.level == EVENTUAL and not operation.writes:
             return True
@@ -548,8 +557,9 @@ class GossipCore(RegisterCore):
         self.exchange.expedite_round(now_ns)
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
-        """Time out a request. Its outcome is unknown if it has written, and a definite failure if it waited
-        or read.
+        """Time out a request.
+
+        It is refused if it is known to have written nothing. Otherwise its outcome is unknown.
         """
         self.now_ns = now_ns
         if self.waiting.pop(request, None) is not None:
@@ -568,7 +578,9 @@ class GossipCore(RegisterCore):
         return Refused(REASON_BUSY, "the requested data is not durable yet")
 
     def publish(self, now_ns: int) -> Batch:
-        """Combine this turn's writes into one batch, which every replica delivers atomically, and log it."""
+        """Combine this turn's writes into one batch, append it to the delta log, and return it for
+        sending.
+        """
         metadata = self.metadata
         batch = Batch(
             metadata.origin,
@@ -585,7 +597,9 @@ class GossipCore(RegisterCore):
         return batch
 
     def dependencies(self) -> list[tuple[int, int]]:
-        """Return the vector entries that grew since our previous batch, which implies all the others."""
+        """Return the next batch's dependencies: other origins' counters that grew since our
+        previous batch.
+        """
         before, own = self.vector_at_last_publish, self.metadata.origin
         return [
             (origin, count)
@@ -596,14 +610,17 @@ class GossipCore(RegisterCore):
     # -- anti-entropy
 
     def begin_round(self, now_ns: int) -> None:
-        """Run an anti-entropy round: continue the tombstone scan, and pull from some peers."""
+        """Run an anti-entropy round: continue the tombstone scan, and schedule pulls from some peers.
+
+        The replica is reset if its state transfer can never complete.
+        """
         self.states.scan(self.options.scan_keys)
         if self.is_transfer_stuck():
             self.reset_replica(now_ns)
         self.exchange.pull_from_some(now_ns)
 
     def retry(self, now_ns: int) -> None:
-        """Pull from one peer if buffered batches are still missing their dependencies."""
+        """Schedule a pull from one peer if buffered batches are still missing their dependencies."""
         self.retry_deadline_ns = NEVER
         peers = self.membership.peers
         if self.buffer.count and peers and not self.incoming.receiving:
@@ -633,7 +650,7 @@ class GossipCore(RegisterCore):
         self.metadata_dirty = True
 
     def request_next_chunk(self, now_ns: int) -> None:
-        """Request the next chunk of the full state, from a different source than last time if possible."""
+        """Schedule a request for the next chunk of the full state, from a different peer if possible."""
         sources = self.membership.sources(self.incoming.source)
         if sources:
             source = self.random.pick(sources)

@@ -54,7 +54,10 @@ class Exchange:
         self.schedule_round(now_ns)
 
     def pull_from_some(self, now_ns: int) -> None:
-        """Pull from `fanout` random peers, preferring those known to be ahead."""
+        """Schedule pulls from `fanout` random peers, preferring those known to be ahead.
+
+        If no peer is ahead, the buffered out-of-order batches are dropped.
+        """
         ahead = self.random.shuffled(self.membership.peers_ahead())
         # No peer has the buffered batches' dependencies; they may have been lost with a removed node.
         if not ahead:
@@ -105,8 +108,8 @@ class Exchange:
                 yield peer.node, pushed
 
     def may_push(self, peer: Peer, batch: Batch) -> bool:
-        """Return True if `batch` fits the push window of `peer`, which limits the data sent to a
-        silent peer.
+        """Return True if `batch` may be pushed to `peer`, given the limit on data sent since its last
+        message.
         """
         limit = self.options.max_unheard_bytes
         return not peer.unacked_bytes or peer.unacked_bytes + batch.size_bytes <= limit

@@ -128,9 +128,7 @@ class DeltaLogs:
                 self.forget_oldest(log)
 
     def evicted_are_stable(self) -> bool:
-        """Return True if every write that is no longer logged is stable, and so is every key in no logged
-        batch.
-        """
+        """Return True if all writes that were evicted from the logs are causally stable."""
         return all(self.metadata.stable.get(origin, 0) >= log.floor for origin, log in self.by_origin.items())
 
     def skip_to_vector(self) -> None:

@@ -32,8 +32,8 @@ class Peer:
         self.counted: Counts | None = None
         """The peer's newest vector in the current view whose writes have all been delivered here too."""
         self.pending: Counts | None = None
-        """The peer's oldest vector that is not counted yet. Newer ones do not replace it, so that stability
-        advances even if this replica always lags.
+        """The peer's oldest reported vector with writes not yet delivered here. Newer reports do not replace
+        it, so that stability advances even if this replica always lags.
         """
         self.latest: Counts | None = None
         self.pull_received = False
@@ -48,7 +48,7 @@ class Peer:
         """Bytes of batches sent to the peer since its last message."""
 
     def on_message(self, now_ns: int, message: Gossip) -> None:
-        """Record the status in a message from this peer, and reopen its push window."""
+        """Record the status in a message from this peer, and reset the count of unacknowledged bytes."""
         self.epoch, self.joined, self.last_contact_ns = message.epoch, message.joined, now_ns
         self.unacked_bytes = 0
 

@@ -32,7 +32,7 @@ class PendingAcks:
         self.open = UnsyncedTurn(1)
         self.unsynced: deque[UnsyncedTurn] = deque()
         self.dirty: dict[bytes, int] = {}
-        """For each key with a closed but unsynced write, the last turn that wrote it."""
+        """For each key written by a finished turn that is not yet durable, the last turn that wrote it."""
         self.transfer_turn = 0
         """The turn in which the last state transfer ended. Reads wait for it: the transferred keys may be
         durable earlier, but the version vector for the readers' tokens is not.

@@ -19,8 +19,8 @@ class Transfer(msgspec.Struct, array_like=True):
     start: dict[int, int] | None
     """The pointwise minimum of the chunks' version vectors. The complete state contains all these writes."""
     horizon: dict[int, int]
-    """An upper bound on the writes in the chunks. Until it is delivered, an effect may be missing
-    its cause.
+    """A version vector that covers all writes in the chunks. The state may be causally inconsistent until
+    they are all delivered.
     """
     wipe: bool
     """Whether the transfer replaces the local keys, because they date from an earlier membership."""

@@ -34,7 +34,9 @@ class Stability:
         return dominates(self.metadata.vector, report)
 
     def count_reports(self) -> None:
-        """Count each peer's newest fully delivered report, and advance the stable vector."""
+        """Adopt each peer's newest reported vector whose writes are all delivered here, and advance
+        stability.
+        """
         changed = False
         for peer in self.membership.peers.values():
             if peer.latest is not None and self.is_delivered(peer.latest):
@@ -47,7 +49,9 @@ class Stability:
             self.advance()
 
     def delivered_everywhere(self) -> Counts | None:
-        """Return the pointwise minimum of our vector and all counted reports, or None if a peer has none."""
+        """Return the version vector of the writes that every node has, or None if a peer has no usable
+        report.
+        """
         result = dict(self.metadata.vector)
         for peer in self.membership.peers.values():
             counted = peer.counted

@@ -40,7 +40,7 @@ class IncomingState:
         return transfer is not None and transfer.cursor >= 0
 
     def begin(self, now_ns: int, *, wipe: bool) -> None:
-        """Start or restart the transfer at the first key. With `wipe` it replaces the local state."""
+        """Start or restart the transfer at the first key. With `wipe`, the received state replaces ours."""
         before = self.metadata.transfer
         # Chunks of an unfinished transfer remain in the state, so its horizon still applies.
         horizon = {} if wipe or before is None else before.horizon

@@ -54,7 +54,9 @@ class AcceptorTable:
     # -- registers
 
     def load(self, key: bytes) -> Acceptance:
-        """Return the acceptor state of `key`. An absent key has an implicit promise at the floor."""
+        """Return the acceptor state of `key`. An absent key rejects ballots up to that of any erased
+        tombstone.
+        """
         cell = self.disk.cells.get(CLIENT + key)
         if cell is None:
             return Acceptance((self.floor, ABOVE_ALL_NODES) if self.floor else NONE)
@@ -72,7 +74,7 @@ class AcceptorTable:
         self.disk.put(CLIENT + key, encode_acceptance(acceptance))
 
     def is_tombstone(self, cell: bytes | None) -> bool:
-        """Return True if `cell` exists but holds no client value, as in a tombstone."""
+        """Return True if `cell` exists but holds no client value: a tombstone, or only a promise."""
         return cell is not None and decode_register(self.read(cell).value).value is None
 
     def mark_chosen(self, key: bytes, ballot: Ballot) -> None:
@@ -136,7 +138,10 @@ class AcceptorTable:
                 self.mark_chosen(key, (counter, sender))
 
     def survey(self, sender: NodeId, item: Survey) -> Surveyed:
-        """Confirm that this replica is in the view. The enclosing message carries its floor."""
+        """Confirm that this replica is in the view.
+
+        The message that carries the response also reports our highest erased ballot counter (the floor).
+        """
         return Surveyed(item.number)
 
     # -- tombstone removal
@@ -159,11 +164,13 @@ class AcceptorTable:
         return held.accepted == held.promise == ballot and decode_register(held.value).value is None
 
     def floor_after(self, ballot: Ballot) -> int:
-        """Return the floor that is needed after erasing the tombstone of `ballot`."""
+        """Return the ballot counter that absent keys must exceed after the tombstone of `ballot` is
+        erased.
+        """
         return ballot[0]
 
     def raise_floor(self, floor: int) -> None:
-        """Raise the floor to at least `floor`, and persist it."""
+        """Raise and persist the floor: the ballot counter that a proposal for an absent key must exceed."""
         if floor > self.floor:
             self.floor = floor
             self.disk.put(FLOOR, encode(floor))

@@ -44,14 +44,16 @@ class Counter:
         self.value = max(self.value, counter)
 
     def bound_to_write(self) -> int:
-        """Reserve and return a new bound once half of the block is used. Otherwise return 0."""
+        """Reserve a new block of counters if half of the current one is used. Return its upper bound, or else
+        0.
+        """
         if self.value + self.block // 2 < self.reserved:
             return 0
         self.reserved = self.value + self.block
         return self.reserved
 
     def written(self, number: int) -> None:
-        """Record that the latest bound is part of write `number`."""
+        """Record that the latest reserved bound is stored by disk write `number`."""
         self.unsynced.append((number, self.reserved))
 
     def persisted(self, number: int) -> None:

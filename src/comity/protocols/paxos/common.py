@@ -65,7 +65,9 @@ class SharedState:
             self.counter.written(self.disk.turn)
 
     def observe_counter(self, sender: NodeId, message: Any, counter: int) -> bool:
-        """Advance our counter to a peer's. Drop the message and return False if `counter` is implausible."""
+        """Raise our ballot counter to a peer's. Drop the message and return False if `counter` is
+        implausible.
+        """
         own = self.counter.value
         if counter > own:
             if not within_reach(counter, own, self.context.wall_ms(), BALLOTS_PER_MS):

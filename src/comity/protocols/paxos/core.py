@@ -304,7 +304,7 @@ class PaxosCore(RegisterCore):
         return epoch - self.quorums.view.epoch
 
     def on_stale(self, sender: NodeId, message: Stale) -> None:
-        """Note that a peer is in a newer view. Requests keep being retried until we get that view too."""
+        """Record that a peer is in a newer view than this replica."""
         if message.epoch > self.quorums.view.epoch:
             self.behind = max(self.behind, message.epoch)
             self.context.note("paxos.behind", sender=sender, epoch=message.epoch)
@@ -369,7 +369,7 @@ class PaxosCore(RegisterCore):
 
     @property
     def settled(self) -> int:
-        """The highest epoch into which all registers of this replica have moved."""
+        """The highest epoch for which this replica has finished migrating its registers."""
         return self.reconfigurer.settled
 
     def collect(self, now_ns: int, timer: CollectTimer) -> None:
@@ -385,7 +385,9 @@ class PaxosCore(RegisterCore):
 
     @property
     def listable(self) -> bool:
-        """Whether this acceptor is in the view and has no registers of an earlier membership."""
+        """Whether keys may be listed here: this node is in the view and has no registers of an earlier
+        membership.
+        """
         return self.quorums.active
 
     def version(self, cell: bytes) -> tuple[int, int]:

@@ -72,7 +72,9 @@ class Erase(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
 
 
 class Survey(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """A request that a replica confirm that it is in the view, and thereby report its floor."""
+    """A request that a replica confirm the view. The reply's message reports its highest erased ballot
+    counter.
+    """
 
     number: Counter
 

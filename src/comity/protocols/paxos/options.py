@@ -59,7 +59,7 @@ class PaxosOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     move_window: int = 64
     """The maximum number of keys migrated concurrently after a view change."""
     move_bytes: int = 8 * MIB
-    """The limit on the total size of those keys' values, unless a single one is larger."""
+    """The limit on the total size of the values migrated concurrently, unless a single one is larger."""
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:

@@ -43,7 +43,9 @@ class Outbox:
         self.local_responses: list[Answer] = []
         """The responses to this replica's own requests in this turn."""
         self.gated: deque[tuple[int, list[Answer]]] = deque()
-        """Such responses from earlier turns, each with the write that must be durable before they count."""
+        """The local responses from earlier turns, each with the disk write that must be durable before they
+        count.
+        """
         self.learns: dict[bytes, int] = {}
         """For each key with an unsent `Learn` notice, the counter of our last chosen ballot."""
         self.learn_timer = LearnTimer()
@@ -51,12 +53,12 @@ class Outbox:
     # -- requests
 
     def broadcast(self, item: Ask) -> None:
-        """Send a request to all replicas, including this one."""
+        """Queue a request for all peers, and handle it locally at once."""
         self.broadcasts.append(item)
         self.handle_request(self.node, item)
 
     def send(self, nodes: Collection[NodeId], item: Ask) -> None:
-        """Send a request to `nodes`, which may include this replica."""
+        """Queue a request for `nodes`. If they include this replica, handle it locally at once."""
         for node in nodes:
             if node == self.node:
                 self.handle_request(node, item)

@@ -1,6 +1,7 @@
 """The Paxos proposer for a single ballot ("Paxos Made Simple", 2001, section 2.2).
 
-The caller picks the value: `decree` does so for single-decree Paxos, and CASPaxos modifies the value found.
+The caller picks the value: `value_to_propose` does so for single-decree Paxos, and CASPaxos modifies the
+value found in phase 1.
 """
 
 from __future__ import annotations

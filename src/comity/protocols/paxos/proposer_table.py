@@ -35,10 +35,10 @@ CHECK_SAMPLE_KEYS = 16
 
 
 class CachedPromise(NamedTuple):
-    """A promise for ballot `following`, given by the quorum that accepted our ballot `counter`.
+    """A quorum's promise for our next ballot, `following`, given when it accepted our ballot `counter`.
 
-    The next write can skip phase 1, which would find the value of `counter`. The local acceptor has that
-    value.
+    The next write can skip phase 1, which would only find the value of ballot `counter`. The local acceptor
+    has that value.
     """
 
     following: int
@@ -95,9 +95,10 @@ class ProposerTable:
             self.end_collecting(now_ns, slot, None)
 
     def collect(self, now_ns: int, key: bytes) -> None:
-        """Start a round that replicates the key's tombstone to all acceptors, or defer it if the key is busy.
+        """Schedule a round that replicates the key's tombstone to all acceptors.
 
-        The round determines whether the value is a tombstone, since the local acceptor may be out of date.
+        It is deferred if the key is busy or the membership is changing. The round determines whether the
+        value is a tombstone, since the local acceptor may be out of date.
         """
         if self.acceptors.disk.cells.get(CLIENT + key) is None or not self.quorums.active:
             return  # An inactive replica finds the key again in the next view's sweep.
@@ -250,13 +251,16 @@ class ProposerTable:
         return Register(value, with_mark(register.marks, self.node, counter, self.quorums.voters))
 
     def reply_in(self, pending: PendingOperation, history: Sequence[int]) -> bytes | None:
-        """Return the operation's reply from a ballot in `history`, or None if it was in none of them."""
+        """Return the reply that the operation got in one of the ballots in `history`, or None if it was in
+        none.
+        """
         return next((pending.tries[counter] for counter in history if counter in pending.tries), None)
 
     def undecidable(self, pending: PendingOperation, slot: Slot) -> bool:
-        """Return True if the marks cannot show whether an earlier attempt of the operation took effect.
+        """Return True if it is impossible to tell whether an earlier attempt of the operation took effect.
 
-        A membership change may have dropped this node's mark, or there may be too many undecided attempts.
+        A membership change may have dropped this node's mark from the register, or there may be too many
+        undecided attempts.
         """
         if not pending.tries:
             return False
@@ -342,7 +346,9 @@ class ProposerTable:
                 self.on_round_lost(now_ns, slot)
 
     def on_clean_conflict(self, slot: Slot, sender: NodeId, counter: int) -> None:
-        """Record that `sender` never accepted an attempt. Discard the attempt once that holds for all."""
+        """Record that `sender` never accepted our ballot `counter`. Discard that attempt if no
+        acceptor did.
+        """
         attempt = slot.tries.get(counter)
         if attempt is None:
             return
@@ -417,7 +423,10 @@ class ProposerTable:
     # -- view changes and tombstone removal
 
     def on_view_change(self) -> None:
-        """Restart all rounds after a view change, because responses from the old view no longer count."""
+        """Requeue the client operations of all rounds, because responses from the old view no longer count.
+
+        Tombstone rounds and key migrations are dropped.
+        """
         if self.quorums.since == self.quorums.view.epoch:
             self.forget_promises()
         for slot in list(self.slots.values()):

@@ -52,7 +52,7 @@ class Reconfigurer:
         self.quorums = common.quorums
         self.outbox = outbox
         self.settled = common.load_int(SETTLED)
-        """The highest epoch into which all registers of this replica have moved."""
+        """The highest epoch for which this replica has finished migrating its registers."""
         self.moved = 0
         """The number of keys migrated since this process started."""
         self.move: KeyMigration | None = None
@@ -61,7 +61,7 @@ class Reconfigurer:
     # -- joining
 
     def enter(self) -> None:
-        """Mark this replica for wiping as it joins the group.
+        """Mark this replica's old registers for deletion, because it is joining the group.
 
         Registers from an earlier membership could bring back keys whose tombstones have since been erased.
         """
@@ -87,7 +87,9 @@ class Reconfigurer:
     # -- migration
 
     def begin(self, now_ns: int) -> None:
-        """Start the migration with a survey of the view, or settle at once if there are no outgoing nodes."""
+        """Start the migration by asking all replicas to confirm the view. Without outgoing nodes, finish at
+        once.
+        """
         if not self.quorums.view.outgoing:
             self.settle()
         elif self.move is None:
@@ -152,7 +154,7 @@ class Reconfigurer:
             self.move.confirmed[sender] = True
 
     def on_timer(self, now_ns: int, move: KeyMigration) -> None:
-        """Resend the survey to the replicas that have not replied, until a quorum has."""
+        """Ask the silent replicas again to confirm the view, until a quorum has done so."""
         if move is self.move and not self.quorums.has_quorum(move.confirmed):
             self.outbox.send(self.quorums.without(move.confirmed), move.survey)
             self.common.timers.arm(move, now_ns + self.options.retry_max_ns)

@@ -94,7 +94,9 @@ class Slot(Timed):
         self.resends = 0
 
     def lineage(self, mark: int) -> list[int]:
-        """Return the undecided attempts included in a value with our mark `mark`, newest first."""
+        """Return the undecided attempts, newest first, included in a value that we last changed in ballot
+        `mark`.
+        """
         found = []
         while mark in self.tries:
             found.append(mark)
