@@ -22,8 +22,8 @@ from comity.store.registers import (
 )
 
 OVERWRITES = frozenset({b"SET", b"SETEX", b"PSETEX", b"MSET", b"DEL", b"UNLINK"})
-"""Commands that change a key regardless of its value. Only these are safe without atomic
-read-modify-write.
+"""Commands that can change a key regardless of its value. Only these writes are safe without atomic
+read-modify-write, and SET only without NX, XX, GET or KEEPTTL.
 """
 
 _READING_OPTIONS = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
@@ -35,8 +35,9 @@ READS_FIRST = (
 NO_KEY = "it has no key argument"
 
 MAX_KEY_BYTES = 4096
-"""The longest key that a client can create where keys are replicated one by one. Format 1 had no such limit,
-so longer keys may exist."""
+"""The longest key that a client can create in a leaderless keyspace. Format 1 had no such limit, so longer
+keys may exist.
+"""
 
 KEY_TOO_LONG = (
     b"-ERR the key exceeds %d bytes, the limit in a leaderless keyspace; use a raft, chain or "

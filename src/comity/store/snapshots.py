@@ -55,7 +55,7 @@ class _OpenView:
     cut: tuple[bytes, bytes] = (b"", b"")
     """The (key, value) that is being sent in parts."""
     readers: int = 0
-    """Transfers begun and not finished."""
+    """The number of transfers that have begun and not finished."""
     used_ms: int = 0
 
 
@@ -182,7 +182,7 @@ class CheckpointSender(SnapshotSender):
         return self._open.get(snapshot)
 
     def _finish(self, index: int) -> None:
-        """Leave the view open for other readers. Only `retain` closes a finished checkpoint."""
+        """Leave the view open for other readers after a transfer has finished."""
 
     def retain(self, indexes: Collection[int]) -> None:
         """Close all checkpoints except those at `indexes`."""

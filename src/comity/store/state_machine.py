@@ -90,7 +90,7 @@ class StateMachine:
         self._receiver = SnapshotReceiver(engine, group)
         self._job: FlushJob | None = None
         self.executed = 0
-        """The number of commands that the last entry executed."""
+        """The number of commands that the last COMMAND entry executed."""
         self._reads = 0
         self.access_tracker: AccessTracker | None = None
         """Records reads, if the keyspace evicts by LRU or LFU."""
@@ -295,8 +295,8 @@ class StateMachine:
         return Answer(batch.origin, batch.incarnation, sequence, answers) if wanted else None
 
     def _on_command_failure(self, args: list[bytes], error: Exception) -> bytes:
-        """Return the reply to a command that raised unexpectedly. Re-raise environment errors, which are
-        local.
+        """Count an unexpected exception in a command and return its reply. Re-raise memory, disk and store
+        errors, which may occur on only one replica.
         """
         if isinstance(error, ENVIRONMENT_ERRORS):
             raise error
@@ -320,7 +320,9 @@ class StateMachine:
         self._context.ready_keys.update(dict.fromkeys(self.blocked_keys))  # Wake clients blocked on streams.
 
     def drain_ready_keys(self) -> Collection[bytes]:
-        """Return and clear the blocked keys that have changed since the previous call."""
+        """Return and clear the keys that clients are blocked on and that have changed since the previous
+        call.
+        """
         arrived = self._context.ready_keys
         if arrived:
             self._context.ready_keys = {}

@@ -113,8 +113,8 @@ class TxnTable:
     # -- outcomes
 
     def rejects(self, name: TxnId) -> bool:
-        """Return True if a transaction can no longer be prepared: it is decided, or so old that it may have
-        been.
+        """Return True if a transaction can no longer be prepared: it is decided, or so old that its outcome
+        may have been garbage-collected.
         """
         node, incarnation, number = name
         return name in self.outcomes or (incarnation, number) <= self.floors.get(node, (0, 0))
@@ -139,9 +139,11 @@ class TxnTable:
         return vote
 
     def forget(self, name: TxnId, *, exactly: bool) -> None:
-        """Garbage-collect an outcome that all participants know, and raise its coordinator's floor.
+        """Garbage-collect an outcome that all participants know, and from now on reject prepares for it and
+        for its coordinator's earlier transactions.
 
-        Unless `exactly` is set, also drop the earlier outcomes from the same coordinator incarnation.
+        Unless `exactly` is set, also drop the earlier outcomes from the same coordinator incarnation. In that
+        case nothing is dropped if this or a later transaction of the coordinator was already forgotten.
         """
         node, incarnation, number = name
         before = self.floors.get(node, (0, 0))

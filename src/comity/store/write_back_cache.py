@@ -230,7 +230,7 @@ class WriteBackCache:
         return self.flushing
 
     def end_flush(self) -> None:
-        """Move the flushed cells into the hot generation, if they fit."""
+        """Move the flushed cells into the cache. If they are too large for it, empty the cache instead."""
         self.rows.end_flush()
         size = self.flushing_bytes
         if 2 * (self.hot_bytes + size) > self.cache_bytes:

@@ -30,7 +30,9 @@ from comity.store.values.value import Value
 OWN_VALUES = 1 << 60
 """The first ID for collections created in an overlay, higher than any in the underlying state."""
 EPOCH = -2
-"""A flush epoch that no underlying node has, so that each is copied before it is changed."""
+"""A flush epoch that no B-tree node of the underlying state has, so that each node is copied before it is
+changed.
+"""
 
 ANY_KEYS = frozenset({b"SORT", b"SORT_RO"})
 """Commands that may read keys that they do not name."""
@@ -103,7 +105,9 @@ class Overlay(CommandContext):
         self.reply_bytes_left = self.limits.answer_bytes
         """The remaining byte budget for the replies of a transaction."""
         self.abort_reason = b""
-        """The reason why the overlay is unusable, if it holds partial writes of an aborted script."""
+        """The reason why the overlay is unusable because it holds partial writes of an aborted script, or
+        empty if it is usable.
+        """
         self.begin()
 
     def _read_through(self, key: bytes) -> Cell:
@@ -115,7 +119,7 @@ class Overlay(CommandContext):
         return cell if cell[0].__class__ is bytes else (self.own(cell[0]), cell[1], cell[2])
 
     def own(self, value: Value) -> Value:
-        """Return a copy-on-write view of a value of the state below."""
+        """Return a copy-on-write view of a collection in the underlying state."""
         rows = ValueRows(self.rows, value.rows.number, value.rows.last, value.rows.held)
         trees = tuple([Tree(rows, tree.root, tree.valued, tree.number) for tree in value.trees])
         return Value(value.kind, rows, trees, value.metadata, SHARED)

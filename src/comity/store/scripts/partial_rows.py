@@ -1,4 +1,4 @@
-"""The rows of values of which a node has fetched only excerpts."""
+"""Holds the B-tree nodes (rows) of large collections that were fetched only in part from other groups."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import KINDS, Value
 
 NOT_FETCHED = b"ERR a part of the value has not been fetched"
-"""No client sees this: an attempt that has missed a row is discarded."""
+"""No client sees this error: a speculative run that needed an unfetched row is discarded."""
 
 
 class _Placeholder(Node):
@@ -54,7 +54,9 @@ class PartialRows(Rows):
         self.missing = {row for row in self.missing if row >> ROW_BITS != number}
 
     def add_excerpt(self, excerpt: Excerpt) -> Value:
-        """Return the value of an excerpt under a new number, since two groups may use the same one."""
+        """Store an excerpt's rows and return its collection. It gets a new ID, since two groups may use the
+        same one.
+        """
         number, kind = self.allocate_value_id(), KINDS[excerpt.kind]
         for row, node in excerpt.rows.items():
             self.add(number << ROW_BITS | row, unpacked(node, number))

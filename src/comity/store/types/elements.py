@@ -23,10 +23,10 @@ LOOKUPS_PER_VISIT = 8
 """This many membership lookups are charged as scanning one element."""
 
 MAX_MATCHED_BYTES = 1 << 18
-"""The bytes that one HSCAN, SSCAN or ZSCAN call matches against a pattern before it returns."""
+"""An HSCAN, SSCAN or ZSCAN call with a pattern returns after scanning about this many bytes of elements."""
 
 MAX_RANDOM_COUNT = 100_000
-"""The limit on a negative count of random members, which allows repetitions."""
+"""The most random members that a command returns for a negative count, which allows repetitions."""
 
 MAX_ELEMENTS = 200_000
 """The number of elements that one command may hold in memory to sort, combine or list them."""
@@ -98,7 +98,9 @@ def array_reply(ctx: CommandContext, count: int, pieces: Iterable[bytes], head: 
 
 
 def charge_removed(ctx: CommandContext, found: Sequence[bytes]) -> None:
-    """Charge for elements that a command will remove and return. Call first, because it may raise."""
+    """Count elements that a command will return against the log entry's work limits, or raise `CommandError`.
+    Call before changing any state.
+    """
     size = sum(map(len, found)) + MAX_OVERHEAD_BYTES * len(found)
     if size > ctx.limits.answer_bytes:
         raise CommandError(TOO_LONG % ctx.limits.answer_bytes)

@@ -256,7 +256,7 @@ class _Options:
         self.middle = (0.0, 0.0) if score is None else decode_position(score)
 
     def read(self, args: list[bytes], stores: bool, old: bool) -> None:
-        """Parse the trailing options. `old` selects the GEORADIUS syntax, and `stores` that of
+        """Parse the trailing options. `old` selects the syntax of GEORADIUS with STORE, and `stores` that of
         GEOSEARCHSTORE.
         """
         args = args[::-1]  # noqa: FURB187 - the arguments stay as they are

@@ -187,7 +187,9 @@ def _matches(tree: Tree, element: bytes, backwards: bool, length: int) -> Iterat
 def _find(
     ctx: CommandContext, tree: Tree, element: bytes, count: int, *, backwards: bool = False, maxlen: int = 0
 ) -> list[int]:
-    """Return the first `count` positions of an element among `maxlen` from one end. 0 means no bound."""
+    """Return the first `count` positions of an element, searching `maxlen` elements from one end. For both, 0
+    means no limit.
+    """
     size = len(tree)
     length = min(maxlen or size, size)
     if ctx.format < WITH_ENTRY_FORMATS:
@@ -207,7 +209,9 @@ def _find(
 
 
 def _places(tree: Tree, element: bytes, backwards: bool) -> list[int]:
-    """Return all positions of an element, with the limit that entries before format 8 have."""
+    """Return all positions of an element. Raise `CommandError` for too many matches, under the rule for log
+    entries before format 8.
+    """
     found: list[int] = []
     position = 0
     for _, values in tree.spans():

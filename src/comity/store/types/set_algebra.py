@@ -1,7 +1,7 @@
-"""Intersections and differences of sets and sorted sets, and the limits on their work.
+"""Unions, intersections and differences of sets and sorted sets, and the limits on their work.
 
-Both operations iterate over one input and look each of its members up in the others, so the sizes of the
-others do not matter. Entries logged before format 8 keep the limit on the sizes of all inputs.
+An intersection or difference iterates over one input and looks each of its members up in the others, so the
+sizes of the others do not matter. Log entries before format 8 are still limited by the sizes of all inputs.
 """
 
 from __future__ import annotations

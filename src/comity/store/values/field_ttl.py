@@ -99,7 +99,9 @@ class UnexpiredFields:
         return None if place in self.hidden else self.tree.get(place)
 
     def rank(self, place: bytes) -> int:
-        """Return the position of a tree key for `spans`, counting expired fields too."""
+        """Return the number of fields before a tree key, including expired ones, as `spans` counts
+        positions.
+        """
         return self.tree.rank(place)
 
     def at(self, position: int) -> tuple[bytes, Any]:

@@ -10,7 +10,9 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 SPARE_EDITS = 4096
-"""A journal holds at most this many more edits than its value has elements. Beyond that a copy is cheaper."""
+"""A journal overflows once it has counted this many more edits than its collection had elements. Beyond that,
+copying the collection is cheaper.
+"""
 
 
 class Action(IntEnum):
@@ -61,7 +63,7 @@ class Journal:
         return self.count > self.limit
 
     def invalidate(self) -> None:
-        """Drop all edits and record no more."""
+        """Drop all edits, and record no more until `reset`."""
         self.count = self.limit + 1
         self.keys, self.edits = {}, []
 
@@ -77,7 +79,9 @@ class Journal:
             self.keys.update({(tree, key): None for key in keys})
 
     def list_changed(self, action: Action, position: int, value: Any) -> None:
-        """Record an edit of a list. Elements beyond the copied part are left to the copy."""
+        """Record an edit of a list, unless it is beyond the part copied so far: later chunks will include
+        those elements.
+        """
         if not self._admit(1):
             return
         if action is Action.INSERT:

@@ -28,8 +28,8 @@ class Node:
         self.total = 0 if counts is None else sum(counts)
         """The number of entries in the subtree of an inner node."""
         self.epoch = epoch
-        """The flush epoch in which the node was created. It may be modified in place until that
-        flush begins.
+        """The number of flushes that had begun when the node was created or made writable. It may be modified
+        in place until the next flush begins.
         """
         self.size = size if size >= 0 else size_of(keys) + size_of(values)
 

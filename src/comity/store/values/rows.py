@@ -25,7 +25,9 @@ collection ID.
 LAST_ROW = (1 << ROW_BITS) - 1
 
 SHARED = -1
-"""The epoch of nodes and values read from the engine. It matches no flush, so they are not yet writable."""
+"""The flush epoch of nodes and values read from the engine. It is never the current epoch, so they must be
+made writable before they are changed.
+"""
 
 Packed = tuple[list[bytes], list[Any], list[int] | None]
 
@@ -158,7 +160,7 @@ class Rows:
         self.flushing_deleted, self.deleted = self.deleted, []
 
     def end_flush(self) -> None:
-        """Move the flushed rows into the hot generation, if they fit."""
+        """Move the flushed rows into the cache. If they are too large for it, empty the cache instead."""
         if 2 * self.flushing_bytes > self.cache_bytes:
             # Too large to cache. Also drop the cached rows, which may be stale copies of these.
             self.hot, self.cold, self.hot_bytes = {}, {}, 0

@@ -280,16 +280,16 @@ class Tree:
             self._split(path, leaf, at)
 
     def _fits(self, node: Node, limit: int) -> bool:
-        """Return True if a node is within `limit` entries and the leaf size limit. A limit of 0 means
-        unbounded.
-        """
+        """Return True if a node is within `limit` entries and the leaf size limit, or if `limit` is 0."""
         count = node.entries
         return not limit or (
             count <= limit and (node.size <= MAX_LEAF_BYTES or node.counts is not None or count < 2)
         )
 
     def _split(self, path: Path, node: Node, at: int) -> None:
-        """Split a node that has become too large at index `at`, and then its ancestors as needed."""
+        """Split a node if it has become too large by growing at index `at`, and then its ancestors
+        as needed.
+        """
         rows = self.nodes.rows
         limit = rows.leaf_entries if path else rows.max_inline_entries
         while not self._fits(node, limit):

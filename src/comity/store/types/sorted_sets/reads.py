@@ -109,7 +109,8 @@ def query_range(
 ) -> tuple[list[Scored], bool]:
     """Run a range query on the key at index `at`, and return (members, whether WITHSCORES was given).
 
-    `options` holds the options that the command allows, plus REVERSED if it always runs backwards.
+    `ends` converts the bounds to ranks, unless BYSCORE or BYLEX overrides it. `options` holds the options
+    that the command allows, plus REVERSED if it always runs backwards.
     """
     offset, count, limited, with_scores, reverse = 0, -1, False, False, b"REVERSED" in options
     remaining = iter(args[at + 3 :])

@@ -33,7 +33,7 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import STREAM
 
 NODE_ENTRIES = 100
-"""The entries per node in Redis, which approximate (`~`) trimming emulates."""
+"""The number of entries in one node of a Redis stream. Approximate (`~`) trimming emulates these nodes."""
 
 UNBALANCED = b"ERR Unbalanced '%b' list of streams: for each stream key an ID or %b must be specified."
 SMALLER = b"ERR The ID specified in XADD is equal or smaller than the target stream top item"

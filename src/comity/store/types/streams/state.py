@@ -52,7 +52,7 @@ class StreamMetadata(NamedTuple):
 
     last: bytes = ZERO_ID
     deleted: bytes = ZERO_ID
-    """The highest id that was ever deleted."""
+    """The highest ID that XDEL has deleted, unless XSETID has overridden it. Trimming does not change it."""
     added: int = 0
     """The number of entries ever added."""
     groups: dict[bytes, Group] = {}  # noqa: RUF012 - never changed
@@ -179,8 +179,8 @@ def entries(found: list[Entry], ctx: CommandContext) -> bytes:
 
 
 def has_gap(tree: Tree, metadata: StreamMetadata, after: bytes) -> bool:
-    """Return True if an entry at or after the ID `after` may have been deleted, which invalidates read
-    counts.
+    """Return True if an entry at or after the ID `after` may have been deleted, in which case a consumer
+    group's count of entries read is unreliable.
     """
     deleted = metadata.deleted
     return deleted != ZERO_ID and after <= deleted and len(tree) > 0 and tree.at(0)[0] <= deleted
