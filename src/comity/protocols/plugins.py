@@ -41,7 +41,10 @@ class Plugin(NamedTuple):
     protocol: Protocol | KeyedProtocol
 
     def declared(self, name: str, kind: type[Declared], file: str) -> tuple[Declared, ...]:
-        """Return the tuple `name` from the plugin's module or its submodule `file`, or () if absent."""
+        """Return the tuple of `kind` objects that the plugin defines as `name`, or () if it has none.
+
+        It is looked up in the plugin's module, and then in its submodule `file`.
+        """
         with blamed(self.source):
             module = self.module
             if not hasattr(module, name) and hasattr(module, "__path__"):

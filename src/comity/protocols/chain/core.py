@@ -533,7 +533,7 @@ class ChainCore(LoggedCore):
             self.incoming.stage(now_ns, sender, message)
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """Acknowledge a snapshot chunk that the host has staged, so that the transfer continues."""
+        """Record that the host has staged a snapshot chunk, and resume the transfer if it was paused."""
         self.incoming.staged(self.chain.epoch, self.chain.position.predecessor)
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:

@@ -133,7 +133,11 @@ class TombstoneCollector:
         self.collections[key] = Collection(key)
 
     def replicated(self, now_ns: int, key: bytes, ballot: Ballot | None) -> None:
-        """Start step 2b after all acceptors took the tombstone at `ballot`, or abort if it is None."""
+        """Handle the end of the round that replicates a tombstone to all acceptors.
+
+        If all accepted it at `ballot`, ask the proposers to release the key (step 2b). If `ballot` is None,
+        abort the collection.
+        """
         collection = self.collections.get(key)
         if collection is None or collection.item is not None:
             return

@@ -209,14 +209,16 @@ class PrimaryBackupCore(LoggedCore):
         return True
 
     def on_fenced(self, now_ns: int, sender: NodeId, message: Fenced) -> None:
-        """Drop a `Fenced` of the current epoch. `admits` has already handled those of later epochs."""
+        """Drop a `Fenced` message of the current epoch. `admits` has already handled those of other
+        epochs.
+        """
         self.drop(sender, message, "fenced in the epoch in force")
 
     def supersede(self, now_ns: int, sender: NodeId, epoch: int) -> None:
         """Suspend this primary, because a member reports a newer epoch and further writes would be lost.
 
-        The report is unverified, so it expires after `silent_ns`. If it is true, every heartbeat renews it
-        until the new view arrives.
+        The report is unverified, so it expires after `silent_ns`. If it is true, the member's reply to every
+        heartbeat renews it until the new view arrives.
         """
         if sender not in self.followers.progress:
             return
@@ -314,8 +316,9 @@ class PrimaryBackupCore(LoggedCore):
             self.reply(request, Accepted(self.log.last))
 
     def append(self, kind: int, payload: bytes) -> None:
-        """Append an entry of this term. It is replicated at the end of the turn, in parallel with
-        the fsync.
+        """Append an entry of this term.
+
+        It is sent to the backups at the end of the turn, in parallel with the local fsync.
         """
         self.log.write([Entry(self.view_state.term, kind, payload)])
         self.losses.unreplicated_bytes += len(payload)
@@ -329,7 +332,9 @@ class PrimaryBackupCore(LoggedCore):
         return "" if self.options.sync or not self.joining.required else self.losses.reject_reason(payload)
 
     def end_primary_turn(self, now_ns: int) -> None:
-        """Send this turn's read round, then new entries, then the commit index if neither carried it."""
+        """Start a heartbeat round for waiting reads if they need one, and send new entries and the commit
+        index.
+        """
         self.followers.pending = False
         if self.rounds.needs_read_round and self.may_serve_reads():
             self.rounds.begin_reads()
@@ -354,7 +359,10 @@ class PrimaryBackupCore(LoggedCore):
         return self.leases.latest_expiry_ns((*self.view_state.view.nodes, *self.view_state.counted))
 
     def advance_commit(self, now_ns: int) -> None:
-        """Commit the entries that are durable on all required replicas."""
+        """Commit the entries that are durable on all required replicas.
+
+        Commits wait while this primary is superseded, or while an earlier primary may still hold a lease.
+        """
         index = self.quorum_match()
         if index <= self.log.commit or self.superseded:
             return
@@ -383,7 +391,9 @@ class PrimaryBackupCore(LoggedCore):
         return None
 
     def on_append_reply(self, now_ns: int, sender: NodeId, message: AppendReply) -> None:
-        """Update a backup's progress, back off after a rejection, or send a snapshot if it has diverged."""
+        """Update a backup's progress, retry at an earlier index if it rejected, or start a snapshot if it
+        diverged.
+        """
         followers = self.followers
         claimed = message.match if message.diverged else max(message.match, message.rejected)
         peer = self.responder_progress(now_ns, sender, message, claimed)
@@ -453,7 +463,11 @@ class PrimaryBackupCore(LoggedCore):
         return min(self.reported_commit, self.log.matched)
 
     def follow_commit(self) -> None:
-        """Adopt the primary's commit index."""
+        """Commit up to the primary's commit index, as far as our log is known to match its log.
+
+        Nothing commits while a snapshot is being installed, the state has diverged, or the view is not
+        durable.
+        """
         index, incoming = self.follow_limit(), self.incoming
         # The view must be durable first. Otherwise a crash could leave a state machine from a view that the
         # WAL does not record.
@@ -545,8 +559,10 @@ class PrimaryBackupCore(LoggedCore):
         return self.log.commit >= self.view_state.first_index
 
     def can_read_locally(self, now_ns: int) -> bool:
-        """Return True if a read needs no heartbeat round: without backups, in async mode, or under
-        a lease.
+        """Return True if a read may be answered without a heartbeat round.
+
+        That needs a committed entry of this term, and either async mode, no required backups, or a valid
+        lease.
         """
         if not self.may_serve_reads():
             return False
@@ -558,7 +574,7 @@ class PrimaryBackupCore(LoggedCore):
         return self.options.reads == LEASE and now_ns < sent_ns + self.options.lease_duration_ns
 
     def on_read_index(self, now_ns: int, sender: NodeId, message: ReadIndex) -> None:
-        """Handle a backup's ReadIndex request."""
+        """Handle a backup's request for a read index. Refuse it unless this is the active primary."""
         if self.role is not PRIMARY or self.superseded:
             self.disk.send(sender, ReadIndexReply(message.term, message.number, 0, refused=True))
         elif sender not in self.followers.progress:
@@ -592,7 +608,7 @@ class PrimaryBackupCore(LoggedCore):
                 self.acknowledgement_due = True
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """Resume a snapshot transfer that was waiting for the disk."""
+        """Record that the host has staged a snapshot chunk, and resume the transfer if it was paused."""
         following = self.role not in {OUTSIDE, PRIMARY}
         self.incoming.staged(self.view_state.term, self.view_state.primary if following else 0)
 
@@ -630,7 +646,9 @@ class PrimaryBackupCore(LoggedCore):
 
     @property
     def leader(self) -> NodeId:
-        """The current primary, or 0 if this replica is the primary but superseded or not yet active."""
+        """The primary's node ID, or 0 if it is unknown, or is this replica and is superseded or not yet
+        active.
+        """
         primary = self.view_state.primary
         return 0 if self.superseded or (primary == self.node and self.role is not PRIMARY) else primary
 

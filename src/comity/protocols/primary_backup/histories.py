@@ -36,7 +36,7 @@ class IncomingHistory(IncomingSnapshot):
         self.replaces = False
         """Whether the snapshot being installed may roll back applied entries."""
         self.last: SnapshotWrite | None = None
-        """The snapshot's last chunk, held until `last_needs` records are durable."""
+        """The snapshot's last chunk, held back until the WAL records that must precede it are durable."""
         self.last_needs = 0
 
     def merge_entries(self, message: Append) -> bool:
@@ -82,7 +82,10 @@ class IncomingHistory(IncomingSnapshot):
             self.disk.send(self.view_state.primary, reply)
 
     def diverge(self, message: Append, index: int) -> None:
-        """Handle a conflict at the committed `index`: request a snapshot, or raise in sync mode."""
+        """Handle a conflict with the primary's log at the committed `index`.
+
+        In async mode, request a snapshot. In sync mode this violates an invariant, so raise an error.
+        """
         primary, commit = self.view_state.primary, self.log.commit
         if self.sync:
             raise self.disk.history.contradicted(

@@ -18,18 +18,20 @@ class Joining:
         self.options, self.view_state, self.followers, self.losses = options, adopted, followers, losses
         self.log = followers.log
         self.required: tuple[Progress, ...] = ()
-        """The other members and the counted joining nodes."""
+        """The backups that sync commits wait for: the other members, and the joining nodes that were close
+        enough.
+        """
         self.declared: tuple[NodeId, ...] = ()
-        """The counted joining nodes reported as caught up in this view."""
+        """The joining nodes reported as caught up in this view."""
         self.settled_commit = 0
         """The commit index as of the last heartbeat."""
 
     def counting(self) -> set[NodeId]:
-        """Return the members of the view and the counted joining nodes."""
+        """Return the view's members, and the joining nodes that are required for commits."""
         return {*self.view_state.view.nodes, *self.view_state.counted}
 
     def update_required(self) -> None:
-        """Recompute the required backups, after a view change or after counting a joining node."""
+        """Recompute the backups required for commits, after a view change or after adding a joining node."""
         counting = self.counting()
         self.required = tuple(peer for peer in self.followers.peers if peer.node in counting)
         self.losses.update(self.required)
@@ -49,8 +51,10 @@ class Joining:
         return peer.match >= self.settled_commit and not self.losses.exceeds_limit(peer.match)
 
     def advance(self, now_ns: int) -> None:
-        """Count the joining nodes that are close, and declare them once that is durable and they
-        caught up.
+        """Move the joining nodes toward membership.
+
+        A node that lags little becomes required for commits. It is declared caught up once that decision is
+        durable and the node has the committed entries.
         """
         adopted, disk = self.view_state, self.log.disk
         # Until an entry of this term commits, the commit index may be too low to compare against.

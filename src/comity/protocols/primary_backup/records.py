@@ -12,7 +12,9 @@ Nodes = tuple[Natural, ...]
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The WAL record of the adopted view, its latest term (`reign`), and the counted joining nodes."""
+    """The WAL record of the adopted view, its latest term (`reign`), and the joining nodes that
+    commits need.
+    """
 
     reign: Natural
     nodes: Nodes

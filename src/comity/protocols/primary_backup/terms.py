@@ -14,7 +14,7 @@ MAX_EPOCH = (1 << 42) - 1
 
 
 def make_term(epoch: int, start: int) -> int:
-    """Pack an epoch and a start count into a term. Start 0 means that the primary has not been heard yet."""
+    """Pack an epoch and the primary's start count into a term. A count of 0 means that none is known yet."""
     return epoch << START_BITS | start
 
 

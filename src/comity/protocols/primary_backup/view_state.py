@@ -31,7 +31,9 @@ PRIMARY = Role.PRIMARY
 
 
 class ViewState:
-    """The hard state of a primary-backup replica: view, term and counted joining nodes."""
+    """A primary-backup replica's durable view and term, and the joining nodes that are required for
+    commits.
+    """
 
     def __init__(
         self, node: NodeId, known: tuple[Member, ...], durable: DurableState, disk: DurabilityTracker
@@ -77,7 +79,7 @@ class ViewState:
         return self.term + 1
 
     def count(self, node: NodeId) -> None:
-        """Count a joining node for commits, durably, so that a restarted primary still waits for it."""
+        """Durably require a joining node for commits, so that a restarted primary still waits for it."""
         self.counted = (*self.counted, node)
         self.write()
 

@@ -109,7 +109,7 @@ class AntiEntropy:
         return not view.outgoing or all(node == own or node in self.synced_ns for node in view.nodes)
 
     def check_settled(self, now_ns: int) -> None:
-        """Mark the current epoch as settled if rebalancing is complete."""
+        """Record the current epoch as settled if rebalancing for its view is complete."""
         epoch = self.placement.view.epoch
         if self.settled < epoch and self.rebalance_complete():
             self.settled = epoch
@@ -193,7 +193,10 @@ class AntiEntropy:
         self.advance(now_ns, current)
 
     def advance(self, now_ns: int, current: Round) -> None:
-        """Send the round's next request, or complete the round. Leaves go first, to keep the queues short."""
+        """Send the round's next request, or complete the round.
+
+        Differing leaves are listed before more tree nodes are compared, to keep the queues short.
+        """
         if current.ranges:
             self.list_range(now_ns, current)
             return
@@ -347,8 +350,9 @@ class AntiEntropy:
         self.synced_ns[peer] = max(began_ns, self.synced_ns.get(peer, began_ns))
 
     def synced_since(self, key: bytes, since_ns: int) -> bool:
-        """Return True if every other replica of `key` completed a round with us that began after
-        `since_ns`.
+        """Return True if every other replica of `key` completed a round with us that began after `since_ns`.
+
+        Always False during a membership change.
         """
         own = self.copies.node
         return not self.placement.view.outgoing and all(

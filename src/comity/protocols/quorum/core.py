@@ -75,12 +75,12 @@ VIEW_CELL = b"q-view"
 TOKEN_BYTES = 8
 MAX_CACHED_REJECTIONS = 256
 BACKLOG_KEYS, BACKLOG_SPEEDUP = 250, 100
-"""A pass that collects at least `BACKLOG_KEYS` tombstones makes the next come `BACKLOG_SPEEDUP`
-times sooner.
+"""A pass that collects at least `BACKLOG_KEYS` tombstones divides the delay of the next by
+`BACKLOG_SPEEDUP`.
 """
 STRIP_VALUES_ABOVE_BYTES = 512
-"""A tags-only query gets a copy up to this size unchanged: stripping its values costs more than
-sending them.
+"""Values are stripped from the response to a tags-only query only above this size. For a smaller copy,
+stripping them costs more than sending them.
 """
 NOT_ATOMIC = Refused(
     REASON_INVALID,
@@ -308,8 +308,9 @@ class QuorumCore(RegisterCore):
                 answers.append(Answer(ask.number, self.read_copy(ask.key, ask.values)))
 
     def turn_budget_spent(self) -> bool:
-        """Return True if this turn's storage budget is spent. Coordinators retransmit the skipped
-        requests.
+        """Return True, and count the event, if this turn may make no more storage accesses.
+
+        The remaining requests are then skipped, and their coordinators retransmit them.
         """
         if self.disk.cells.full:
             self.report.count("put_off")
@@ -334,8 +335,9 @@ class QuorumCore(RegisterCore):
         return held
 
     def read_copy(self, key: bytes, values: bool) -> bytes | None:
-        """Return the encoded local copy of `key`, merged with any hints. Unless `values`, only its tags are
-        needed.
+        """Return the encoded local copy of `key`, merged with any hints.
+
+        If `values` is false, the result may omit the values and keep only their tags.
         """
         cell = self.disk.cells.get(CLIENT + key)
         hinted = self.hints.merged_for_key(key) if self.hints.by_target else NOTHING
@@ -667,7 +669,7 @@ class QuorumCore(RegisterCore):
     # -- tombstone collection
 
     def collect_tombstones(self, now_ns: int) -> None:
-        """Examine up to `collect_keys` tombstones, oldest first, and drop those that are no longer needed.
+        """Examine up to `collect_keys` queued tombstones, and drop those that are no longer needed.
 
         A tombstone hides older copies of its key, so it must stay while any could exist. It is dropped when
         it is older than the grace period, which bounds the delay of messages and hints, and every other
@@ -715,7 +717,9 @@ class QuorumCore(RegisterCore):
 
     @property
     def listable(self) -> bool:
-        """Always true: an outdated copy loses to a newer tag."""
+        """Whether this replica's keys may be listed. Always true, since newer tags override
+        outdated copies.
+        """
         return True
 
     def version(self, cell: bytes) -> tuple[int, int]:

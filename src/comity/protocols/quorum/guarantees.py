@@ -102,7 +102,7 @@ def _linearizable(options: QuorumOptions, quorums: Quorums, replicas: int) -> Le
 
 
 def _blind_write(options: QuorumOptions, quorums: Quorums, replicas: int, need: int) -> RoundTrips:
-    """Return the round trips of a write below linearizable: one phase, or two for a delete."""
+    """Return the round trips of a session or eventual write: one phase, or two for a delete."""
     ask, store = _phase_round_trips(need, quorums, replicas), _phase_round_trips(quorums.w, quorums, replicas)
     return (store[0], ask[1] + store[1])
 

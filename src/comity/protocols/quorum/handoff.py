@@ -44,7 +44,7 @@ class Handoff:
         """Suspected peers, each with the time when the suspicion began."""
         self.inflight_copies: dict[int, InflightCopy] = {}
         self.in_flight: dict[tuple[NodeId, bytes], int] = {}
-        """Request number of each entry in `handovers`, by (target, key). Both have the same size."""
+        """The request number of each entry in `inflight_copies`, by (target, key)."""
         self.heartbeat_deadline_ns = NEVER
 
     # -- failure detection
@@ -69,7 +69,11 @@ class Handoff:
             self.heartbeat_deadline_ns = now_ns + self.options.heartbeat_ns
 
     def heartbeat(self, now_ns: int) -> None:
-        """Expire hints and unacknowledged handoffs, ping suspected peers, and hand off to the others."""
+        """Run the periodic handoff work.
+
+        Drop expired hints, time out unacknowledged handoffs, and ping the suspected peers. Send hints and
+        stray keys to the peers that are not suspected.
+        """
         self.heartbeat_deadline_ns = NEVER
         self.hints.expire()
         self.expire_in_flight(now_ns)
@@ -90,7 +94,7 @@ class Handoff:
     # -- handoff
 
     def send_hints(self, now_ns: int, target: NodeId) -> None:
-        """Send `target` a window of its hints. Each acknowledgement refills the window."""
+        """Send `target` its hints, up to the limits on copies and bytes in flight."""
         room = self.options.handoff_batch
         room -= sum(1 for handover in self.inflight_copies.values() if handover.target == target)
         room_bytes = self.available_bytes()
@@ -122,7 +126,9 @@ class Handoff:
             self.hints.hold(replicas[0], key, copy)
 
     def send_strays(self, now_ns: int) -> None:
-        """Send a window of stray keys to the new replicas that have not acknowledged them."""
+        """Send keys that now belong to other nodes to their new replicas, up to the limits on data
+        in flight.
+        """
         strays = self.copies.strays
         room = self.options.handoff_batch - len(self.inflight_copies)
         room_bytes = self.available_bytes()

@@ -96,8 +96,9 @@ class Hints:
         return copy
 
     def hold(self, target: NodeId, key: bytes, copy: Copy) -> bool:
-        """Store a hint for `target`, merged with any existing one. Return False if the hint limits are
-        reached.
+        """Store a hint for `target`, merged with any existing one.
+
+        Return False if there is no existing hint and a new one would exceed the limits.
         """
         held = self.get(target, key)
         merged = self.copies.merge(held, copy)

@@ -21,7 +21,7 @@ BUILD_PAUSE_NS = 1_000_000
 
 
 class LocalStore:
-    """The local versioned copy of each key, with indexes of tombstones and of stray keys."""
+    """The local versioned copy of each key, with indexes of tombstones and of keys that belong elsewhere."""
 
     def __init__(
         self,
@@ -76,8 +76,10 @@ class LocalStore:
         return True
 
     def trim(self, now_ns: int, key: bytes, remainder: Callable[[bytes], bytes | None]) -> None:
-        """Replace each value by its unexpired remainder, None being a tombstone. The tags stay, so the hash
-        trees do not change, and the copy wins and loses against the same writes as before."""
+        """Replace each value of `key` by `remainder(value)`: its unexpired part, or None for a tombstone.
+
+        The tags stay the same, so neither the Merkle trees nor the outcome of conflicts change.
+        """
         held = self.get(key)
         trimmed = Copy(
             tuple(

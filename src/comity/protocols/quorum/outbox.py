@@ -77,8 +77,9 @@ class MessageOutbox:
         self.effects.send_durable.append(Send(peer, message))
 
     def flush(self) -> None:
-        """Encode each peer's batch as `Turn` messages. Responses wait for fsync; requests usually
-        need not.
+        """Emit each peer's batch as `Turn` messages.
+
+        Responses wait for fsync. Requests wait only if the clock's upper bound is not durable yet.
         """
         epoch, times_durable = self.placement.view.epoch, self.stamps.durable()
         for peer, whole in self.batches.items():

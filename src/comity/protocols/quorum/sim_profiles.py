@@ -7,8 +7,8 @@ from comity.replica.sim_profiles import DiagramStyle, SimProfile
 REMOVALS = (("set", 30), ("get", 35), ("delete", 35))
 
 ONCE = SimProfile(level="eventual", levels=("linearizable",), registers=(("set", 100),), keys=1_000_000_000)
-"""A profile that writes each key once and reads it at the end, so that even eventual keyspaces must lose
-nothing.
+"""A profile that writes each key once and reads it at the end. No write is overwritten, so even an eventually
+consistent keyspace must lose none.
 """
 
 TRIALS = (

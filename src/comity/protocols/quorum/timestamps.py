@@ -16,7 +16,7 @@ from comity.replica.registers import DurabilityTracker
 RESERVE_NS = 1_000_000_000
 MILLISECOND_NS = 1_000_000
 MAX_CLOCK_SKEW_NS = 7 * 86_400 * 1_000_000_000
-"""One week, so that a clock set to the wrong time zone or day does not get its writes rejected."""
+"""The tolerated clock skew: one week, so that writes from a clock set to the wrong day are not rejected."""
 CLOCK_CELL = b"q-clock"
 
 

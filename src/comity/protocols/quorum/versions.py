@@ -160,7 +160,10 @@ class LastWriterWins(Resolver):
 
 
 class Siblings(Resolver):
-    """Dotted version vectors (Preguica and others 2012), as version sets (Almeida and others 2014)."""
+    """The policy that keeps concurrent writes as multiple values (siblings).
+
+    It uses dotted version vector sets (Preguica and others 2012; Almeida and others 2014).
+    """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit

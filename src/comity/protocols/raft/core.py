@@ -228,7 +228,11 @@ class RaftCore(LoggedCore):
             self.sync_role(now_ns)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
-        """React to a hint that `peer` has exited: abort a transfer to it, or campaign early if it led."""
+        """React to a hint that `peer` has exited.
+
+        A leadership transfer to it times out at once. If it was the leader, an early campaign is scheduled,
+        unless lease reads are enabled.
+        """
         if peer == self.transfer.target:
             self.transfer.deadline_ns = now_ns
         # The hint may be wrong. With lease reads, an early election could then violate a valid lease.
@@ -330,7 +334,9 @@ class RaftCore(LoggedCore):
         return self.log.last
 
     def end_leader_turn(self, now_ns: int) -> None:
-        """Send this turn's read round, then new entries, then the commit index if neither carried it."""
+        """Start a heartbeat round for waiting reads if they need one, and send new entries and the commit
+        index.
+        """
         self.quiescence.end(now_ns)
         if self.transfer.target:
             self.transfer.advance()
@@ -343,7 +349,9 @@ class RaftCore(LoggedCore):
         rounds.announce_commit(now_ns, self.options.eager_commit)
 
     def on_append_reply(self, now_ns: int, sender: NodeId, message: AppendReply) -> None:
-        """Update a follower's progress, or back off if it rejected the Append."""
+        """Update a follower's progress and the commit index, or retry at an earlier index after a
+        rejection.
+        """
         peer = self.responder_progress(now_ns, sender, message, max(message.match, message.rejected))
         if peer is None:
             return
@@ -582,7 +590,7 @@ class RaftCore(LoggedCore):
                 self.incoming.stage(now_ns, sender, message)
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """Resume a snapshot transfer that was waiting for the disk."""
+        """Record that the host has staged a snapshot chunk, and resume the transfer if it was paused."""
         self.incoming.staged(self.elections.term, self.elections.leader)
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:

@@ -110,9 +110,11 @@ class Elections:
         self.attempt = 0
         """The number of campaigns since a leader was last known."""
         self.yielded = False
-        """Whether this replica has delayed its campaign for another since a leader was last known."""
+        """Whether this replica has delayed its campaign for a rival candidate since it last knew a leader."""
         self.grace_given = False
-        """Whether the timer fired late and the leader was already given one grace period for that."""
+        """Whether the election timer fired late, and the campaign was already postponed once
+        because of that.
+        """
         self.votes: dict[NodeId, bool] = {}
         self.no_votes_until_ns = LONG_AGO_NS
 
@@ -131,8 +133,8 @@ class Elections:
         self.leader_contact_ns = now_ns
 
     def adaptive_timeout_ns(self) -> int:
-        """Return the election timeout, extended if the leader has had long gaps, as on an
-        overloaded machine.
+        """Return the election timeout, extended if there were recently long gaps between the leader's
+        messages.
         """
         return max(self.timeout_ns, min(4 * self.silence_ns, 2 * self.options.election_max_ns))
 
@@ -180,7 +182,7 @@ class Elections:
         self.campaign(now_ns)
 
     def leader_lost(self, now_ns: int) -> None:
-        """Forget the leader, whose process has exited, and campaign after a short random delay."""
+        """Forget the leader, whose process has exited, and schedule a campaign after a short random delay."""
         self.history.remember("leader lost", now_ns, self.leader)
         self.leader, self.changed = 0, True
         self.leader_contact_ns = LONG_AGO_NS
@@ -324,7 +326,11 @@ class Elections:
     # -- voting
 
     def has_live_leader(self, now_ns: int) -> bool:
-        """Return True if we lead, or heard from the leader within the minimum election timeout."""
+        """Return True if this replica believes that a leader is alive.
+
+        A leader does if CheckQuorum is on. A follower does while quiesced, and for the minimum election
+        timeout after hearing from the leader.
+        """
         if self.role is LEADER:
             # Without CheckQuorum a partitioned leader never steps down, so leading proves nothing.
             return self.options.check_quorum

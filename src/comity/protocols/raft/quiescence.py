@@ -45,7 +45,7 @@ class Quiescence:
         self.busy_ns = LONG_AGO_NS
         """Leader only: the time of the last activity."""
         self.last = 0
-        """Leader only: the last log index at that time."""
+        """Leader only: the last log index at the time of the last activity."""
 
     # -- as a leader
 

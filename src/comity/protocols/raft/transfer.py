@@ -81,7 +81,7 @@ class LeadershipTransfer:
             self.send_timeout_now()
 
     def send_timeout_now(self) -> None:
-        """Send or resend TimeoutNow if the target has caught up. The message may be lost."""
+        """Send or resend TimeoutNow, provided that `advance` has found the target caught up."""
         if self.timeout_now_sent:
             self.followers.log.disk.send(self.target, TimeoutNow(self.followers.term))
 

@@ -17,7 +17,9 @@ RETRY_NS = 20 * MILLISECOND_NS
 """The initial retry delay of a failed request. It doubles with each failure."""
 MAX_RETRY_NS = 500 * MILLISECOND_NS
 FLOOR_INTERVAL_NS = 500 * MILLISECOND_NS
-"""The interval at which participants are sent the floor, if no other request has carried it."""
+"""The interval at which participants are told which transactions have finished, if no request has
+told them.
+"""
 
 
 class TxnState:
@@ -71,7 +73,7 @@ class CommitProtocol:
         self._live: dict[int, None] = {}
         """The numbers of this node's unfinished transactions, in ascending order."""
         self._floor_sent: dict[int, int] = {}
-        """The last floor sent to each participant."""
+        """For each participant, the last value of `floor` that it was sent."""
         self._floor_deadline_ns = NEVER
         self._retry_deadline_ns = NEVER
         """A lower bound on the time of the next retry."""
@@ -79,7 +81,7 @@ class CommitProtocol:
     # -- starting and resolving transactions
 
     def begin(self, participants: Sequence[int], *, in_turn: bool = False) -> Name:
-        """Start a transaction, send the prepare requests, and return its ID.
+        """Start a transaction, queue the prepare requests, and return its ID.
 
         With `in_turn`, participants are prepared one at a time. If all contending transactions do that in the
         same order, one of them always succeeds.
@@ -100,7 +102,9 @@ class CommitProtocol:
             self._decide(name, txn, committed)
 
     def time_out(self, name: Name) -> None:
-        """Time out the prepare phase, forcing the participants that have not voted to vote no."""
+        """Time out the prepare phase: queue requests that make the participants vote no unless they have
+        voted.
+        """
         txn = self.transactions.get(name)
         if txn is not None and txn.committed is None and txn.step is Step.PREPARE:
             txn.step, txn.in_turn = Step.ASK, False
@@ -166,7 +170,9 @@ class CommitProtocol:
         return min(self._floor_deadline_ns, self._retry_deadline_ns)
 
     def on_timer(self, now_ns: int) -> None:
-        """Resend the requests that are due, and send the floor to participants that lack it."""
+        """Queue the retries that are due, and tell participants which transactions have finished since last
+        told.
+        """
         if now_ns >= self._retry_deadline_ns:
             for name, txn in self.transactions.items():
                 due = [participant for participant, at_ns in txn.retry_at_ns.items() if at_ns <= now_ns]
