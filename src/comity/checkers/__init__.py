@@ -10,7 +10,7 @@
 `history` defines events and operations, `inputs` parses file formats, and `datatypes` holds the sequential
 specifications. `linearizability`, `registers` and `transactions` check consistency models, `models` says
 which model implies which, and `analysis` runs them all. `report` renders the results. The package does not
-depend on the rest of comity, so it can check any store.
+depend on comity's store or protocols, so it can check any store.
 
 To add a format, add a module to `inputs` and an entry to `inputs.FORMATS`. To add a data type, add an entry
 to `datatypes.DATA_TYPES`. The tests compare every optimized algorithm with a brute-force reference.

@@ -21,7 +21,7 @@ from comity.checkers.verdict import Limits, Report, Status, Verdict
 DEFAULT_SEQUENTIAL_STATES = 1_000
 """State limit of the sequential-consistency search when the caller named no models."""
 MAX_STALENESS_OPERATIONS = 300_000
-"""Longest history for which staleness is measured; measuring costs as much as the check itself."""
+"""Longest non-linearizable history for which staleness is measured; measuring costs as much as the check."""
 KNOWN_MODELS = (*MODELS, *ON_REQUEST)
 NOTHING_TESTED = "nothing was tested: no operation in the history received a response"
 MIN_PARALLEL_OPERATIONS = 50_000
@@ -48,8 +48,9 @@ class Analysis(msgspec.Struct, frozen=True, kw_only=True):
     """A one-sentence summary of which models hold and which do not."""
     statistics: dict[str, int | str] = {}
     staleness: Staleness | None = None
-    """Bounds on k-atomicity. Set for register histories if linearizable, regular or safe was checked and
-    every read can be explained by some order.
+    """Bounds on k-atomicity, set for register histories if linearizable, regular or safe was checked.
+
+    None if a read returned a value not yet written, or if a size or time limit prevented the measurement.
     """
     tested: bool = True
     """False if no operation received a response, in which case every model holds vacuously."""

@@ -154,7 +154,9 @@ class History:
         return builder.build()
 
     recording: ClassVar[Callable[..., Any]]
-    """The first release's alias of `Recording`. The package assigns it, to avoid an import cycle."""
+    """A backward-compatible alias of `Recording`. The package's `__init__` assigns it, to avoid an import
+    cycle.
+    """
 
     def __len__(self) -> int:
         return len(self.operations)

@@ -23,7 +23,7 @@ SINGLE_OBJECT: Final = (
     "writes-follow-reads",
     "eventual",
 )
-"""Non-transactional models, strongest first."""
+"""Non-transactional models. Each precedes the models that it implies, but some pairs are incomparable."""
 
 TRANSACTIONAL: Final = (
     "strict-serializable",
@@ -40,7 +40,11 @@ TRANSACTIONAL: Final = (
     "read-committed",
     "read-uncommitted",
 )
-"""Transactional isolation levels, strongest first."""
+"""Transactional isolation levels, in display order.
+
+This is not a ranking: serializability and strong snapshot isolation, for example, are incomparable. `IMPLIES`
+defines which level is stronger than which.
+"""
 
 MODELS: Final = (*SINGLE_OBJECT, *TRANSACTIONAL)
 
@@ -122,6 +126,8 @@ def strongest(models: Mapping[str, Status]) -> list[str]:
 
 
 def violated_by(models: Iterable[str]) -> frozenset[str]:
-    """Return every model that implies one of the violated `models` and so is violated too."""
+    """Return the models in `MODELS` that equal or imply one of the violated `models`, and so are violated
+    too.
+    """
     broken = set(models)
     return frozenset(name for name in MODELS if weaker_than(name) & broken)

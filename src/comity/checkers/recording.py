@@ -160,8 +160,8 @@ class Recording:
     def assert_holds(
         self, data_type: str, model: str = "linearizable", semantics: Semantics | None = None
     ) -> None:
-        """Raise `PromiseBroken`, with an explanation, unless the history satisfies `model`. An empty history
-        passes.
+        """Raise `PromiseBroken`, with an explanation, if the history violates `model` or a limit leaves that
+        undecided. An empty history passes.
         """
         analysis = self.analyse(data_type, models=[model], semantics=semantics)
         if analysis.models[model] is not Status.VALID:

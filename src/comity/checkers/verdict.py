@@ -34,7 +34,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     time_ns: int | None = 60_000_000_000
     """Time limit for the whole check, or None for no limit."""
     states: int = 5_000_000
-    """Maximum number of cached search configurations."""
+    """Maximum number of cached configurations in each search."""
     memory_bytes: int = 1 << 30
     """Maximum estimated memory for cached configurations."""
     clock_ns: Callable[[], int] = time.monotonic_ns

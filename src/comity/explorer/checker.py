@@ -70,7 +70,9 @@ class SafetyMonitor(NamedTuple):
     register_states: frozenset[RegisterState] = frozenset({(0, frozenset[tuple[Operation, int]]())})
     """Every register state that is consistent with the responses so far. The initial value is 0."""
     decisions: frozenset[tuple[Decision, Hashable]] = frozenset()
-    """The decisions so far, each with the tuple types of its question."""
+    """The decisions so far, each with the nested tuple types of its question, which tuple equality
+    ignores.
+    """
 
     def after(self, fact: Call | Decision) -> SafetyMonitor:
         """Return the monitor's state after observing `fact`. Raises `Violation`."""

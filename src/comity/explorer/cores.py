@@ -1,4 +1,5 @@
-"""Wraps a real log or register core as a model of one register, driven by a minimal host.
+"""Adapts a real replication core (a protocol's sans-I/O state machine) to the model checker, as a replicated
+single register.
 
 Cores are mutable and need not be copyable, so a core's state is represented by the calls that produced it.
 Each step builds a new core and replays them.
@@ -79,7 +80,7 @@ class NumberSemantics:
 
 
 class MemoryCells:
-    """An in-memory implementation of `Cells`."""
+    """An in-memory implementation of `Cells`, the key-value storage of a register core."""
 
     full = False
 

@@ -50,7 +50,9 @@ class Bounds(NamedTuple):
 
 
 class Turn:
-    """The context of one step: the node's identity and peers, and the messages and facts that it emits."""
+    """The context of one step of one node: its identity and peers, and the messages and facts (client
+    responses, decisions) that it emits.
+    """
 
     def __init__(self, node: Node, nodes: tuple[Node, ...]) -> None:
         self.node, self.nodes = node, nodes
@@ -144,8 +146,8 @@ class Model(abc.ABC, Generic[State]):
         """
 
     def kind(self, message: Any) -> str:
-        """Return the message's kind: the message or its first element if that is a string, otherwise its type
-        name.
+        """Return the message's kind: the message itself if it is a string, the first element of a plain tuple
+        that starts with a string, and otherwise a type name.
         """
         first = message[0] if type(message) is tuple and message else message
         return first if isinstance(first, str) else type(message).__name__

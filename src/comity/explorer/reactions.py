@@ -59,7 +59,7 @@ class NodeState(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class LocalState:
-    """An interned `NodeState` with its cached transitions and symmetry images."""
+    """An interned `NodeState`, with its cached transitions and its image under each node permutation."""
 
     number: int
     node_state: NodeState
@@ -69,7 +69,9 @@ class LocalState:
     dropped: dict[InputEvent, None] = field(default_factory=dict)
     """Messages dropped as ignored in this state or in one of its predecessors."""
     bits: dict[tuple[InputEvent, int], int] = field(default_factory=dict)
-    """The bit assigned to each (message, copy number) ever in flight to this state."""
+    """The bit position assigned to each (message, copy number) that has been in flight to a node in this
+    state.
+    """
 
 
 class Reaction(NamedTuple):
@@ -257,8 +259,8 @@ class Reactions:
                 self.record_drop(after, message)
 
     def record_drop(self, local: LocalState, message: InputEvent) -> None:
-        """Record that `message` was dropped in `local`, and verify that all successors ignore it. Raises
-        `NotIgnorable`.
+        """Record that `message` was dropped in `local`, and verify that every successor state recorded so far
+        ignores it too. Raises `NotIgnorable`.
         """
         due = [(local, message)]
         while due:

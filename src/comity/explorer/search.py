@@ -18,8 +18,8 @@ from comity.explorer.space import Component, SharedState, StateSpace, Step
 
 HELD, BROKEN, UNDECIDED, NOTHING_TESTED = "held", "broken", "undecided", "nothing tested"
 MAX_SUBSUMPTION_CHECKS = 256
-"""Maximum number of visited states, differing only in in-flight messages, that are tested for subsuming a new
-one.
+"""Maximum number of visited states against which a new state is tested for subsumption. Only states that
+differ from it in in-flight messages alone are candidates.
 """
 WATCHED_EVERY = 64
 

@@ -33,8 +33,8 @@ NUMBER_BITS = 32
 COSTS = OPERATIONS, CRASHES, TIMEOUTS, DUPLICATES = "operations", "crashes", "timeouts", "duplicates"
 
 Offer = tuple[str, int]
-"""A class of enabled steps: the bound that they consume ("" for none), and the next operation's
-number or 0.
+"""A class of enabled steps, as (name of the `Bounds` field that they consume or "", number of the next client
+operation or 0).
 """
 
 

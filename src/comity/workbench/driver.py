@@ -1,6 +1,4 @@
-"""The I/O driver that connects a `Harness` to real processes, on the real or a virtual clock
-(decision 034).
-"""
+"""The I/O driver that connects a `Harness` to real processes, on the real or a virtual clock."""
 
 from __future__ import annotations
 
@@ -118,8 +116,10 @@ class Driver:
             harness.advance(max(next_ns, harness.now_ns + GRAIN_NS))
 
     def _tick(self, process: Process, end: float) -> None:
-        """Deliver a node's inbox between two ticks. The first tells it the time; its reply to the second
-        means it is done.
+        """Send a node a tick with the current time, and wait until it is idle.
+
+        If its inbox has messages, they follow the tick and a second tick follows them, whose reply shows that
+        the node has handled them all.
         """
         harness, node, settings = self.harness, process.node, self.harness.settings
         inbox, answers = harness.network.inboxes[node], harness.network.to_clock

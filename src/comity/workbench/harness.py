@@ -23,7 +23,7 @@ from comity.workbench.workloads.base import FINAL, Workload
 INIT_CLIENT = "c0"
 """The client ID that sends `init`."""
 FINAL_SECONDS = 30
-"""Time allowed for all final requests, in addition to the timeouts of one request's attempts."""
+"""Time allowed for the final requests, on top of `FINAL_ATTEMPTS` request timeouts."""
 
 
 class Handshake(msgspec.Struct):

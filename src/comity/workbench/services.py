@@ -81,8 +81,10 @@ class Service:
 
 
 class Sequential(Service):
-    """seq-kv: a request that changes nothing may see any recent state no older than its client's last request
-    saw.
+    """seq-kv: a sequentially consistent key-value store.
+
+    A request that changes nothing may be served from a recent stale state, but never from one older than its
+    client has already seen.
     """
 
     def __init__(self, stream: SeededRng) -> None:

@@ -40,7 +40,7 @@ MAX_ATTEMPTS = 3
 WORKER_TIMEOUT_S = 60.0
 """How long to wait for a worker when a cluster has none."""
 TICK_S = 1.0
-"""Interval at which a cluster's capacity is polled."""
+"""Interval at which the workers' capacity is polled."""
 MAX_BATCH = 1_000
 DURATION_WINDOW = 100
 """Number of recent task durations used to size the next batch."""

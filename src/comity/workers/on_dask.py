@@ -34,12 +34,14 @@ LOCAL_CLUSTER_CONFIG: dict[str, Any] = {
 }
 """Dask configuration for a locally started cluster."""
 TASK_LOCK = threading.Lock()
-"""Serializes tasks within a worker, because a mutant monkeypatches classes while it runs."""
+"""Runs one task at a time per worker, because tasks that inject a deliberate bug monkeypatch classes."""
 
 
 @cache
 def code_version() -> str:
-    """Return the version and a digest of the sources, since any code change alters what a seed reproduces."""
+    """Return comity's version, a digest of its sources and the Python version. Any code change can alter the
+    run that a simulation seed produces.
+    """
     root, digest = Path(__file__).parents[1], hashlib.sha256()
     for file in sorted(root.rglob("*.py")):
         digest.update(file.relative_to(root).as_posix().encode() + b"\0" + file.read_bytes() + b"\0")

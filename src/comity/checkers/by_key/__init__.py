@@ -31,7 +31,9 @@ from comity.checkers.verdict import Limits, Status, Verdict
 from comity.workers import Notify, Workers, silent, spread_over
 
 PART_BYTES = 128 << 20
-"""Estimated in-memory size up to which buckets are combined into one worker task (a few MB serialized)."""
+"""Maximum estimated in-memory size of the buckets that are combined into one worker task (a few MB
+serialized).
+"""
 WHOLE_HINT = "pass --whole to load the entire history into memory"
 
 Progress = Callable[[int], AbstractContextManager[Callable[[int, str], None]]]
@@ -44,10 +46,11 @@ def no_progress(total: int) -> AbstractContextManager[Callable[[int, str], None]
 
 
 class ByKey:
-    """One out-of-core linearizability check.
+    """A linearizability check of a history that is partitioned by key on disk.
 
-    The memory limit is divided among the jobs; the time limit applies to each part. Raises
-    `UnsuitableHistory` for a data type or model that cannot be checked key by key.
+    The keys are grouped into parts, each of which is one worker task. The memory limit is divided among the
+    jobs; the time limit applies to each part. Raises `UnsuitableHistory` for a data type or model that cannot
+    be checked key by key.
     """
 
     def __init__(
@@ -191,8 +194,8 @@ class ByKey:
             self._tally.add(hard[number])
 
     def _explained(self, spill: SpillFile, finding: Finding) -> Verdict:
-        """Recheck a violated key and build its witness locally, since a witness can be as large as the key's
-        history.
+        """Recheck a violated key and build its witness in this process, since a witness can be too large to
+        send back from a worker.
         """
         chunks = spill.chunks(self._parts[finding.part])
         [(_, key, operations)] = objects_in(chunks, self.data_type, {finding.verdict.key})

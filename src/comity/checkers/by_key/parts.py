@@ -41,7 +41,9 @@ class Finding(NamedTuple):
     part: int
     verdict: Verdict
     beside_violation: Verdict
-    """The verdict to report instead if another key is not linearizable."""
+    """The verdict to report instead of `verdict` if any key is not linearizable. It differs only for an
+    undecided key.
+    """
     states: int = 0
     """The state limit under which the violation was found."""
 

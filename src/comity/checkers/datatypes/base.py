@@ -136,8 +136,8 @@ class DataType(abc.ABC):
         return False
 
     def counts(self, operation: Operation) -> bool:
-        """Return True if the operation is relevant to the check. Failed operations and indeterminate reads
-        are not.
+        """Return True if the operation is relevant to the check. By default, failed operations and
+        indeterminate reads are not.
         """
         if operation.outcome is Outcome.FAIL:
             return False

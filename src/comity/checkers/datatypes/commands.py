@@ -30,8 +30,8 @@ class BadArguments(Exception):
 
 
 def text_of(value: Any) -> Any:
-    """Convert a scalar to the string Redis would store, keeping None. Raises `BadArguments` for
-    other values.
+    """Convert a string or number to the string that Redis would store, keeping None. Raises `BadArguments`
+    for other values.
     """
     if value is None or isinstance(value, str):
         return value

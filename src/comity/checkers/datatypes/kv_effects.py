@@ -128,7 +128,9 @@ def _always(_: Any) -> bool:
 
 
 def _grows_into(value: Any) -> Goal:
-    """Return a predicate for states that equal `value` or could become it through appends and increments."""
+    """Return a predicate that accepts every state that equals `value` or could become it through appends and
+    increments. It may accept other states too.
+    """
     if not isinstance(value, str):
         return lambda state: state is None or state == value
 
@@ -158,7 +160,7 @@ class Observations(msgspec.Struct):
     """The last event index at which the mere existence or the length of a value may have been observed."""
     numbers: bool
     chains: bool
-    """True if any operation appends to the value. (`numbers` is the same for increments.)"""
+    """True if any operation appends to the value."""
     affordable: bool
 
     @classmethod
@@ -232,7 +234,9 @@ _BLIND: dict[str, Callable[[Operation], bool]] = {
 
 
 def _blind(operation: Operation) -> bool:
-    """Return True if the operation observes at most a whole value or the key's absence."""
+    """Return True if the operation's result reveals at most a whole value or the key's absence, as opposed to
+    only a length or that some value exists.
+    """
     if not operation.f.isupper():
         return True
     if is_error(operation.result):
@@ -243,7 +247,9 @@ def _blind(operation: Operation) -> bool:
 
 
 def _written_value(operation: Operation) -> Any:
-    """Return the value that the operation writes or appends, or None if it does neither."""
+    """Return the value that the operation writes or appends if one of its arguments gives it,
+    otherwise None.
+    """
     if operation.f in WRITES or operation.f == "append":
         return operation.value
     if operation.f == "cas":

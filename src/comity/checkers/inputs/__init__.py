@@ -97,7 +97,7 @@ class _Peeked:
         self.head = stream.read(SNIFF_BYTES)
         self._left = self.head
         self.passed = 0
-        """Bytes of whole lines read after `head`."""
+        """Bytes of whole lines read after `head`, since the caller last reset this counter."""
 
     def readline(self, limit: int = -1) -> bytes:
         """Read one line, like `BinaryIO.readline`."""

@@ -71,10 +71,11 @@ _KEYED = frozenset({"read", "write", "cas"})
 
 
 def split_independent(history: History) -> History:
-    """Unpack Jepsen's independent keys: if every value, including those of reads, is a [key value] pair, move
-    the key into `Operation.key`.
+    """Unpack Jepsen's independent keys: if every operation's argument is a [key value] pair, move the key
+    into `Operation.key`.
 
-    A history with explicit keys, or with operations other than read, write and cas, is returned unchanged.
+    A history with explicit keys, without reads, or with operations other than read, write and cas is returned
+    unchanged.
     """
     if not (all(map(_paired, history.operations)) and any(o.f == "read" for o in history.operations)):
         return history

@@ -31,7 +31,9 @@ PREFIX_STATES = 100_000
 EXPLANATION_STATES = 100_000
 """State budget for the search that explains a violation."""
 PLAIN_STATES = 2_000
-"""State budget for the explanation without lookahead, which finds the very response that cannot come next."""
+"""State budget for explaining a violation without lookahead pruning, which pinpoints the first illegal
+response.
+"""
 LARGE_WITNESS = 2_000
 """Witness size above which a register violation is explained with the zone algorithm instead of a search."""
 PROBE_STATES = 10_000
@@ -263,7 +265,9 @@ def _longest_order(problem: Problem, limits: Limits, deadline_ns: int | None) ->
 
 
 def _stuck(witness: Sequence[Operation], order: Sequence[Operation]) -> list[Operation]:
-    """Return the operations that may come next after `order`, by completion. The first is the most urgent."""
+    """Return the completed operations that real time allows to come next after `order`, earliest completion
+    first.
+    """
     placed = {operation.index for operation in order}
     open_ones = [o for o in witness if o.index not in placed and o.outcome is not Outcome.INFO]
     open_ones.sort(key=lambda o: -1 if o.completed is None else o.completed)

@@ -28,8 +28,8 @@ from comity.checkers.linearizability.problem import Problem
 
 
 def append_pruner_of(problem: Problem, lookahead: Lookahead) -> AppendPruner | None:
-    """Build the append pruner, or return None if there are other operations, no appends, or ambiguous
-    prefixes.
+    """Build the append pruner, or return None unless the history has appends, has only reads, writes and
+    appends of non-empty strings, and no such string is a prefix of another.
     """
     written: set[str | None] = set()
     appended = Counter[str]()
@@ -123,7 +123,9 @@ class AppendPruner:
         return None
 
     def is_dead_end(self, place: int, aim: str | None, state: Any) -> bool:
-        """Return True if the search must fail after the operation at `place` produces `state`."""
+        """Return True if the search must fail after the operation at `place` produces `state`. `aim` is the
+        result of `target` for the preceding state.
+        """
         if aim is not None and not aim.startswith(state or ""):
             return True
         return self._has_place[place] and self.is_unobservable(state)

@@ -19,8 +19,8 @@ RELEASES = frozenset({"release", "unlock"})
 
 
 class Hold(msgspec.Struct, gc=False):
-    """The event indices of one acquire and of the matching release's invocation (`NEVER` if there
-    is none).
+    """One period of holding the lock: the acquire's event indices and fencing token, and the event index of
+    the release's invocation (`NEVER` if there is none).
     """
 
     acquire_invoked: int

@@ -101,16 +101,18 @@ class Lookahead:
         return self._exact.get(state, 0) > 0
 
     def pinned_by(self, state: Any) -> int:
-        """Return how many remaining operations must be linearized before `state` is left; 0 if it
-        can recur.
+        """Return how many remaining operations are legal only in `state` and so must be linearized before it
+        changes. Return 0 if `state` can be produced again.
         """
         wanted = self._needed.get(state, 0)
         return 0 if wanted and self._resetting and self.is_producible(state) else wanted
 
     def has_overshot(self, state: Any, window: Iterable[int]) -> bool:
-        """Return True if the state can only grow from here and has already outgrown a needed value.
+        """Return True if the state can only grow from here and has already grown past a value that an
+        operation needs.
 
-        Checks the operations in `window` and the one that needs the longest string.
+        Only the operations at the positions in `window`, and the one that needs the longest string, are
+        checked.
         """
         if self._resetting or state is None:
             return False

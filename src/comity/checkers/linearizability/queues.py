@@ -28,7 +28,9 @@ from comity.checkers.linearizability.item_lifetimes import (
 from comity.checkers.linearizability.problem import NEVER, Problem
 
 MAX_INDETERMINATE_TAKES = 1000
-"""With more indeterminate dequeues than this, a history with empty dequeues falls back to the search."""
+"""With more indeterminate dequeues than this, a history that has both empty dequeues and never-dequeued
+values falls back to the general search.
+"""
 
 
 def has_queue_order(problem: Problem) -> bool | None:

@@ -240,12 +240,14 @@ class _Search:
         return _Frame(state, low, mask, used, horizon, depth, options, held > 0, before, last, window)
 
     def releases(self, held: int, place: int, state: Any) -> bool:
-        """Return True if the operation at `place` is the last one that needs `state`, and so may leave it."""
+        """Return True if the operation at `place` is the only one of the `held` remaining operations that
+        needs `state`, so that it may change the state.
+        """
         return held == 1 and self.lookahead is not None and self.lookahead.needs(place, state)
 
     def reaches(self, step: Step, target: Any, before: Any, last: int) -> bool:
-        """Return True if `step` gets from `before` to `target` without the optional operation `last`, or
-        followed by it.
+        """Return True if `step` also gets from state `before` to `target` when the optional operation `last`
+        is omitted, or is applied after `step` instead of before it.
         """
         without = step(before)
         if without is REFUSED or without == target:
@@ -413,8 +415,8 @@ class _Search:
         self.bytes += CONFIGURATION_BYTES + frame.mask.bit_length() // 8 + sys.getsizeof(key[2])
 
     def members(self, depth: int) -> tuple[int, ...]:
-        """Return the first `depth` entries of the order, with each optional entry resolved to -1 -
-        position.
+        """Return the first `depth` entries of the partial order. An optional operation is encoded as `-1 -
+        position` instead of by its group.
         """
         counts = [0] * len(self.taken)
         named: list[int] = []

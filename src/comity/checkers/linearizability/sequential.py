@@ -22,7 +22,7 @@ CLOCK_EVERY = 512
 STATE_BYTES = 400
 MIN_ATTEMPT_STATES = 16
 MAX_ATTEMPT_STATES = 2_000
-"""Maximum configurations visited in each short attempt of the portfolio."""
+"""Maximum configurations visited in each of the short searches that precede the full one."""
 
 
 def check(history: History, data_type: DataType, limits: Limits, deadline_ns: int | None = None) -> Verdict:
@@ -124,8 +124,8 @@ class _Search:
             raise _TimeUp
 
     def _attempt(self, first: int, effort: int) -> Verdict | None:
-        """Search with process `first` prioritized (-1 for none). Return None after `effort`
-        configurations.
+        """Run one search that tries process number `first` before the others (-1 for no preference). Return
+        None if it is undecided after `effort` configurations.
         """
         states: dict[Hashable, Any] = {}
         initial = self.data_type.initial()

@@ -19,7 +19,7 @@ from comity.checkers.linearizability.problem import NEVER, Problem
 
 
 def has_set_order(problem: Problem) -> bool | None:
-    """Return whether the set history is linearizable, or None if an element is removed or added twice."""
+    """Return whether the set history is linearizable, or None if it has a remove or adds an element twice."""
     graph = _Graph()
     adds: dict[Any, int] = {}
     reads: dict[int, Collection[Any]] = {}

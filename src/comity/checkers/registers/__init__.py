@@ -41,7 +41,7 @@ from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Edge, Limits, Status, Verdict
 
 MODELS = SINGLE_OBJECT[1:]
-"""All non-transactional models except linearizability."""
+"""The models that apply to plain registers by default, except linearizability."""
 QUIESCENT = frozenset({"quiesce", "quiescent", "final"})
 """Names of nemesis events that mark quiescence: reads invoked afterwards are final reads."""
 
@@ -148,8 +148,8 @@ class _Check:
     # -- the models
 
     def check_base(self) -> Verdict | None:
-        """Check what all these models require: no thin-air reads and no causal cycle. Return a violation or
-        None.
+        """Check what every model except regular and safe requires: no thin-air reads and no causal cycle.
+        Return a violation or None.
         """
         found = self.problem.thin_air
         if found is not None:

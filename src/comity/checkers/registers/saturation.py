@@ -145,8 +145,8 @@ class Closure:
                 return True
 
     def latest(self, writes: int) -> list[int]:
-        """Return the maximal writes in the bit set `writes`. Constraints on the others follow by
-        transitivity.
+        """Return the positions of those writes in the bit set `writes` that precede no other write in it.
+        Constraints on the others follow by transitivity.
         """
         problem, past = self.problem, self.past
         left = latest = writes
@@ -218,7 +218,9 @@ def has_causal_cycle(problem: RegisterHistory) -> bool:
 
 
 def causality(problem: RegisterHistory, budget: Budget, nodes: Sequence[int] | None = None) -> Closure:
-    """Build the causal order (program order plus reads-from) on `nodes` or all operations, not yet closed."""
+    """Build the causal order (program order plus reads-from) on `nodes`, or on all operations. Its transitive
+    closure is not computed yet.
+    """
     chosen = range(len(problem)) if nodes is None else nodes
     closure = Closure(problem, chosen, budget)
     for node in chosen:

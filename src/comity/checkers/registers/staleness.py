@@ -30,7 +30,9 @@ from comity.checkers.registers.timeline import BEFORE_ALL, NEVER, Timeline, retu
 from comity.checkers.semantics import Semantics
 
 MAX_SEARCHED_CLUSTERS = 40
-"""Largest region, in clusters, that is searched exhaustively."""
+"""Maximum size of a region (a group of clusters that overlap in time) whose write orders are searched
+exhaustively.
+"""
 MAX_SEARCH_STEPS = 20_000
 """Total number of write placements allowed across all exhaustive searches."""
 
@@ -200,8 +202,8 @@ def upper_bound(region: Sequence[Cluster]) -> int:
 
 
 def staleness_of(order: Sequence[Cluster], by_completion: Sequence[Cluster]) -> int:
-    """Return the k of a write order that respects real time. `by_completion` has the same clusters by first
-    completion.
+    """Return the smallest k that the write order `order`, which must respect real time, achieves.
+    `by_completion` holds the same clusters, sorted by first completion.
     """
     place = {id(cluster): number for number, cluster in enumerate(order)}
     completions = [cluster.first_completion for cluster in by_completion]

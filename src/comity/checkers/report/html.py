@@ -17,7 +17,9 @@ from comity.checkers.report.descriptions import ANOMALY_MEANINGS, MODEL_MEANINGS
 from comity.checkers.verdict import Status, Verdict
 
 MAX_OPERATIONS = 200_000
-"""Maximum operations drawn. For a longer history, those around the first finding are chosen."""
+"""Length of the window of operations drawn around the first finding of a longer history. Operations that a
+finding names are drawn in addition.
+"""
 VALUE_CHARACTERS = 120
 MAX_ELEMENTS = 24
 """Maximum collection elements printed: the first four, plus the last ones, which distinguish versions."""

@@ -75,7 +75,7 @@ _ALL = WW | WR | RW
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
-    """The status of each isolation level, and the anomalies found, most severe first."""
+    """The status of each isolation level, and the anomalies found, non-cycle anomalies first."""
 
     models: dict[str, Status]
     anomalies: tuple[Verdict, ...]
@@ -83,7 +83,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _TimeUp(LimitReached):
-    """The deadline has passed. Models that need no search are still decided."""
+    """The deadline has passed. Violations found before it are still reported."""
 
 
 def check(

@@ -37,7 +37,9 @@ class Cycle(NamedTuple):
 
 
 def find_cycles(graph: Graph) -> Iterator[tuple[str, Cycle]]:
-    """Yield (anomaly name, cycle), at most once per name, most severe first."""
+    """Yield (anomaly name, cycle), at most once per name: the plain classes first, then the -process
+    variants, then the -realtime variants.
+    """
     whole = WW | WR | RW | PROCESS | REAL_TIME
     if graph.acyclic(whole):
         return
@@ -53,7 +55,9 @@ def find_cycles(graph: Graph) -> Iterator[tuple[str, Cycle]]:
 
 
 def _is_new(name: str, order: int, cycle: Cycle) -> bool:
-    """Return False for a -process or -realtime variant whose cycle uses no such edge."""
+    """Return False if `order` names process or real-time edges but the cycle uses none, so that it is not of
+    that variant.
+    """
     return not order or any(kind & order for kind in cycle.kinds)
 
 

@@ -36,7 +36,7 @@ class ExternalRead(NamedTuple):
 MAX_REAL_TIME_EDGES = 16
 """Maximum real-time edges into a transaction before a barrier node replaces them."""
 ROOT = -1
-"""The pseudo-writer of the version that precedes all unordered versions."""
+"""A pseudo-transaction that stands for the writer of the last version before a key's unordered versions."""
 
 
 class VersionGroup(NamedTuple):

@@ -121,9 +121,10 @@ class VersionOrderSearch:
         return node // 2 if self.split else node
 
     def refutation(self) -> list[Step] | None:
-        """Return None if some version order is acyclic, otherwise the cycle of one order.
+        """Return None if some version order makes the graph acyclic, otherwise the cycle that one order
+        produces.
 
-        Raises `LimitReached`, or whatever `spend` raises.
+        Raises `LimitReached`, or whatever `check_deadline` raises.
         """
         after, ranks = self._base()
         order = topological_order(after, ranks)
@@ -165,7 +166,9 @@ class VersionOrderSearch:
     # -- conflicts with the current topological order
 
     def _propagate(self) -> bool:
-        """Propagate the forced choices in all dirty groups. Return False on an unresolvable contradiction."""
+        """Propagate the forced choices in all version groups marked dirty. Return False on a contradiction
+        that backjumping cannot resolve.
+        """
         groups, self.dirty = sorted(self.dirty), set()
         for done, index in enumerate(groups):
             if done % CLOCK_EVERY == 0:
@@ -276,8 +279,8 @@ class VersionOrderSearch:
         return None
 
     def _resolve(self, pair: _Pair) -> bool:
-        """Force one order of the pair if the other is cyclic, else defer it. Return False on a final
-        contradiction.
+        """If one order of the pair closes a cycle, force the other; otherwise defer the choice. Return False
+        on a contradiction that backjumping cannot resolve.
         """
         other = _Pair(pair.group, pair.second, pair.first)
         against = NOTHING if pair.first == ROOT else self._forbidden(other)
@@ -300,8 +303,8 @@ class VersionOrderSearch:
         return True
 
     def _choose(self) -> bool | None:
-        """Decide every deferred pair. Return None if the search is complete, False if it is refuted, else
-        True.
+        """Choose an order for the deferred pairs. Return None if a valid version order has been found, False
+        if none exists, and True if the search must continue.
         """
         pairs, self.open = self.open, []
         pairs.sort(key=self._late, reverse=True)

@@ -66,7 +66,7 @@ class VisibilitySearch:
         """Return None if some version order has no G-single cycle, otherwise such a cycle from the first
         order tried.
 
-        Raises `LimitReached`, or whatever `spend` raises.
+        Raises `LimitReached`, or whatever `check_deadline` raises.
         """
         ways: list[tuple[int, list[list[Nodes]]]] = []
         while True:
@@ -178,8 +178,8 @@ class VisibilitySearch:
 
 
 def _repairs(guesses: list[Nodes]) -> list[list[Nodes]]:
-    """Return the possible repairs, best last: each keeps a prefix of `guesses` and reverses the
-    next guess.
+    """Return the alternative edge sets that could break a cycle, the one to try first at the end. Each keeps
+    a prefix of the guessed edges and reverses the next one.
     """
     ways = [
         [*((first, second) for first, second in guesses[:number]), (second, first)]

@@ -62,7 +62,7 @@ class Judgement(msgspec.Struct, frozen=True):
     """A workload's verdict on a history."""
 
     verdicts: tuple[Verdict, ...] = ()
-    """The violations and undecided checks, most severe first."""
+    """The violations, followed by any undecided checks."""
     figures: dict[str, float] = {}
     analysis: Analysis | None = None
     """The full analysis, if a consistency model was checked."""

@@ -154,8 +154,8 @@ def _check_sends(history: History) -> Iterator[Finding]:
 
 
 def _check_commits(history: History) -> Iterator[Finding]:
-    """Find committed offsets ahead of every commit, which would make a consumer miss messages. Stale ones are
-    fine.
+    """Find listed committed offsets beyond any that a client committed, which would make a consumer miss
+    messages. Stale offsets are allowed.
     """
     commits: dict[str, list[tuple[int, Operation]]] = defaultdict(list)
     for each in history.operations:

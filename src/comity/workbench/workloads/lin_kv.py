@@ -15,8 +15,8 @@ from comity.workbench.workloads.base import (
 )
 
 OPERATIONS_PER_KEY = 40
-"""Requests before the two active keys advance by one. Short per-key histories keep the exponential search
-cheap.
+"""Number of requests after which the window of two active keys advances by one. Short per-key histories keep
+the exponential linearizability search cheap.
 """
 
 

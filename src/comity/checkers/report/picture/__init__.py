@@ -28,8 +28,8 @@ def picture(
 ) -> str:
     """Return an SVG of `history` annotated with `found`, an analysis or a single verdict.
 
-    `verdict` selects which verdict of an analysis to show; the default is that of the weakest violated model.
-    `title` defaults to a summary of the result. `semantics` must match the analysis, and is used to find a
+    `verdict` selects which verdict of an analysis to show; the default is `primary_violation`. `title`
+    defaults to a summary of the result. `semantics` must match the analysis, and is used to find a
     linearization of a valid history. At most `MAX_OPERATIONS` operations around the violation are drawn, and
     the picture notes any omission.
     """

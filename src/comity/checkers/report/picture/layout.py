@@ -41,7 +41,9 @@ class Bar(msgspec.Struct):
     lines: list[str]
     box: Box
     tick: float | None
-    """The x coordinate at which the client timed out, if it did."""
+    """The x coordinate of an indeterminate operation's completion event (the client giving up), if it has
+    one.
+    """
     kind: str
 
 
@@ -147,7 +149,9 @@ class Layout:
         return [*above, *min(itertools.permutations(block), key=between), *below]
 
     def _rows(self, process: Process) -> list[list[Operation]]:
-        """Split a process's operations into rows, starting a new one after each indeterminate operation."""
+        """Split a process's operations into rows. An indeterminate operation ends its row, because its bar
+        extends to the right edge.
+        """
         rows: list[list[Operation]] = []
         for o in self.shown.operations:
             if o.process == process:

@@ -27,7 +27,11 @@ MAX_FAULTS = 6
 
 
 def primary_violation(analysis: Analysis) -> Verdict | None:
-    """Return the first violation of the weakest violated model, or None if there is no violation."""
+    """Return the first violation of a model that implies no other violated model, or None if there is no
+    violation.
+
+    If several incomparable models qualify, the last one in `MODELS` is chosen.
+    """
     violations = [verdict for verdict in analysis.verdicts if verdict.status is Status.VIOLATION]
     violated = {verdict.model for verdict in violations if verdict.model in MODELS}
     weakest = [name for name in MODELS if name in violated and not (weaker_than(name) - {name}) & violated]
@@ -82,8 +86,10 @@ class Selection:
         return ()
 
     def _stuck(self) -> set[int]:
-        """Return the indices of operations that cannot be ordered: the verdict's own, or else the unexplained
-        responses.
+        """Return the indices of the operations to mark as impossible to order.
+
+        If the verdict names none and has no cycle, these are the last read of a register witness, or the ok
+        transactions of a witness that also has others.
         """
         verdict = self.verdict
         if verdict is None or not self.violation or self.cycle or verdict.stuck:
