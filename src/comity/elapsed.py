@@ -13,7 +13,7 @@ from functools import partial
 
 SECOND_NS = 1_000_000_000
 SUSPEND_NS = 100_000_000
-"""The fallback treats it as a suspend when the wall clock gains this much between two readings."""
+"""`FallbackClock` assumes a suspend if the wall clock gains more than this on the monotonic clock."""
 
 
 def clock_name(platform: str) -> str:
@@ -22,7 +22,7 @@ def clock_name(platform: str) -> str:
 
 
 class FallbackClock:
-    """The monotonic clock plus every forward step of the wall clock, which does count suspend.
+    """Approximates a clock that counts suspend: the monotonic clock plus the wall clock's forward jumps.
 
     A wall clock that is set forward looks like a suspend, so it ends leases early.
     """

@@ -40,7 +40,9 @@ class Markup(str):
 
 
 def element(name: str, *inside: str, **attributes: str | float) -> Markup:
-    """Return an SVG element. In attribute names, `_` becomes `-` or is dropped at the end; "" values are
+    """Return an SVG element with the children `inside`.
+
+    In attribute names, a trailing `_` is dropped and any other becomes `-`. Attributes with the value "" are
     omitted.
     """
     given = "".join(
@@ -93,8 +95,9 @@ def document(
     style: str = "",
     dark: Mapping[str, str] = DARK,
 ) -> str:
-    """Return a complete SVG document on a rounded card. `style` extends `STYLE`, and `dark` extends
-    `DARK`.
+    """Return a complete SVG document whose background is a rounded rectangle.
+
+    `style` adds CSS rules to `STYLE`, and `dark` adds dark-mode colours to `DARK`.
     """
     stylesheet = STYLE + style
     lines = [

@@ -145,7 +145,7 @@ class Archive:
             advance(done, len(names))
 
     def packs_needed(self, names: Iterable[PackName], moment: PackName, first: int) -> list[PackName]:
-        """Return the packs from number `first` up to a recovery point. Fails if one is missing."""
+        """Return the packs from number `first` through `moment`. Raises `DamageError` if one is missing."""
         known = {name.number: name for name in names if name.run == moment.run}
         for number in range(first, moment.number):
             if number not in known:

@@ -40,8 +40,8 @@ from comity.store.meta import EMPTY, encode_meta
 
 SKIPPED_GROUPS = 1 << 20
 INDEXES_PER_S = 1 << 12
-"""An upper bound on a log's average growth rate. A log that starts at this rate times the Unix time is ahead
-of every older log.
+"""An upper bound on a log's average growth, in entries per second. A restored log starts at this rate times
+the Unix time, so its indexes are above those of every older log.
 """
 BATCH_COMMANDS, BATCH_BYTES = 1000, 512 << 10
 REQUEST_TIMEOUT_NS = 600 * 10**9
@@ -168,7 +168,7 @@ def _write_initial_state(node: Node, image: Image, record: list[Line]) -> None:
 
 
 def _batches(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[bytes]]]]:
-    """Yield batches of restore commands for one group each, as (number of new keys, commands)."""
+    """Yield a keyspace's restore commands as (number of keys, commands), each batch for a single group."""
     commands: list[list[bytes]] = []
     keys, size, last = 0, 0, None
     for machine, key, cell in image.cells(keyspace):

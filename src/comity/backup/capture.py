@@ -1,6 +1,7 @@
-"""Captures recovery points: sets a barrier across all logs, then fetches everything up to it.
+"""Captures recovery points, and fetches snapshots between them.
 
-Snapshots are fetched between recovery points.
+For each recovery point, the nodes briefly pause writes and report where every log ends. That instant is
+called the barrier. The backup then fetches each log up to it.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ from comity.node.runtime.backup_messages import (
 
 POLL_TIMEOUT_S = 0.3
 BARRIER_TIMEOUT_S = 0.035
-"""Nodes that have not reached the barrier by then are left out. The others resume after 50 ms regardless."""
+"""How long the backup waits for nodes to confirm that they have paused writes. Slower nodes are left out of
+the recovery point. A paused node resumes by itself after 50 ms.
+"""
 PAUSE_S, MAX_PAUSES = 0.01, 50
 """The pause between polls for entries that are not committed yet, and the maximum number of pauses."""
 KEYED_COPY_TIMEOUT_S = 2.0
@@ -68,8 +71,9 @@ class BackupCapture:
         return {**self._logs, **self._registers}
 
     def poll_nodes(self) -> dict[str, Greeting]:
-        """Report progress to all nodes. Return the replies of those that take part in this run, by
-        address.
+        """Send the backup's progress to all nodes.
+
+        Return the replies, by address, of the nodes that are configured for this backup run.
         """
         seeded = {self._known.get(seed, seed): seed for seed in self.seeds}
         addresses = {

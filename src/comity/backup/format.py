@@ -1,6 +1,7 @@
-"""The backup format: a sequence of segments ("packs"), numbered within their run, with data of any groups.
+"""The backup format: a sequence of segments ("packs"), each with records of any number of groups.
 
-A pack may end with a recovery point. Restoring that point needs the packs from number `first` up to this one.
+Packs are numbered within their run, which is one execution of the backup process. A pack may end with a
+recovery point. Restoring that point needs the packs from number `PackName.first` up to this one.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ _NAME = re.compile(r"(\w{1,40})-(\d{10})-(\d{1,10})-(\d{1,14})\.(whole|partial|d
 
 
 class PackName(NamedTuple):
-    """The name of a pack, which alone determines what can be restored and what has expired.
+    """The parsed file name of a pack. Names alone determine what can be restored and what has expired.
 
-    `at_ms` is the time of the pack's recovery point, or 0 if it has none.
+    `at_ms` is the time of the pack's recovery point, or 0 if it has none. `first` is the number of the oldest
+    pack that this point needs.
     """
 
     run: str
@@ -101,7 +103,7 @@ class GroupManifest(msgspec.Struct, frozen=True, array_like=True):
     position: Position
     exact: bool
     cut_off: tuple[int, ...] = ()
-    """Replicas that may have acknowledged writes which the copy lacks, although it is exact."""
+    """Unreachable replicas that may hold acknowledged writes which the backup lacks, even if `exact`."""
 
 
 class RestorePoint(msgspec.Struct, frozen=True, array_like=True):

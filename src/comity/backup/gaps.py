@@ -19,8 +19,9 @@ def reads_may_be_stale(group: Group) -> bool:
 
 
 def cut_off_replicas(group: Group, answered: Collection[Greeting]) -> tuple[int, ...]:
-    """Return the replicas that may hold the only copies of an acknowledged write, given those that
-    answered.
+    """Return the IDs of the unreachable replicas that may hold the only copies of an acknowledged write.
+
+    `answered` has the replies of the replicas that the backup reached.
     """
     present = {each.node: each.heard for each in answered}
     absent = {node for node in group.nodes if node not in present}

@@ -51,8 +51,8 @@ def flush(machine: StateMachine) -> None:
 class Image:
     """The restored state of all groups of a cluster. A group without a state machine is empty.
 
-    `undecided` counts the in-doubt transactions that were resolved, and `samples` the digests that were
-    verified.
+    `undecided` counts the in-doubt transactions that were resolved. `samples` counts the state digests from
+    live replicas that the restored state has matched.
     """
 
     groups: dict[int, Group]
@@ -64,7 +64,7 @@ class Image:
 
     @cached_property
     def catalogue(self) -> Catalogue:
-        """The catalogue in the restored metadata group."""
+        """The catalogue (keyspaces, users and settings) in the restored metadata group."""
         return CatalogueDecoder().read(self.machines[0].catalogue[1])[0]
 
     @cached_property

@@ -1,6 +1,6 @@
-"""Backs up a leaderless keyspace: replicas report the changed keys, which are then read like any client's.
+"""Backs up a leaderless keyspace: replicas report changed keys, which the backup reads as a client would.
 
-A periodic scan of all keys makes older packs obsolete.
+A periodic scan of all keys makes older backup segments (packs) obsolete.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class FullScan:
 class RegisterCopy:
     """The backup state of one leaderless group.
 
-    `exact` is True if every write acknowledged before the last `follow` has been packed.
+    `exact` is True if the backup has every write that was acknowledged before the last poll for changed keys.
     """
 
     position = (0, 0)
@@ -53,16 +53,19 @@ class RegisterCopy:
         self._reader = ""
         self._pending_keys: dict[bytes, None] = {}
         self.answered: set[str] = set()
-        """The replicas that responded to the last `follow`."""
+        """The replicas that responded to the last poll for changed keys."""
         self._known: set[str] = set()
         """The responding replicas whose list of changed keys was complete."""
         self._last: set[bytes] = set()
-        """The keys reported to the last `follow`."""
+        """The changed keys reported in the last poll."""
         self._recent: deque[tuple[float, set[bytes]]] = deque()
-        """The keys reported to each recent `follow`, with its time."""
+        """The time and the changed keys of each recent poll."""
 
     def follow(self, group: Group, replicas: Sequence[str], until_s: float) -> None:
-        """Pack the keys that have changed. `replicas` has the replicas' addresses, longest-serving first."""
+        """Poll the replicas for changed keys, and add their values to the backup until the time `until_s`.
+
+        `replicas` has the replicas' addresses, longest-serving first.
+        """
         self._poll_counts.update(replicas)
         changed_keys = self.nodes.request(
             {at: Changed(self.number, self._poll_counts[at]) for at in replicas}, list[bytes] | None
@@ -135,7 +138,7 @@ class RegisterCopy:
         return self.snapshot is not None and self.snapshot.position is not None and bool(self._replicas)
 
     def step(self) -> int:
-        """Continue the scan, and return the cost of this step in bytes."""
+        """Continue the scan of all keys. Return the cost of this step for rate limiting, in bytes."""
         if self._pending_keys:
             return self._read()
         assert self.snapshot is not None

@@ -17,10 +17,11 @@ STALL_TIMEOUT_S = 5.0
 
 
 def barrier_position(group: Group, positions: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
-    """Return where a log ended at the barrier, given its replicas' reports, or None if that is uncertain.
+    """Return where a log ended at the barrier, the instant at which the backup briefly paused all writes.
 
-    Enough replicas must report that one has every committed entry, and the longest log must have no entry
-    proposed after the barrier. With `alone` there is no other log, so any instant will do.
+    `positions` are the replicas' reports. Return None unless enough replicas have reported for one of them to
+    have every committed entry, and the longest log has no entry proposed after the barrier. With `alone`, the
+    cluster has no other log, so the second condition is dropped.
     """
     if not positions:
         return None
@@ -32,10 +33,10 @@ def barrier_position(group: Group, positions: Mapping[int, LogPosition], *, alon
 
 @dataclass(slots=True)
 class SnapshotInProgress:
-    """A snapshot that is being fetched, whose position is (`term`, `index`).
+    """A snapshot that is being fetched from a replica, taken at the log position (`term`, `index`).
 
-    It must reach `min_index`, and pack `first` has the entries after that. `ends` has the last packed index
-    of each term.
+    `index` must be at least `min_index`, because the backup segments from number `first` on hold only later
+    entries. `ends` maps each term to the index of its last entry in the backup.
     """
 
     first: int
@@ -50,7 +51,10 @@ class SnapshotInProgress:
 
 
 class LogCopy:
-    """The backup state of one log. `position` is the last packed entry, and `goal` the last one to fetch."""
+    """The backup state of one replicated log.
+
+    `position` is the (term, index) of the last entry copied, and `goal` is that of the last entry to fetch.
+    """
 
     def __init__(self, number: int, nodes: Nodes, packer: Packer) -> None:
         self.number, self.nodes, self.packer = number, nodes, packer
@@ -70,7 +74,7 @@ class LogCopy:
 
     @property
     def exact(self) -> bool:
-        """Whether the copy is restorable and ends exactly at the last barrier."""
+        """Whether the copy is restorable and ends exactly where the log did at the last recovery point."""
         return self.base is not None and self.position == self._barrier
 
     def set_target(self, end: Position | None, positions: Mapping[str, LogPosition]) -> None:
@@ -93,7 +97,7 @@ class LogCopy:
         return self.position[1] < self.goal[1] and bool(self.sources)
 
     def on_entries(self, entries: list[Committed] | None) -> None:
-        """Pack the entries from the first source. None means that the source no longer has them."""
+        """Add entries fetched from `sources[0]` to the backup. None means that it no longer has them."""
         if entries is None:
             del self.sources[0]
             self._missed = True
@@ -113,7 +117,10 @@ class LogCopy:
             self._restart_from_snapshot()
 
     def sample(self) -> bool:
-        """Pack a replica's state digest unless that was done recently. Return True if one was requested."""
+        """Add a replica's state digest to the backup, if entries are due and none was added recently.
+
+        Return True if a digest was requested.
+        """
         if not self.behind or self.nodes.now_s() < self._sampled_s + SAMPLE_INTERVAL_S:
             return False
         self._sampled_s = self.nodes.now_s()

@@ -63,8 +63,9 @@ class RespNodes:
         self._dialling: set[str] = set()
 
     def connect_to(self, addresses: Collection[str]) -> list[str]:
-        """Return the connected addresses without outstanding replies, and dial missing ones in the
-        background.
+        """Start connecting to any new addresses in the background, and disconnect from all others.
+
+        Return the connected addresses that have no outstanding replies.
         """
         for address, link in list(self._links.items()):
             self._receive(address, 0.0)

@@ -1,4 +1,4 @@
-"""Rebuilds an image from packs by installing snapshots and applying the entries that follow them."""
+"""Rebuilds a cluster's data from backup segments (packs): installs snapshots, then applies later entries."""
 
 from __future__ import annotations
 

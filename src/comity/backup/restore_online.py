@@ -36,7 +36,10 @@ def definition_of(image: Image, keyspace: str) -> list[str]:
 
 
 def source_keyspaces(image: Image, keyspace: str) -> list[str]:
-    """Return the keyspace and, for `default`, the keyspaces that were dropped into it with KEEP."""
+    """Return the keyspace's name and, for `default`, those of keyspaces that were dropped with KEEP.
+
+    The keys of such a keyspace belong to `default`.
+    """
     return [keyspace, *(image.catalogue.dropped_with_keys if keyspace == DEFAULT else ())]
 
 

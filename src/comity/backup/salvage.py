@@ -81,14 +81,15 @@ def most_recent_host(hosts: Sequence[Host]) -> Host:
 
 
 def has_uncatalogued_groups(host: Host) -> bool:
-    """Return True if the WAL has groups that are defined only by `--keyspaces` or by charters."""
+    """Return True if the WAL has data of unopened groups that only `--keyspaces` or a charter can define."""
     catalogued = range(FIRST_GROUP_ID, FIRST_GROUP_ID + host.control.catalogue.numbers)
     return any(number not in catalogued for number in host.wal.unclaimed())
 
 
 def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[SalvagedGroup]]:
-    """Build an image from these nodes, and report on each group. Leaderless data goes into the empty
-    `engine`.
+    """Build an image from these nodes, and return it with a report on each group.
+
+    The replicas of leaderless keyspaces are merged into `engine`, which must be empty.
     """
     first = most_recent_host(hosts)
     image = Image(first.backup.groups(), {0: first.default.machine}, adopt_external=True)
@@ -124,8 +125,8 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
 
 
 def _may_be_cleared(image: Image, machine: StateMachine) -> bool:
-    """Return True if a shard of `default` may have deleted keys for a migration that the catalogue
-    predates.
+    """Return True if this group may have deleted keys after migrating them to a keyspace that the salvaged
+    catalogue does not route them to.
     """
     moves = image.catalogue.migrations.values()
     frozen = any(move.stage == FROZEN and machine.group in move.retained_sources for move in moves)

@@ -18,7 +18,9 @@ from comity.backup.spool import Spool
 from comity.node.runtime.backup_messages import Progress
 
 EARLY_MS = 100
-"""Capture starts this long before each full second, because `--at` selects the last point before its time."""
+"""How long before each full second a recovery point is captured, so that `--at` with that second
+selects it.
+"""
 RETRY_S = 0.15
 DISMISSED_S = 2.0
 FINAL_UPLOAD_TIMEOUT_S = 15.0
@@ -28,8 +30,10 @@ MAX_TEXT_LENGTH = 1000
 
 
 class Plan(NamedTuple):
-    """The backup schedule. `rate` limits snapshots in bytes per second; a `verify_s` of 0 disables
-    verification.
+    """The schedule of a backup.
+
+    `keep_s` is the retention period. `snapshot_s` and `verify_s` are the intervals between snapshots and
+    between test restores (0 for none). `rate` limits snapshot transfers, in bytes per second.
     """
 
     keep_s: int

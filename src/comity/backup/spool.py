@@ -1,4 +1,4 @@
-"""Buffers packs on the local disk until they have been uploaded to the target, in order."""
+"""Buffers backup segments (packs) on the local disk, and uploads them to the target in order."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ RETRY_S = 1.0
 
 
 class Spool:
-    """An on-disk upload queue, filled by one thread and drained by another. Leftover packs go first."""
+    """An on-disk upload queue, filled by one thread and drained by another.
+
+    Packs that an earlier process left in the directory are uploaded first.
+    """
 
     def __init__(self, archive: Archive, path: Path, max_bytes: int) -> None:
         self.archive, self.path, self.max_bytes = archive, path, max_bytes
@@ -41,7 +44,7 @@ class Spool:
         """The time of the newest complete recovery point that was uploaded."""
         self.last_error = ""
         self.broken_runs: set[str] = set()
-        """Runs that lost a pack in the spool, which makes their later packs useless."""
+        """The backup runs with a pack that was lost or corrupted here. Their later packs are not uploaded."""
 
     @property
     def size(self) -> int:

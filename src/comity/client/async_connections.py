@@ -108,7 +108,7 @@ FAILOVER_CLASSES: dict[Any, Any] = {redis.asyncio.Connection: _Plain, redis.asyn
 
 
 class AsyncConnectionPool(redis.asyncio.ConnectionPool):
-    """Presents the executor's pool to redis-py. Clients that share it also share a session and near cache."""
+    """A redis-py pool backed by a `CommandExecutor`. Its clients share one session and near cache."""
 
     def __init__(self, like: redis.asyncio.ConnectionPool, options: Options) -> None:
         super().__init__(like.connection_class, like.max_connections, **like.connection_kwargs)

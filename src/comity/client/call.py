@@ -169,7 +169,9 @@ class Call:
         )
 
     def _was_overtaken(self, at: int, replies: list[Any]) -> bool:
-        """Return True if a later write was executed, so that a retry would reorder the commands."""
+        """Return True if a retry from command `at` is unsafe, because a later write may have been
+        executed.
+        """
         if self.transaction:
             return isinstance(replies[0], Exception)  # Without MULTI each command was on its own.
         later = zip(self.requests[at:], replies[at:], strict=True)

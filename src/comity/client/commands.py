@@ -83,7 +83,7 @@ class CommandRouter:
         self.learned = True
 
     def request(self, args: CommandArgs, raw: bool = False) -> Request:
-        """Find the keys of a command, and their group."""
+        """Return a command as a `Request`, with its keys and the replication group that stores them."""
         facts = self._known.get(args[0])
         if facts is None:
             title = str_if_bytes(args[0])

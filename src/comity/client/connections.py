@@ -115,7 +115,7 @@ FAILOVER_CLASSES: dict[Any, Any] = {redis.Connection: _Plain, redis.SSLConnectio
 
 
 class ConnectionPool(redis.ConnectionPool):
-    """Presents the executor's pool to redis-py. Clients that share it also share a session and near cache."""
+    """A redis-py pool backed by a `CommandExecutor`. Its clients share one session and near cache."""
 
     caller: CommandExecutor
 

@@ -28,7 +28,8 @@ LOGIN = ("username", "password", "credential_provider")
 class TopologyRefresher:
     """Polls nodes with COMITY.ROUTES and updates a `ClusterTopology`.
 
-    `like` has the options of the client's connections. With `loads`, every node is polled for its latency.
+    `like` holds the options of the client's connections, from which the login and TLS options are copied.
+    With `loads`, each refresh polls every node that is up, to learn its latency.
     """
 
     def __init__(

@@ -62,8 +62,9 @@ class CommandExecutor:
         self._budget = RetryBudget()
 
     def close(self, in_use: bool) -> None:
-        """Stop the refresher and close the idle connections, or all with `in_use`. The next call reopens
-        them.
+        """Stop the topology refresher and close the idle connections, or all connections with `in_use`.
+
+        The executor stays usable: the next call reconnects.
         """
         self.refresher.close()
         self.pool.close(in_use)
@@ -113,9 +114,7 @@ class CommandExecutor:
     async def _execute_on_dedicated(
         self, request: Request, connection: FailoverMixin, retry_state: RetryState
     ) -> Any:
-        """Execute a command on a dedicated connection, tracking any WATCH or MULTI that the application
-        sends.
-        """
+        """Execute a command on a dedicated connection, and track whether a WATCH or MULTI is open on it."""
         name = str_if_bytes(request.args[0]).upper()
         tied = connection.queuing or connection.watching
         try:
@@ -168,8 +167,8 @@ class CommandExecutor:
     async def token(self) -> str:
         """Return one session token that covers everything this client has seen.
 
-        Linearizable commands leave no token in the session, so every reachable node is asked for its
-        position.
+        Linearizable commands leave no token in the session, so every available node is asked for a current
+        one.
         """
         retry_state, token = await self.begin(), b""
         members = [member for member in self.members.known.values() if not member.unavailable]
@@ -189,7 +188,7 @@ class CommandExecutor:
     async def execute(
         self, call: Call, connection: FailoverMixin, retry_state: RetryState, *, bound: bool = False
     ) -> list[Any]:
-        """Retry a call until it completes or its deadline or retries run out, and return its replies.
+        """Retry a call until it completes, and return its replies. Raises when time or retries run out.
 
         With `bound`, session tokens are exchanged even if the call does not need them.
         """
@@ -242,8 +241,9 @@ class CommandExecutor:
         return refusal
 
     def _is_usable(self, connection: FailoverMixin, call: Call) -> bool:
-        """Return True if the connection needs no reopening. Reads skip the liveness check, as they
-        can retry.
+        """Return True if the call can use the connection without reopening it.
+
+        Only writes check whether the node has closed the socket, because a read can simply be retried.
         """
         if not connection.is_open() or not connection.handshake_done:
             return False

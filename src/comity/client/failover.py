@@ -145,8 +145,10 @@ class FailoverMixin:
             return adapter.classified(error)
 
     async def receive(self, raw: bool) -> Any:
-        """Wait for a reply until the deadline, or until the node is down and the call can safely
-        fail over.
+        """Wait for the next reply, applying any near cache invalidations that precede it.
+
+        Raises `redis.TimeoutError` at the call's deadline or after `socket_timeout`, or sooner if the node is
+        unavailable and the call can safely fail over.
         """
         assert self.current_call is not None
         call, retry_state = self.current_call

@@ -54,7 +54,7 @@ class NearCache:
         self._requests: dict[bytes, set[CommandArgs]] = {}
         """The cached requests for each key."""
         self._versions: dict[int | None, int] = {}
-        """The session version that the node has caught up with, by group."""
+        """For each replication group, the `Session.version` that the node is known to have caught up with."""
         self._layout = members.layout_version
         self._last_reply_s = self._fresh_until_s = 0.0
         self._arriving: bytes | None = None
@@ -97,11 +97,14 @@ class NearCache:
         self._fresh_until_s = min(elapsed_s() + POLL_INTERVAL_S, self._last_reply_s + MAX_SILENCE_S)
 
     def on_reply(self, request: Request) -> None:
-        """Record that a reply was read, so that an invalidation that follows keeps it out of the cache."""
+        """Note the key of a reply that was just read, so that `store` skips it if it is invalidated first."""
         self._arriving = request.keys[0]
 
     def store(self, request: Request, answer: Any, version: int) -> None:
-        """Cache a reply that the node gave after catching up with session version `version`."""
+        """Cache a reply, unless it is too large or already invalid.
+
+        `version` is the `Session.version` that the node had caught up with when it replied.
+        """
         self.misses += 1
         self._last_reply_s = elapsed_s()
         self.mark_fresh()

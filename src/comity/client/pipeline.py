@@ -30,11 +30,11 @@ class PipelineMixin:
     response_callbacks: Any
     raise_first_error: Any
     annotate_exception: Any = redis.client.Pipeline.annotate_exception
-    """For both clients: the asyncio version of redis-py 6.4 loses the server's message."""
+    """The threaded version, used for both clients: in redis-py 6.4 the asyncio one drops the error text."""
 
     @abstractmethod
     async def convert(self, reply: Any, name: Any, options: Mapping[str, Any]) -> Any:
-        """Turn the reply to a command into redis-py's result. Raises an error reply."""
+        """Convert a command's reply to the result that redis-py returns, or raise it if it is an error."""
 
     async def run_now(self, args: CommandArgs, options: Mapping[str, Any]) -> Any:
         """Run one command without queuing it, as between WATCH and MULTI."""

@@ -13,7 +13,9 @@ from comity.client.failover import FailoverMixin
 from comity.client.topology import ClusterTopology, Member
 
 MIN_CONNECTION_AGE_S = 1.0
-"""A full pool redirects a connection to another node only at this age, since any node can proxy a command."""
+"""The age that a connection must reach before a full pool reconnects it to another node. Until then it is
+used as it is, since any node can forward a command.
+"""
 
 
 class NoConnectionError(NotDoneError):

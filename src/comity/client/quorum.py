@@ -22,8 +22,8 @@ MAX_REPLY_BYTES = 256 << 20
 """No honest replica sends a larger reply."""
 RETRY_S = 0.1
 FRESH_S = 5.0
-"""After this long without a reply, an empty request first fetches the log position, because replicas reject
-requests that may be stale.
+"""After this long without a verified reply, the client first sends an empty request to learn the current log
+position. Replicas reject a request that names too old a position.
 """
 
 

@@ -57,7 +57,7 @@ class RetryState:
         return self._ends_s - time.monotonic()
 
     def reset_deadline(self) -> None:
-        """Restart the deadline. Time that a command such as BLPOP blocks on a live node does not count."""
+        """Restart the deadline, so that the time that a command such as BLPOP blocks does not count."""
         self._ends_s = time.monotonic() + self.options.call_s
 
     def pause_s(self) -> float | None:

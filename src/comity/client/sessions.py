@@ -48,7 +48,9 @@ class Session:
             self.version += 1
 
     def on_token_rejected(self, token: bytes) -> None:
-        """Drop an imported token that a node rejected, so that it fails only one call."""
+        """Drop a token that a node rejected, if it was imported and never accepted, so that later
+        calls work.
+        """
         with self._lock:
             self.tokens -= self.unverified & {token}
             self.unverified -= {token}

@@ -112,7 +112,7 @@ class ClusterTopology:
         self.hints = 0
         """The number of indications so far that a keyspace may have changed."""
         self.hints_followed = 0
-        """The value of `hints` at the start of the last successful refresh."""
+        """The number of those indications that had arrived when the last successful refresh began."""
         self.refresh_requested = threading.Event()
         """Set to request an early topology refresh."""
         self._choosing = threading.RLock()

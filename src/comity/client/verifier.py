@@ -29,7 +29,7 @@ from comity.store.commands.transactions import encode_exec
 
 READ_BYTES = 64 << 10
 MAX_PIPELINED = 64
-"""The number of a client's commands that are started before it must read their replies."""
+"""The most pipelined commands of one client that are in progress at once."""
 MAX_WATCHED_KEYS = 10_000
 UNSUPPORTED_FLAGS = frozenset({"connection", "script", "blocking", "internal"})
 """Flags of commands whose result depends on a single node, and so cannot be verified."""

@@ -39,7 +39,7 @@ _LONG_ARRAY = b"\xdd"
 """The msgpack marker of an array with more than `MAX_MESSAGES` elements."""
 
 ZERO_COPY_BYTES = 1 << 16
-"""Messages this long are framed and parsed without copying. Their msgpack length field has 4 bytes."""
+"""Messages at least this long are framed and parsed without copying. Their msgpack length has 4 bytes."""
 
 _HEADER = struct.Struct(">II")
 _encode = msgspec.msgpack.Encoder().encode

@@ -1,5 +1,6 @@
-"""The peer handshake, with mutual challenge-response authentication. Each
-frame holds one small message of group 0.
+"""The peer handshake, with mutual challenge-response authentication.
+
+The dialler is the node that connects. Each frame holds one small message of group 0.
 
     dialler   hello                                              -> listener
     dialler   <-                        challenge                   listener
@@ -52,7 +53,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     nonce: bytes = b""
     """A random value that is never reused."""
     asks: bytes = b""
-    """The nonce of another hello, to verify that the listener sent it. Empty if there is no such query."""
+    """The nonce of a hello that this node received, to ask whether the listener sent it; usually empty."""
     formats: Formats = UNANNOUNCED
     """The cluster formats that the connecting node can read."""
     invitation: str = ""
@@ -138,8 +139,9 @@ def decode_challenge(frame: Sequence[Message]) -> Challenge:
 
 
 def decode_proof(frame: Sequence[Message]) -> bytes:
-    """Decode the peer's proof, which is empty without a key. Raise `FrameError` if malformed or a
-    rejection.
+    """Decode the peer's proof, which is empty if the peer has no key.
+
+    Raise `FrameError` if the frame is malformed or a rejection.
     """
     return _read(_proof, _only(frame, PROOF_KIND, "the peer did not authenticate"), "proof")
 

@@ -35,8 +35,9 @@ def split_inline(line: bytes) -> list[bytes]:
 
 
 def _word(line: bytes, position: int) -> tuple[bytes, int]:
-    """Return the argument at `position` and its end. A quote may open mid-argument, and must end the
-    argument.
+    """Return the argument at `position`, and the position after it.
+
+    A quote may open in the middle of an argument, but the closing quote must end the argument.
     """
     word = bytearray()
     while position < len(line):

@@ -125,8 +125,9 @@ class RequestParser:
     # -- fast path: complete arrays, parsed by hiredis
 
     def _parse_fast(self, data: bytes, commands: list[list[bytes]]) -> bool:
-        """Parse complete arrays into the empty list `commands`. For other input, return False and leave it
-        empty.
+        """Parse `data` with hiredis into the empty list `commands`.
+
+        Return False, and leave the list empty, unless `data` consists only of complete, ordinary arrays.
         """
         if data[0] != _ARRAY or len(data) > self.max_request_bytes or self.error is not None:
             return False
@@ -167,9 +168,7 @@ class RequestParser:
         return False
 
     def _counts_are_plausible(self, data: bytes) -> bool:
-        """Return True if every array count in `data` is within the limit and small enough to fit in
-        `data`.
-        """
+        """Return True if each large array count is within the limit, and together they can fit in `data`."""
         counts = [int(count) for count in self._large_counts(data)]
         return max(counts) <= self.max_arguments and sum(counts) * _MIN_ARGUMENT_BYTES <= len(data)
 

@@ -59,8 +59,9 @@ def verbatim(text: bytes, protocol: int) -> bytes:
 
 
 def page(text: str, protocol: int) -> bytes:
-    """Encode multi-line text so that redis-cli prints it as lines. In RESP2, it would escape a bulk
-    string.
+    """Encode multi-line text so that redis-cli prints it as lines.
+
+    In RESP2 it becomes an array of lines, because redis-cli would escape the line breaks in a bulk string.
     """
     if protocol == 2:
         return array([simple(line) for line in text.splitlines()])

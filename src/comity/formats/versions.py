@@ -28,9 +28,12 @@ from __future__ import annotations
 from typing import NamedTuple
 
 UNNUMBERED = 0
-"""Not a format. A node names it as its oldest one to say that its cluster has data of the first release,
-which wrote format 1 without a number, and that the upgrade is not finalized. A new cluster has format 1 too
-until its leader chooses one, but only a new cluster may leave it without `comity upgrade finalize`."""
+"""A marker, not a format. A node announces it as its oldest format if its cluster has data from the first
+release, which wrote format 1 without a number, and the upgrade is not finalized.
+
+This tells such a cluster from a new one. Both are at format 1, but only a new cluster may advance without
+`comity upgrade finalize`.
+"""
 FIRST = 1
 WITH_ELEMENTS = 3
 WITH_SHARDS = 4

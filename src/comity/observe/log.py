@@ -59,9 +59,9 @@ class EventRateLimiter:
         self._counts: dict[str, tuple[int, int]] = {}
 
     def admit(self, event: str, now_ns: int) -> tuple[bool, int]:
-        """Count an event at the monotonic time `now_ns`.
+        """Count an event at the monotonic time `now_ns`, and return (whether to log it, suppressed count).
 
-        Return whether to log it and, at the start of a window, how many were suppressed in the previous one.
+        The count covers the previous window. It is nonzero only for the first event of a new window.
         """
         began_ns, count = self._counts.get(event, (now_ns, 0))
         missed = 0
@@ -90,8 +90,9 @@ class EventLog:
         self._bound |= fields
 
     def emit(self, level: str, event: str, now_ns: int, /, **fields: Any) -> None:
-        """Log an event. `now_ns` is a monotonic time for rate limiting; the field `exc_info` adds a
-        traceback.
+        """Log an event, unless it is below the log level or over the rate limit, which errors bypass.
+
+        `now_ns` is a monotonic time for rate limiting. The field `exc_info` adds a traceback.
         """
         if LEVELS[level] < self._threshold:
             return

@@ -134,9 +134,7 @@ _SHARD = re.compile(r"([^\s:]+):(\d+)")
 
 
 def message_of(event: str, fields: Mapping[str, Any]) -> str:
-    """Return the message for an event. An unknown event, such as one from a protocol plugin, keeps
-    its name.
-    """
+    """Return the message for an event, or its name if it has no message, as with a plugin's events."""
     if fields.get("planned") and event in PLANNED:
         return PLANNED[event]
     if event.endswith(".dropped"):

@@ -27,8 +27,9 @@ class _Histogram(Protocol):
 
 
 def render(host: Any, frames_dropped: int = 0, links_refused: int = 0) -> str:
-    """Return the metrics of a `comity.node.Host` in the text format. The counters come from the I/O
-    driver.
+    """Return the metrics of a `comity.node.Host` in the Prometheus text format.
+
+    `frames_dropped` and `links_refused` are counted by the I/O driver, not by the host.
     """
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(host, frames_dropped, links_refused))

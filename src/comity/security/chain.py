@@ -49,8 +49,9 @@ def _digest(before: str, line: Line, number: int) -> str:
 
 
 def append_to_chain(before: tuple[int, str], lines: Iterable[Line]) -> tuple[list[bytes], tuple[int, str]]:
-    """Encode lines that follow `before`, a (number, digest) pair. Return them and the new end of
-    the chain.
+    """Chain and encode lines. `before` is the (number, digest) of the preceding line.
+
+    Return the encoded lines, and the (number, digest) of the last one.
     """
     number, digest = before
     written = []

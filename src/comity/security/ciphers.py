@@ -28,8 +28,9 @@ class WrongKeyError(ValueError):
 class Cipher:
     """Encrypts and decrypts values and key names.
 
-    `keys` maps IDs to value keys, of which the highest encrypts. `names` is the key for key names. `start` is
-    the nonce prefix, which must be unique among all ciphers that use these keys.
+    `keys` maps key IDs to the encryption keys for values; new data uses the highest ID. `names` is the
+    encryption key for key names. `start` is the nonce prefix, which must be unique among all ciphers that use
+    these keys.
     """
 
     def __init__(self, keys: Mapping[int, bytes], names: bytes, start: bytes) -> None:
@@ -67,8 +68,8 @@ class Cipher:
             raise WrongKeyError("the data was modified, or encrypted with a different key") from None
 
     def encrypt_name(self, name: bytes) -> bytes:
-        """Encrypt a key name deterministically, which reveals only its length and equality with
-        other names.
+        """Encrypt a key name deterministically. The result reveals only its length and which names
+        are equal.
         """
         return self._names.encrypt(name, None) if name else b""
 

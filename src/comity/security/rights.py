@@ -125,7 +125,10 @@ class _CompiledSelector:
         return None
 
     def allows_channel(self, channel: bytes, as_written: bool) -> bool:
-        """Return True if a channel is allowed. With `as_written`, a pattern must literally match a rule."""
+        """Return True if a channel is allowed.
+
+        With `as_written`, `channel` is a PSUBSCRIBE pattern, which must equal one of the selector's patterns.
+        """
         if self.all_channels:
             return True
         if as_written:
@@ -199,7 +202,7 @@ class Permissions:
                 self._prefixes[command.name] = tuple(prefixes)
 
     def allows_channel(self, channel: bytes, as_written: bool) -> bool:
-        """Return True if the user may subscribe to a channel or, with `as_written`, to a pattern."""
+        """Return True if the user may subscribe to `channel`, which is a pattern if `as_written` is set."""
         return any(scope.allows_channel(channel, as_written) for scope in self._scopes)
 
     def allows_key(self, key: bytes) -> bool:

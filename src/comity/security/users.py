@@ -36,7 +36,9 @@ class RuleError(ValueError):
 
 
 _CHANGE_SETTINGS = frozenset({"config|seton", "config|reset", "config|undo"})
-"""Redis lacks these commands, so rules written for Redis name only `-config|set`, which must deny them."""
+"""Commands that also change settings. `-config|set` denies them too, because rules written for Redis, which
+lacks them, name only that command.
+"""
 
 
 class Selector(msgspec.Struct, frozen=True, kw_only=True):
@@ -270,9 +272,7 @@ def _named(name: str) -> frozenset[str]:
 
 
 def redact_rule(rule: bytes) -> bytes:
-    """Return a rule in a form that is safe to log. Anything that may be a password keeps only its
-    first byte.
-    """
+    """Return a rule in a form that is safe to log: a possible password is cut after its first byte."""
     word = rule.lower()
     plain = (
         rule[:1] in b"~%&+-" or word in _STATES or word in _SCOPES or word in (b"reset", b"clearselectors")

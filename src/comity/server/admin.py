@@ -341,7 +341,7 @@ def _host_name(host: str) -> str:
 
 
 def _is_not_a_domain(host: str) -> bool:
-    """Return True if a Host header has an IP address or a local name, which no public site can use."""
+    """Return True if a Host header has an IP address or a local name, so it cannot be a public domain."""
     name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
     try:
         ipaddress.ip_address(name.strip("[]"))

@@ -17,8 +17,9 @@ SUFFIX = ".log"
 
 
 class AuditLog:
-    """Writes a node's audit log, encrypted if there is a `cipher`. All methods block, so call them in a
-    thread.
+    """Writes a node's audit log, encrypted if there is a `cipher`.
+
+    All methods block, so call them off the event loop.
     """
 
     def __init__(

@@ -29,8 +29,9 @@ class BallastFile:
         self._full_size = min(max_bytes, disk.f_blocks * disk.f_frsize // DISK_DIVISOR)
 
     def shrink(self, wanted: int = 0) -> bool:
-        """Release half of the remaining ballast for a write of `wanted` bytes. Return False if none is
-        available.
+        """Free half of the remaining ballast, or all of it if little is left, for a write of `wanted` bytes.
+
+        Return False if nothing was freed. The last part of the ballast is freed only for small writes.
         """
         with self._changing:
             try:
@@ -43,7 +44,10 @@ class BallastFile:
             return size > 0
 
     def fill(self) -> bool:
-        """Regrow the ballast if that leaves as much space free again. Return True if it has its full size."""
+        """Regrow the ballast, provided that at least its full size stays free on the disk afterwards.
+
+        Return True if it now has its full size.
+        """
         with self._changing:
             fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
             try:

@@ -16,7 +16,10 @@ POLL_S = 0.005
 
 
 def hold_until_members_are_known(host: Host) -> asyncio.Task[None] | None:
-    """Make a node that has recorded no member yet answer `LOADING`, and return the task that ends this."""
+    """Make a new node answer `LOADING` until it has met the other initial members, or a timeout passes.
+
+    Return the task that ends the wait, or None if this node need not wait.
+    """
     config = host.peers.config
     members = {member.node for member in config.members}
     if config.joining or not config.directory or host.wal.directories or len(members) < 2:

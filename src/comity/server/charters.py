@@ -1,4 +1,8 @@
-"""Reads charter files (NAME.charter) and signing keys (node-N.key, client-NAME.key, operator.key)."""
+"""Reads the files of Byzantine keyspaces: charters and private signing keys.
+
+A charter (NAME.charter) lists a keyspace's replicas and clients with their public keys. The key files are
+node-N.key, client-NAME.key and operator.key.
+"""
 
 from __future__ import annotations
 

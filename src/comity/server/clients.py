@@ -48,8 +48,9 @@ class Client(asyncio.Protocol):
         self.port.on_connect(self)
 
     def data_received(self, data: bytes) -> None:
-        """Pass input to the node, and pause at once if it asks: the loop could read megabytes
-        before a turn.
+        """Pass input to the node, and pause reading if the node asks for that.
+
+        Pausing cannot wait for the node's next turn, because the loop could read megabytes before then.
         """
         driver = self.port.driver
         if driver.deliver(driver.host.client_input.on_data, self.number, data) and self.transport is not None:
@@ -229,8 +230,8 @@ class ClientPort:
                 self._check_slow_readers()
 
     def on_buffer_full(self, client: Client) -> None:
-        """Apply backpressure: stop reading from a client and executing its commands, and watch its
-        progress.
+        """Stop reading and executing the commands of a client whose write buffer is full, and start tracking
+        it as a slow reader.
         """
         self.slow_readers[client.number] = SlowReader(client, self.driver.loop.time())
         if self._check_timer is None:

@@ -20,15 +20,17 @@ class ClusterKeyFile:
 
     def __init__(self, file: str = "") -> None:
         self.configured = bool(file)
-        """Whether the settings name the key file. Such a key never changes and is never sent to
+        """Whether the key comes from a file named in the settings, and so never changes and is never sent to
         other nodes.
         """
         self.text = _from_settings(file) if file else ""
         self.path = ""
-        """The file in which a learned key is saved; "" for none."""
+        """The file in which a key received from the cluster is saved; "" if it is not saved."""
 
     def use_directory(self, directory: str) -> None:
-        """Load the key from a data directory, and save it there from now on, unless it is configured."""
+        """Load the key from a data directory and save it there from now on, unless the settings
+        name a file.
+        """
         if not self.configured:
             self.path = os.path.join(directory, NAME)
             self.text = _read_stored(self.path)

@@ -175,7 +175,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         return Bootstrap(",".join(members), self.joining)
 
     def for_replacement(self) -> ServerConfig:
-        """Return the settings adjusted for the replacement node that `comity rebuild` has set up, if any."""
+        """Return the settings with the node ID and members that `comity rebuild` has recorded, if it has."""
         successor = read_replacement(self.data) if self.engine != "memory" else None
         if successor is None or self.node not in (successor.place, successor.node):
             return self
@@ -189,10 +189,10 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def with_bootstrap(self, began: Bootstrap | None) -> ServerConfig:
-        """Return the settings adjusted for the membership recorded at the first start; `began` is None if
-        new.
+        """Return the settings adjusted for `began`, the membership recorded at the node's first start.
 
-        The initial member IDs are fixed by that record, but the current settings supply their addresses.
+        That record fixes the initial member IDs, but the current settings supply their addresses. A new node
+        has no record and passes None.
         """
         if began is None:
             return self
@@ -370,7 +370,7 @@ def _table(table: str, values: object, options: type[msgspec.Struct], source: st
         result[name] = _number(f"{table}.{name}", value) if known[name] is int else value
     try:
         checked = msgspec.convert(result, options, strict=False)
-        # Only the given names: the struct's defaults must not override `SERVED_RAFT`.
+        # Only the given names: the struct's defaults must not override `SERVER_RAFT_DEFAULTS`.
         return {name: getattr(checked, name) for name in result}
     except (ValueError, msgspec.ValidationError) as error:
         raise SettingsError(f"{table} from {source} is invalid: {error}") from error

@@ -169,8 +169,9 @@ class DataDirectory:
         return durable_sequence_in(self.path)
 
     def segment_names(self) -> list[str]:
-        """Return the names of the WAL segments, oldest first. Fails if the WAL directory has any
-        other file.
+        """Return the names of the WAL segments, oldest first.
+
+        Raises `DataDirectoryError` if the WAL directory contains any other file.
         """
         names = sorted(os.listdir(self.wal_path))
         for name in names:
@@ -225,7 +226,7 @@ class DataDirectory:
         )
 
     def truncation_error(self, segment: str, reason: str) -> CorruptDataError:
-        """Return the error for a WAL that has lost a durable tail."""
+        """Return the error for a WAL that ends before a frame that was known to be durable."""
         return CorruptDataError(
             f"log segment {os.path.join(self.wal_path, segment)} is truncated: {reason}",
             f"acknowledged writes and votes may be lost; {REPLACE}, or, to accept the loss on a "

@@ -1,4 +1,4 @@
-"""The asyncio I/O driver, which performs the network and disk I/O that each turn of a host requests."""
+"""The asyncio I/O driver, which performs the network and disk I/O for the sans-I/O node (`Host`)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from comity.server.wal_files import DiskFailedError, DiskFullError, NoFiles, Wal
 
 RETRY_FULL_DISK_S = 1.0
 ENGINE_WRITE_BYTES = 1 << 20
-"""The assumed size of a storage engine write. It is too large to use the ballast kept for small writes."""
+"""The size assumed for a storage engine write when ballast (reserved disk space) is released for it. It is
+large enough that the engine never gets the last part, which is kept for small writes.
+"""
 WORKER_STOP_S = 5.0
 INLINE_SYNC_NS = 2_000_000
 """Below this fsync latency, syncing on the event loop is cheaper than handing the write to a thread."""
@@ -117,8 +119,8 @@ class AsyncioDriver(HostLoop):
     # -- disk
 
     def _append(self, write: WalWrite) -> None:
-        """Append to the WAL, inline if the disk is fast and no segment is created, and otherwise on
-        a thread.
+        """Append to the WAL: on the event loop if the disk is fast, no segment has to be created and the WAL
+        thread is idle, and otherwise on that thread.
         """
         if self.fatal is not None or self._closed:
             return
@@ -180,7 +182,9 @@ class AsyncioDriver(HostLoop):
         self._preallocating = False
 
     def _on_low_space(self, reason: str) -> None:
-        """Make the host reject new data until the ballast file and the headroom are restored."""
+        """Make the host reject new data until the ballast file is refilled and compaction has
+        enough space.
+        """
         self.deliver(self.host.disk.on_space_low, reason)
         if not self._low_on_space:
             self._low_on_space = True

@@ -126,8 +126,9 @@ class DataKeys:
         return cipher
 
     def rotate(self, to: str = "") -> int:
-        """Add a data key for new writes, and return its ID. With `to`, also switch to that master
-        key source.
+        """Add a data key for new writes, and return its ID.
+
+        If `to` names the source of another master key, the key file is re-encrypted with that one.
         """
         number = max(self._keys) + 1
         if number > MAX_KEYS:

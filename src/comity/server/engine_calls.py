@@ -1,5 +1,6 @@
-"""Runs the node's calls to external backends. Each backend has its own threads, so a hung one blocks no
-other.
+"""Runs the node's blocking calls to external backends, such as PostgreSQL or etcd.
+
+Each backend has its own threads, so one that hangs does not block the others.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class EngineWorker:
         self._connecting = threading.Lock()
 
     def submit(self, call: EngineCall) -> None:
-        """Queue a call, and start another thread if all are busy."""
+        """Queue a call, and start another thread if all are busy and there are fewer than `MAX_THREADS`."""
         self.waiting += 1
         self.used_s = time.monotonic()
         self._queue.put((self.used_s, call))
@@ -80,7 +81,9 @@ class EngineCallPool:
         self._workers: dict[str, EngineWorker] = {}
 
     def submit(self, call: EngineCall) -> None:
-        """Queue a call on its backend's worker, creating the worker if necessary."""
+        """Queue a call on its backend's worker. A call to a new backend fails once there are
+        `MAX_BACKENDS`.
+        """
         workers, loop = self._workers, self.driver.loop
         if call.url not in workers:
             if len(workers) >= MAX_BACKENDS:

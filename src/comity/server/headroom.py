@@ -1,4 +1,4 @@
-"""Detects that data is filling the disk while RocksDB still has the space to process deletions."""
+"""Detects a nearly full disk early, while RocksDB still has enough space to process deletions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Headroom:
     _unchecked: int = 0
 
     def logged(self, size: int) -> str:
-        """Count a write to the log. Returns `shortage` if a check is due, and "" otherwise."""
+        """Count `size` bytes written to the WAL. Return `shortage()` if a check is due, and otherwise ""."""
         self._unchecked += size
         if self._unchecked < CHECK_BYTES:
             return ""

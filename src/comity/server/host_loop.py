@@ -1,7 +1,7 @@
 """Runs the sans-I/O node (`Host`) on an asyncio event loop.
 
-Each loop callback passes an input event to the host and schedules one turn before the loop sleeps. The turn's
-output is executed at once. All input that arrives together is therefore processed as one batch.
+Each loop callback passes an input event to the host. Before the loop sleeps, the host runs one turn: it
+processes all input that has arrived as one batch, and returns the I/O to perform, which is started at once.
 
 `HostLoop.enter` is the only entry point into the host. Any exception there is treated as a broken invariant
 and stops the node, rather than risk a wrong reply.
@@ -82,8 +82,9 @@ class HostLoop(ABC):
         self.execute_turn(host.turn())
 
     def set_timer(self, deadline_ns: int) -> None:
-        """Wake the host by the deadline. An earlier timer is kept, which is cheaper than re-arming every
-        turn.
+        """Wake the host no later than the deadline.
+
+        A timer that is set for an earlier time is kept, which is cheaper than re-arming it after every turn.
         """
         now_ns = elapsed_ns()
         if deadline_ns <= now_ns:

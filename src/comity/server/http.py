@@ -35,8 +35,9 @@ response.
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """An HTTP request. Header names are in lower case; `local` and `remote` are the two ends' IP
-    addresses.
+    """An HTTP request, with header names in lower case.
+
+    `local` is the server's IP address, and `remote` is the client's.
     """
 
     method: str

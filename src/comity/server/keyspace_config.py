@@ -15,7 +15,7 @@ FIELDS = ("replication", "consistency", "replicas", "options")
 
 
 def parse_keyspace_tables(value: object, source: str) -> dict[str, dict[str, Any]]:
-    """Convert either form to a table of settings for each keyspace name. Raises `SettingsError`."""
+    """Convert keyspaces given as flags or TOML tables to {name: settings}. Raises `SettingsError`."""
     if isinstance(value, str):
         return _from_specs(value.split(","), source)
     if isinstance(value, Mapping):
@@ -68,8 +68,9 @@ def _table(name: str, table: object, source: str) -> dict[str, Any]:
 
 
 def keyspace_spec(name: str, table: Mapping[str, Any], sources: Sequence[str]) -> KeyspaceSpec:
-    """Convert a table to a spec. `sources` are the protocol plugins. Raises `SettingsError` if it
-    is invalid.
+    """Convert a keyspace's settings to a validated `KeyspaceSpec`. Raises `SettingsError`.
+
+    `sources` are the protocol plugins to load.
     """
     from comity.protocols.plugins import with_outside
 

@@ -59,9 +59,10 @@ def descriptors_for(clients: int) -> int:
 
 
 def allocate_descriptors(clients: int) -> FdBudget:
-    """Raise the open file limit to fit `clients` connections if possible, and divide what is available.
+    """Raise the open file limit to fit `clients` connections if possible, and divide the descriptors between
+    clients and the storage engine.
 
-    Raises `StartError` if too few descriptors remain for clients.
+    Raises `StartError` if too few remain for clients.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = descriptors_for(clients)
@@ -83,7 +84,10 @@ def allocate_descriptors(clients: int) -> FdBudget:
 
 
 def bind(address: str, what: str, option: str) -> list[socket.socket]:
-    """Listen on each address of host:port; port 0 picks a free one. Raises `AddressError`."""
+    """Listen on every IP address that host:port resolves to. Raises `AddressError`.
+
+    Port 0 picks a free port. `what` names the port and `option` its flag, for the error message.
+    """
     host, _, port = address.rpartition(":")
     sockets: list[socket.socket] = []
     last_error: OSError | None = None

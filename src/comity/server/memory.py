@@ -21,8 +21,9 @@ def tune_gc() -> None:
 
 
 def keep_freed_memory() -> None:
-    """Make malloc reuse large blocks. The kernel zeroes fresh pages, which costs more than copying
-    a value.
+    """Make malloc reuse large freed blocks instead of returning them to the kernel.
+
+    The kernel zeroes fresh pages, which costs more than copying a stored value into them.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:  # Only some allocators have mallopt.

@@ -60,7 +60,7 @@ class Node:
         self.log_event = log_event
         self.driver: AsyncioDriver | None = None
         self.building = False
-        """True while the host is being built from the data on disk, and after that has failed."""
+        """True while the host is being built from the data on disk. It stays True if that fails."""
         self.redis_port = 0
         self.cluster_port = 0
         self.peer_port = 0
@@ -78,8 +78,9 @@ class Node:
         self._admin_sockets: list[socket.socket] = []
 
     async def open(self, *, listen: bool = True) -> AsyncioDriver:
-        """Recover the data directory, start the host and, with `listen`, open the ports. Raises
-        `StartError`.
+        """Recover the data directory, start the host and, with `listen`, open the ports.
+
+        Raises `StartError`.
         """
         settings = self.settings
         if settings.engine != "memory":
@@ -186,8 +187,9 @@ class Node:
         return host
 
     def open_offline(self, hooks: DriverHooks | None = None) -> Host:
-        """Recover the data directory into a host without an I/O driver. Raises `StartError`; call `close`
-        later.
+        """Recover the data directory, and return a host that has no I/O driver.
+
+        The caller must call `close` afterwards. Raises `StartError`.
         """
         settings = self.settings.with_bootstrap(read_bootstrap(self.settings.data, self.settings.node))
         config = settings.host_config(__version__)
@@ -213,7 +215,7 @@ class Node:
             )
 
     async def wait_until_ready(self) -> None:
-        """Wait until this node can serve every keyspace, or has failed."""
+        """Wait until this node can serve every keyspace, or has stopped or failed."""
         assert self.driver is not None
         host = self.driver.host
         began = time.monotonic()

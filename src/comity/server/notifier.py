@@ -30,8 +30,9 @@ class AlertNotifier:
         self._worker = Worker(driver.loop, "comity-alerts")
 
     def notify(self, addresses: str, message: bytes, done: Callable[[bool], None]) -> None:
-        """Send an alert to the space-separated `addresses`, then call `done` with whether any delivery
-        worked.
+        """Send an alert to the space-separated URLs in `addresses`, in the background.
+
+        Afterwards, `done` is called with True if at least one delivery succeeded.
         """
         failures: dict[str, str] = {}
         wanted = addresses.split()

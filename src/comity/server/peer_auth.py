@@ -45,7 +45,7 @@ class PeerAuthenticator:
         self.configured_addresses = dict(addresses)
         """Each peer's address in the current settings, tried when its address in the membership fails."""
         self.authenticated: dict[int, str] = {}
-        """The peers that have proved the cluster key, each with its data directory ID."""
+        """The peers that have proved that they hold the cluster key: node ID -> data directory ID."""
         self.dropped = 0
         """The number of frames dropped because the peer's connection was down or full."""
         self._rejections: dict[int, str] = {}
@@ -66,8 +66,9 @@ class PeerAuthenticator:
             raise FrameError("node IDs start at 1")
 
     def missing_key_error(self, node: int, hello: Hello | None = None) -> str:
-        """Return why a peer without the cluster key must be rejected, or "" if it may be verified
-        by address.
+        """Return why a peer that has not proved the cluster key must be rejected.
+
+        Return "" if it may instead be authenticated by connecting back to its listed address.
         """
         if self.secret.configured:
             return f"node {node} presented no cluster key; start it with --cluster-key-file or --secrets"
@@ -119,7 +120,7 @@ class PeerAuthenticator:
 
 
 def not_added(node: int, listener: int) -> str:
-    """Return the reason for rejecting a new node until `comity member add`, a normal step of a join."""
+    """Return the rejection message for a new node that `comity member add` has not added yet."""
     return (
         f"node {node} presented no cluster key, and node {listener} has no address for it; add it "
         f"to the cluster (comity member add {node} ...), or list it in --members of node {listener}"

@@ -77,7 +77,9 @@ class HandshakeRejected(Exception):
 
 
 class Outbound(asyncio.Protocol):
-    """The asyncio protocol of one outgoing peer connection, which performs the dialler's handshake."""
+    """The asyncio protocol of one outgoing peer connection, which performs the client side of the
+    handshake.
+    """
 
     def __init__(self, auth: PeerAuthenticator, peer: int, hello: Hello) -> None:
         self.auth = auth
@@ -276,8 +278,8 @@ class PeerLink:
     def admit(self, messages: Sequence[Message]) -> bool:
         """Return True if the caller should now `write` these messages as one frame.
 
-        Otherwise they were dropped because the connection is down or full, or are a single large message that
-        was queued to be sent in parts.
+        False means that they were dropped because the connection is down or full, or that they are a single
+        large message, which has been queued to be sent in parts.
         """
         transport = self.current
         size = len(messages[0][2]) if len(messages) == 1 else 0

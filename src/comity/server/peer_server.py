@@ -49,7 +49,9 @@ from comity.store.limits import MAX_STORED_BYTES
 
 MAX_UNAUTHENTICATED = 24
 MAX_OPENING = 8
-"""The number of connections opened at once. Each can evict an unauthenticated one, so this is kept small."""
+"""Without TLS, the most accepted connections that are set up at once. Each can evict an unauthenticated
+connection, so this is kept small.
+"""
 MAX_MESSAGES_PER_STEP = 4096
 """Larger batches of messages are delivered in pieces, so that other work can run in between."""
 
@@ -264,8 +266,9 @@ class PeerPort:
         return bool(nonce) and link is not None and hmac.compare_digest(link.nonce, nonce)
 
     async def verify_by_address(self, hello: Hello) -> str:
-        """Ask the node at a peer's listed address whether it sent this hello. Return "" if so, else
-        an error.
+        """Ask the node at a peer's listed address whether it sent this hello.
+
+        Return "" if it did, and otherwise the reason for rejecting the connection.
         """
         node = hello.node
         link, own = self.links.get(node), self.auth.node

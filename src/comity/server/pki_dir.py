@@ -78,9 +78,7 @@ class PkiDirectory:
         write(self.path / ISSUED, text.encode())
 
     def issue_node(self, node: int, hosts: Sequence[str], days: int = DEFAULT_DAYS) -> Path:
-        """Issue a node's certificate, and write it with the shared secrets to the node's directory. Return
-        that.
-        """
+        """Issue a node's certificate, and return the directory that now holds it and the shared secrets."""
         directory = self.path / f"node-{node}"
         directory.mkdir(mode=0o700, exist_ok=True)
         signed = self._sign(Identity(self.cluster, NODE, str(node)), days, hosts)
@@ -113,9 +111,10 @@ class PkiDirectory:
         return due
 
     def revoke(self, which: str) -> list[Issued]:
-        """Revoke the certificate with a serial number, or all of a subject such as `node 3` or `user ann`.
+        """Revoke one certificate by its serial number, or all certificates of a subject such as `user ann`.
 
-        This takes effect when the nodes see the new revocation list. Raises `KeyError` if nothing matches.
+        This takes effect when the nodes see the new revocation list. Raises `KeyError` if no unrevoked
+        certificate matches.
         """
         revoked = [
             each._replace(revoked=True)

@@ -24,7 +24,7 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of successor.json."""
 
     place: int
-    """The node ID in the settings, which need not be edited."""
+    """The node ID in the settings. It stays the same across rebuilds, so the settings need no editing."""
     node: int
     """The replacement's node ID in the cluster."""
     replaces: int

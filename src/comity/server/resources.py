@@ -13,7 +13,8 @@ from comity.observe.process import resident_bytes
 def resource_reader(path: str, ends_s: Callable[[], float]) -> Callable[[], Resources]:
     """Return a function that samples the node's resource usage.
 
-    `path` is the data directory, or "" for none. `ends_s` returns the TLS certificate's expiry time, or 0.
+    `path` is the data directory, or "" for none. `ends_s` returns the TLS certificate's expiry time in Unix
+    seconds, or 0 without TLS.
     """
 
     def read() -> Resources:
@@ -34,7 +35,7 @@ def resource_reader(path: str, ends_s: Callable[[], float]) -> Callable[[], Reso
 
 
 def _cpu_wait_ns() -> int:
-    """Return the total time that the main thread was runnable but waiting for a CPU."""
+    """Return the total time that the main thread was runnable but waiting for a CPU, or 0 if unknown."""
     try:
         with open("/proc/self/schedstat", encoding="ascii") as file:
             return int(file.read().split()[1])

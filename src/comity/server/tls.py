@@ -127,7 +127,9 @@ class Tls:
         return certificates.identity_in(value for kind, value in names if kind == "URI")
 
     def verify_node(self, connection: Any, node: int) -> str:
-        """Return why the other end of a transport cannot be this node ID, or "" if it can."""
+        """Check that the certificate on a connection belongs to node `node`. Return an error
+        message, or "".
+        """
         identity = self.peer(connection)
         if identity is None:
             return "" if self.optional else f"node {node} presented no certificate of this cluster"
@@ -146,7 +148,7 @@ class Tls:
         return identity.name.encode() if identity is not None and is_one else b""
 
     def is_revoked(self, connection: Any) -> bool:
-        """Return True if the other end's certificate has been revoked since the handshake."""
+        """Return True if the other end's certificate is in the current revocation list."""
         found = connection.get_extra_info("peercert") or {}
         return found.get("serialNumber", "").lower().lstrip("0") in self.revoked
 

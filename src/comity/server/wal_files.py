@@ -36,8 +36,9 @@ PREALLOCATE_BYTES = 4 << 20
 wait for the file system's journal.
 """
 MARK = b"%020d\n"
-"""The format of the file that records the last durable frame's sequence number, which distinguishes a torn
-tail from a truncated WAL. It is not synced, so it may be older after a power failure.
+"""The format of the file that records the last durable frame's sequence number. Recovery uses that number to
+tell a torn final write from lost data. The file is not synced, so the number may be too low after a power
+failure.
 """
 LARGE_FRAME_BYTES = 64 << 10
 """Above this average frame size, writing zeros first costs more than it saves, and fallocate is
@@ -118,7 +119,9 @@ class WalFiles:
         self.append(write)
 
     def release_ballast(self, wanted: int, reason: str) -> bool:
-        """Release ballast for a write of `wanted` bytes. Return False if there is none."""
+        """Free reserved disk space for a write of `wanted` bytes. Return False if none is available
+        for it.
+        """
         if self._reserve is None or not self._reserve.shrink(wanted):
             return False
         self.low_space_reason = reason
@@ -170,8 +173,9 @@ class WalFiles:
         )
 
     def extend(self) -> None:
-        """Preallocate more space if little is left. Failure is harmless, since appends extend the
-        file too.
+        """Preallocate more space in the open segment if little is left.
+
+        Errors are ignored, since appends extend the file too.
         """
         with self._resizing:
             if self.needs_preallocation:

@@ -95,7 +95,9 @@ class Watch:
 
 
 class Etcd:
-    """The etcd backend. A namespace is the keys under `prefix/name/`, with its fencing epoch at
+    """The etcd backend.
+
+    A namespace's rows are the keys under `prefix/name/`. Its fencing epoch is stored in the key
     `prefix/name`.
     """
 
@@ -168,8 +170,10 @@ class Etcd:
         return answer.responses
 
     def fence(self, space: Space) -> None:
-        """Raise the fencing epoch. The put is nested, so that a full etcd accepts it and can be migrated
-        from.
+        """Raise the namespace's fencing epoch.
+
+        The put is in a nested transaction, which etcd's quota check ignores, so that a keyspace can still be
+        migrated away from a full etcd.
         """
         fence, value, request = self._fence(space.name), b"%020d" % space.epoch, rpc.TxnRequest()
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.GREATER, value=value)

@@ -92,8 +92,9 @@ PGSSLROOTCERT.
 
 
 class PostgreSQL:
-    """The PostgreSQL backend. All namespaces share two tables, and a row's version is its writer's
-    transaction ID.
+    """The PostgreSQL backend.
+
+    All namespaces share two tables. A row's version is the ID of the transaction that last wrote it.
     """
 
     abilities = Abilities(
@@ -194,10 +195,10 @@ class PostgreSQL:
         return list(map(set(written).__contains__, places))
 
     def changes(self, space: Space) -> None:
-        """Report no changes, because NOTIFY would serialize all commits on the server."""
+        """Return None (changes unknown), because tracking them with NOTIFY would serialize all commits."""
 
     def erase(self, name: str) -> bool:
-        """Delete up to 1,000 rows of a namespace. Return True if none were left."""
+        """Delete up to 1,000 rows of a namespace. Return True if it was already empty."""
         return not self._run(ERASE, name=name)
 
     def inspect(self) -> Findings:
