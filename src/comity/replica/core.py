@@ -140,7 +140,9 @@ class Core(abc.ABC):
         """
 
     def read_keys(self, now_ns: int, request: RequestId, keys: Collection[bytes]) -> None:
-        """Call `read` and ignore `keys`. No host calls this method; it is kept for older protocols."""
+        """Call `read` and ignore `keys`. The node never calls this; it exists for protocol plugins written
+        for earlier releases.
+        """
         self.read(now_ns, request)
 
     def view(self, now_ns: int, view: View) -> None:
@@ -168,9 +170,10 @@ class Core(abc.ABC):
 
         @property
         def end(self) -> tuple[int, int] | None:
-            """The (term, index) of the last entry, durable or not.
+            """The (term, index) of the last log entry, durable or not.
 
-            A backup uses it to cut several logs at one instant. With None, it uses the applied index.
+            A backup uses it to pick a consistent point across several logs. If it is None, the applied index
+            is used.
             """
 
     else:
@@ -188,7 +191,9 @@ class Core(abc.ABC):
         )
 
     def answered(self, now_ns: int, request: RequestId, payload: bytes) -> None:
-        """Do nothing. No host calls this method; it is kept for older protocols."""
+        """Do nothing. The node never calls this; it exists for protocol plugins written for earlier
+        releases.
+        """
 
     # -- peers
 
@@ -227,7 +232,7 @@ class Core(abc.ABC):
         """
 
     def entries(self, most_bytes: int) -> Sequence[Record]:
-        """Return the records of all log entries, or none if they exceed `most_bytes`.
+        """Return the WAL records of all log entries, or an empty sequence if they exceed `most_bytes`.
 
         The host copies them to a new WAL segment, so that it can delete older ones without compaction.
         """
@@ -237,7 +242,9 @@ class Core(abc.ABC):
         """Handle the result of a `SnapshotRead`. None means that the snapshot is no longer available."""
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """Note that the host has completed a `SnapshotWrite` other than the last of its snapshot."""
+        """Note that the host has stored a received snapshot chunk (`SnapshotWrite`) that is not the
+        last one.
+        """
 
     def snapshot_refused(self, now_ns: int) -> None:
         """Note that a `SnapshotWrite` had an unusable chunk, so the whole snapshot is discarded."""

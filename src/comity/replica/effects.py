@@ -130,7 +130,9 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Call(msgspec.Struct, frozen=True):
-    """A request to another group. No host delivers it; the name is kept so that older protocols import."""
+    """A request to another group. It is never delivered; the class exists so that plugins for earlier
+    releases can import it.
+    """
 
     request: RequestId
     group: str
@@ -197,9 +199,10 @@ class Effects:
 
     @property
     def call(self) -> list[Call]:
-        """A list that no host reads, kept for older protocols.
+        """Requests to other groups, which the node ignores. Kept for protocol plugins written for earlier
+        releases.
 
-        It is created on first use, because a core creates an `Effects` in every turn.
+        The list is created on first use, because a core creates an `Effects` in every turn.
         """
         if not hasattr(self, "_call"):
             self._call: list[Call] = []

@@ -25,7 +25,9 @@ PLACES = (ANYWHERE, MAJORITY, QUORUM, STAND_INS, PRIMARY, KNOWN)
 YES = "yes"
 NO = "no"
 SOME = "some"
-"""The verdict when availability depends on how many replicas, or which, are on that side."""
+"""The availability verdict, besides `YES` and `NO`, when it depends on how many replicas, or which, are on
+that side of a partition.
+"""
 
 RoundTrips = tuple[float, float]
 """The (minimum, maximum) number of sequential round trips between replicas, depending on which replica gets

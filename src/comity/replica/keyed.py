@@ -65,7 +65,7 @@ class Cells(Protocol):
 
     @property
     def full(self) -> bool:
-        """Whether this turn has used up its budget of bytes read and written.
+        """Whether this event-loop turn has used up its budget of bytes read and written.
 
         Work that can be deferred or retried should then wait: even a small message can touch large values.
         """
@@ -194,8 +194,8 @@ class KeyedCore(abc.ABC):
 
     @abc.abstractmethod
     def persisted(self, now_ns: int, writes: int) -> None:
-        """Note that the first `writes` writes since `start` are durable. Each turn with a put is
-        one write.
+        """Note that the first `writes` writes since `start` are durable. All puts of one event-loop turn
+        count as one write.
         """
 
     @abc.abstractmethod
@@ -251,7 +251,9 @@ class KeyedProtocol(msgspec.Struct, frozen=True, kw_only=True):
     majority_settles: bool = False
     promise: Callable[[Any, int], Guarantees] | None = None
     join_tokens: Callable[[bytes, bytes], bytes] | None = None
-    """`KeyedCore.join_tokens` for nodes without a replica. If None, they reject a second token."""
+    """The function with which nodes without a replica merge two session tokens. If None, they reject a
+    second, different token.
+    """
     members: bool = True
     """Whether the core hands off its data when a view changes the nodes. If False, the nodes never change,
     and `KEYSPACE ALTER` migrates the keys to a new group.

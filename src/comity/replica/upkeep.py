@@ -17,7 +17,9 @@ class VersionedCore(Protocol):
         """Whether this replica's stored keys belong to the current view, and so may be listed."""
 
     def version(self, cell: bytes) -> tuple[int, int]:
-        """Return the version of a client's cell. The replica with the highest has the newest value."""
+        """Return the version of a stored client value. The replica with the highest version has the newest
+        value.
+        """
 
     def is_read_quorum(self, nodes: Collection[NodeId]) -> bool:
         """Return True if `nodes` together hold every acknowledged write of every key."""
@@ -28,7 +30,7 @@ class TrimmingCore(Protocol):
     """A core in which each replica drops expired data from its own cells."""
 
     def values(self, cell: bytes) -> list[bytes]:
-        """Return all values in a client's cell. There can be several if the keyspace keeps siblings."""
+        """Return all client values in a stored cell. There can be several if the keyspace keeps siblings."""
 
     def trim(self, now_ns: int, key: bytes, remainder: Callable[[bytes], bytes | None]) -> None:
         """Replace each value of a key by its unexpired remainder, and keep its version."""
@@ -39,4 +41,6 @@ class StabilityCore(Protocol):
     """A core that tracks causal stability."""
 
     def is_stable(self, token: bytes) -> bool:
-        """Return True if every replica has the token's writes, and this one has all concurrent writes."""
+        """Return True if every replica has the writes that a session token covers, and this one has all
+        writes concurrent with them.
+        """

@@ -16,8 +16,8 @@ class View(msgspec.Struct, frozen=True, array_like=True):
 
     `epoch` starts at 1 and increases with each view. `nodes` lists the replicas in protocol order (primary
     first, or head to tail). `joining` lists, in order, the nodes that are catching up and do not count yet.
-    In quorum protocols only, `outgoing` holds the previous view's nodes while data moves to `nodes`;
-    operations then need a quorum of both.
+    `outgoing` holds the previous nodes while the group moves to `nodes`; in quorum protocols, operations then
+    need a quorum of both.
     """
 
     epoch: int

@@ -152,8 +152,9 @@ class Authenticator:
         return AuthResult(rights if rights is not None and rights.user.enabled else None, token=token)
 
     def record_attempt(self, address: str, name: bytes, *, matched: bool) -> None:
-        """Reset the failure count after a successful login, or raise it and extend the lockout after a
-        failure.
+        """Reset the failure count after a successful login, or increment it after a failed one.
+
+        Beyond `FAILURES_BEFORE_LOCKOUT`, each failure locks the user out from that host for a longer time.
         """
         failures = self._failures.pop((address, name), None)
         if matched:

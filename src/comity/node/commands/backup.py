@@ -41,7 +41,9 @@ READ_TIMEOUT_NS = 300 * MILLISECOND_NS
 SNAPSHOT_IDLE_NS = 60 * SECOND_NS
 """A snapshot is closed when it has not been read for this long."""
 PEER_TIMEOUT_NS = SECOND_NS
-"""Nodes that share a keyspace signal every 100 ms. A peer that is silent for this long counts as cut off."""
+"""A peer that is silent for this long is reported as unreachable. Nodes that share a keyspace exchange
+heartbeats every 100 ms.
+"""
 REPLY_LATER = object()
 
 
@@ -98,8 +100,8 @@ class BackupCommands(Commands):
                 group.machine.unsaved = None
 
     def progress(self) -> Progress | None:
-        """Return the backup's last reported progress, aged to the present, or None if backups are
-        disabled.
+        """Return the backup's last reported progress, with the time since that report added to its age; None
+        if backups are disabled.
         """
         if not self._run_id:
             return None
@@ -174,8 +176,8 @@ class BackupCommands(Commands):
         )
 
     def groups(self) -> dict[int, Group]:
-        """Return all known groups, local or remote, except external backends, which have their own
-        backups.
+        """Describe the replication groups to back up, local or remote, by ID. Groups in external backends are
+        left out.
         """
         found = {
             number: Group(group.name, group.protocol.name, group.level, fixed=True)

@@ -74,8 +74,10 @@ class CatalogueUpdates:
     def answer_later(
         self, connection: Connection, begin: Callable[[Callable[[bytes], None]], None], removes: bool = False
     ) -> bytes | None:
-        """Call `begin` with a callback that delivers the reply. Return an error if writes are not admitted
-        now.
+        """Start a command whose reply comes later: call `begin` with a callback that delivers it, and return
+        None.
+
+        If the metadata group admits no writes now, return the error instead.
         """
         rejection = self.admission.rejection(self.router.default, write=True, removes=removes)
         if rejection is not None:

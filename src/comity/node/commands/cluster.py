@@ -21,7 +21,9 @@ from comity.store.layout import HASH_BYTES
 
 NO_CLUSTER = b"-ERR This instance has cluster support disabled\r\n"
 MAX_SCANNED_KEYS = 10_000
-"""The largest group that may be scanned for the keys of a slot. Keys are not indexed by slot."""
+"""The maximum number of keys in a group that is scanned for the keys of a slot. Keys are not
+indexed by slot.
+"""
 
 
 @dataclass(eq=False)
@@ -185,7 +187,9 @@ class ClusterCommands(Commands):
         return resp.array([resp.bulk(key) for _, key in zip(range(limit), found, strict=False)])
 
     def _keys(self, slot: int) -> Iterator[bytes]:
-        """Yield the keys of a hash slot that are in this node's log-replicated groups."""
+        """Yield the keys of a hash slot in this node's log-replicated groups. Raises `CommandError` if a
+        group has too many keys to scan.
+        """
         for group in self.router.replicas.values():
             if group.keyed:
                 continue

@@ -183,8 +183,8 @@ class ConfigCommands(Commands):
         return self._store(connection, node, wanted, undoes)
 
     def _check_scope(self, name: str, node: int, text: str | None) -> None:
-        """Raise `SettingError` if the setting is scoped to an unknown keyspace or node, or cannot be per
-        node.
+        """Raise `SettingError` if the setting names an unknown keyspace or node, or is set for one node but
+        allows no per-node override.
         """
         keyspace, colon, _ = name.rpartition(":")
         catalogue = self.updates.control.catalogue

@@ -25,7 +25,9 @@ def parse_name(args: Sequence[bytes]) -> str:
 
 
 def parse_options(args: Sequence[bytes]) -> tuple[dict[str, str], dict[str, str]]:
-    """Parse the arguments after the keyspace name into keyword values and replication protocol options."""
+    """Parse the arguments after the keyspace name. Return the values of the keywords, and the replication
+    protocol's options.
+    """
     words: dict[str, str] = {}
     options: dict[str, str] = {}
     position = 3

@@ -32,8 +32,8 @@ from comity.node.status.ineffective_settings import ineffective_settings
 from comity.placement import RANGE, Shards
 
 KEY_COUNT_SAMPLE_SIZE = 500
-"""The number of keys that KEYSPACE INFO samples to count a keyspace's keys. The scan blocks the
-event loop.
+"""The number of keys that KEYSPACE INFO samples to estimate a keyspace's key count. It is small because the
+scan blocks the event loop.
 """
 
 
@@ -151,7 +151,9 @@ class KeyspaceInfo:
         }
 
     def _shards(self, shards: Shards, counts: Mapping[int, tuple[int | None, bool]]) -> list[dict[str, Any]]:
-        """Describe each shard: its start, its replicas, and its leader and key count if known locally."""
+        """Describe each shard: its lower bound, its replicas, and its leader and key count if known
+        locally.
+        """
         known = {group.number: group for group in self.control.catalogue.keyspaces.values()}
         rows = []
         for start, number in zip(shards.starts, shards.groups, strict=True):

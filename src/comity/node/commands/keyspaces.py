@@ -188,8 +188,8 @@ class KeyspaceCommands(Commands):
         deletes_keys: bool = False,
         url: str = "",
     ) -> bytes | None:
-        """Start a slow keyspace change. Reply when it is done or, if that takes long, once it has durably
-        begun.
+        """Start a keyspace change that may migrate keys. Reply when it is done or, if that takes long, once
+        it is recorded in the catalogue.
 
         With `deletes_keys`, the reply also waits until the keys can no longer be written. `url` is an
         external backend that must be reachable first.
@@ -355,7 +355,9 @@ class KeyspaceCommands(Commands):
         return self.updates.change(connection, edit, f"the change to keyspace '{name}'", holds)
 
     def _lead(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """Handle KEYSPACE LEAD name node: list the node first in its shards, as their preferred leader."""
+        """Handle KEYSPACE LEAD name node: make the node the preferred leader of the shards that it
+        replicates.
+        """
         name = parse_name(args)
         if len(args) != 4:
             raise KeyspaceError(f"specify a node ID, for example KEYSPACE LEAD {name} 2")

@@ -167,7 +167,9 @@ class PubSub(Commands):
             self.deliver(publication.channel, publication.message, publication.sharded)
 
     def _is_new(self, peer: int, publication: messages.Publication) -> bool:
-        """Record a peer's message number, and return False if the message is a duplicate or out of order."""
+        """Return whether a peer's message is neither a duplicate nor out of order, and if so record its
+        sequence number.
+        """
         if (publication.incarnation, publication.number) <= self.last_received.get(peer, (0, 0)):
             return False
         self.last_received[peer] = publication.incarnation, publication.number

@@ -23,7 +23,7 @@ CHANNEL = b"+switch-master"
 POLL_INTERVAL_NS = 50 * MILLISECOND_NS
 """The interval between checks for leader changes, while a client subscribes to them."""
 GROUPS_PER_INTERVAL = 50
-"""The interval grows by `POLL_INTERVAL_NS` for each this many groups, to bound the cost of polling."""
+"""The polling interval grows by `POLL_INTERVAL_NS` per this many groups, to bound the cost of polling."""
 DOWN_AFTER_MS = 1000
 
 
@@ -134,7 +134,9 @@ class SentinelCommands(Commands):
     # -- failover notifications
 
     def _deadline_ns(self) -> int:
-        """Return when to check for new leaders, or `NEVER` if no client subscribes to such news."""
+        """Return when to check for new leaders; `NEVER` if no client subscribes to `+switch-master` or to any
+        pattern.
+        """
         if CHANNEL not in self.pubsub.channels and not self.pubsub.patterns:
             return NEVER
         # Neither an unsubscribe nor a change in the number of groups is reported.

@@ -42,7 +42,9 @@ class ServerCommands(Commands):
         return resp.array([resp.bulk(b"master"), resp.integer(applied), resp.array(others)])
 
     def _acknowledged_replicas(self) -> int:
-        """Return how many other nodes are sure to have every acknowledged write: a majority, less one."""
+        """Return the replica count for WAIT and WAITAOF: a majority of the `default` keyspace's voters, minus
+        one.
+        """
         return len(self.router.default.core.members.voters) // 2
 
     def _wait(self, connection: Connection, args: list[bytes]) -> bytes:

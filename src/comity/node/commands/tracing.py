@@ -22,8 +22,8 @@ class TraceCommands(Commands):
         self.handlers: dict[str, Handler] = {"comity.trace": self._trace, "comity.spans": self._spans}
 
     def _trace(self, connection: Connection, args: list[bytes]) -> bytes:
-        """Handle COMITY.TRACE traceparent: if the trace is sampled, make it the parent of the next
-        command.
+        """Handle COMITY.TRACE traceparent: if the trace is sampled, make the given span the parent of the
+        next command's span.
         """
         found = parse_traceparent(args[1].decode("latin-1"))
         if found is None:

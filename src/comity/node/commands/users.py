@@ -214,7 +214,11 @@ class UserCommands(Commands):
         present: dict[bytes, bytes],
         deleted: Collection[bytes] = (),
     ) -> bytes | None:
-        """Change the users, and reply once those in `present` have the given rules and `deleted` are gone."""
+        """Replace the users with `wanted(catalogue)`, and send `answer` once the change is in force on all
+        nodes.
+
+        That requires the users in `present` to have the given rules, and those in `deleted` to be gone.
+        """
 
         def edit(catalogue: Catalogue) -> Catalogue:
             try:

@@ -39,9 +39,7 @@ class AclLease:
         self._request_id = 0
         self._requested_ns = 0
         self._read_index = -1
-        """The log index that must be applied before the lease is renewed; -1 while there is no read
-        result.
-        """
+        """The log index that must be applied before the lease is renewed; -1 if no renewal waits for one."""
 
     def on_catalogue_changed(self) -> None:
         """Load the users of a new catalogue, and start or stop renewing the lease."""
@@ -58,8 +56,9 @@ class AclLease:
             )
 
     def on_timer(self) -> None:
-        """Start a lease renewal, replacing any that has timed out. Without users, propose the
-        initial ones.
+        """If due, start a lease renewal, replacing any that has timed out.
+
+        While the catalogue has no users, the metadata leader proposes the configured initial users instead.
         """
         now, default = self.context.now_ns, self.metadata.router.default
         if now < self.deadline_ns:
@@ -75,7 +74,9 @@ class AclLease:
         self.context.dirty[default.key] = None
 
     def _propose_initial_users(self) -> None:
-        """Propose the users from this node's configuration as the cluster's initial users."""
+        """Propose the configured users as the cluster's initial users, if this node is the metadata
+        leader.
+        """
         self.deadline_ns = self.context.now_ns + REQUEST_TIMEOUT_NS
         if self.metadata.ready and self.metadata.is_leader:
             self.metadata.propose(

@@ -38,15 +38,15 @@ its own.
 
 
 class ClockSample(NamedTuple):
-    """One measurement of a node's clock."""
+    """One measurement of a node's clock. `base_ms` is its reading minus this node's monotonic clock."""
 
     base_ms: int
     error_ms: int = 0
     steps: int = 0
     """The number of times that the node's system clock had been stepped."""
     confirmed_base_ms: int | None = None
-    """The offset from our monotonic clock of the time that the node uses, if a majority has confirmed that
-    time.
+    """The offset from our monotonic clock of the sampled node's corrected wall time; None unless a majority
+    has confirmed that time.
     """
 
     def agrees(self, other: ClockSample) -> bool:
@@ -75,7 +75,7 @@ class ClusterClock:
         self.system_base_ms = 0
         """The system clock minus the monotonic clock, as of the last clock step."""
         self.drift_range = range(0)
-        """The offsets of the system clock that count as drift and not as a step."""
+        """The offsets of the system clock from the monotonic clock that count as drift and not as a step."""
         self.has_majority = False
         """Whether a majority of the system clocks agree with the time in use."""
         self._confirmed = False
@@ -86,14 +86,18 @@ class ClusterClock:
         self._requested_ns: dict[int, int] = {}
 
     def start(self) -> None:
-        """Begin to check the clock. A node that serves only Byzantine keyspaces trusts no peer's clock."""
+        """Start checking the system clock, unless that is disabled or this node serves only Byzantine
+        keyspaces.
+        """
         self._started = self.peers.config.checks_clock and not self.peers.config.charters_only
         if self._started:
             self.context.clock_unchecked = True
             self.on_timer()
 
     def on_clock_step(self, base_ms: int) -> None:
-        """Handle a step of the system clock: keep the time in use, and ask the peers again."""
+        """Handle a jump of the system clock: keep the wall time continuous, and resample the peers'
+        clocks.
+        """
         step_ms, self.system_base_ms = base_ms - self.system_base_ms, base_ms
         self.drift_range = range(base_ms - STEP_THRESHOLD_MS, base_ms + STEP_THRESHOLD_MS + 1)
         if not self._started:
@@ -125,7 +129,7 @@ class ClusterClock:
         return self.system_base_ms + self.context.clock_correction_ms
 
     def _members(self) -> set[int]:
-        """Return the members, or for a node that is joining, the nodes that it knows of."""
+        """Return this node and the cluster members, or its configured peers while it knows no members."""
         return {*(self.peers.members or self.peers.links), self.context.node}
 
     def _reachable(self) -> list[int]:
@@ -147,10 +151,10 @@ class ClusterClock:
             self._schedule_groups()
 
     def _initial_base(self, samples: Sequence[ClockSample]) -> int:
-        """Choose a base for a process that has never seen a majority agree.
+        """Choose the wall clock's offset from the monotonic clock when no majority has agreed on a time yet.
 
-        A peer's confirmed time is best. Otherwise the clock nearest to the log's time is safest, because
-        that time can still advance later. With Byzantine keyspaces no single peer is believed.
+        A peer's confirmed time is best. Otherwise the clock nearest to the metadata log's last timestamp is
+        safest, because time can still advance later. With Byzantine keyspaces no single peer is believed.
         """
         own = ClockSample(self.system_base_ms)
         if self.peers.config.charters:
@@ -184,7 +188,7 @@ class ClusterClock:
             self._schedule_groups()
 
     def _schedule_groups(self) -> None:
-        """Have every group propose what it has held back, and compute its expiry deadline again."""
+        """Schedule every local replica to propose held-back writes and recompute its expiry deadline."""
         for group in self.peers.directory.replicas.values():
             self.context.dirty[group.key] = None
 
@@ -205,7 +209,9 @@ class ClusterClock:
             self.on_timer()
 
     def on_request(self, peer: int, number: int, request: messages.SystemClockRequest) -> None:
-        """Send this node's clock readings to a peer."""
+        """Send this node's clock readings to a peer, and resample the peer if our sample is missing
+        or stale.
+        """
         context = self.context
         in_use_ms = context.wall_ms if self._confirmed else None
         reply = messages.SystemClockReply(request, self._steps, context.system_ms, in_use_ms)
@@ -217,7 +223,9 @@ class ClusterClock:
             self.on_timer()
 
     def on_reply(self, peer: int, number: int, reply: messages.SystemClockReply) -> None:
-        """Record a sample of a peer's clock."""
+        """Record a sample of a peer's clock, unless the reply is slow or predates our last restart or clock
+        step.
+        """
         context = self.context
         request = reply.request
         took_ns = context.now_ns - request.sent_ns

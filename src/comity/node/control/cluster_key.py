@@ -44,7 +44,9 @@ class ClusterKey:
         return self.pending and self.metadata.ready and self.metadata.is_leader
 
     def tick(self) -> None:
-        """Propose this node's key, if it leads the metadata group and the catalogue has no key."""
+        """Propose this node's key if it leads the metadata group and the catalogue has none; at most once a
+        second.
+        """
         if self._should_propose and self.context.now_ns >= self._retry_ns:
             # Retry later, in case the proposal conflicts with another catalogue change.
             self._retry_ns = self.context.now_ns + RETRY_NS

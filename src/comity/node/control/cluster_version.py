@@ -54,8 +54,9 @@ class ClusterVersion:
         self._compacted = False
 
     def keep_format_1(self) -> None:
-        """Make a new node wait for `upgrade finalize`, because it is joining a cluster from the first
-        release.
+        """Keep a node that still writes format 1 on that format until `comity upgrade finalize` is run.
+
+        Called when the node joins a cluster that the first release created.
         """
         if self.context.format == FIRST and not self.wal.unnumbered:
             self.wal.change_format(FIRST, unnumbered=True)
@@ -99,7 +100,9 @@ class ClusterVersion:
         return min(formats[node].newest for node in members if node in formats)
 
     def _earliest_ns(self) -> int:
-        """Return when the leader may change the format: at once if it has the handshakes of all members."""
+        """Return when the leader may change the format: at once if all members have sent their handshakes,
+        otherwise after a grace period.
+        """
         if all(node in self.peers.read for node in self.metadata.members.everyone()):
             return 0
         self._handshake_deadline_ns = min(self._handshake_deadline_ns, self.context.now_ns + LATE_MEMBER_NS)
@@ -159,7 +162,7 @@ class ClusterVersion:
         return with_format(catalogue, self.newest)
 
     def adopt(self) -> None:
-        """Switch to the catalogue's format, or stop the node if it does not support that format."""
+        """Switch to the catalogue's format version if it is newer, or stop the node if it is unsupported."""
         found, own = self.metadata.catalogue.format, self.peers.config.formats
         if found <= self.context.format:
             return

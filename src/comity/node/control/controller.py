@@ -118,7 +118,7 @@ class Controller:
         )
 
     def on_catalogue_changed(self) -> None:
-        """Schedule an immediate pass, because the new catalogue may require further changes."""
+        """Schedule the controller to run at once, because the new catalogue may require further changes."""
         self._proposal_deadline_ns = 0
         self._set_deadline(self.context.now_ns)
 
@@ -132,7 +132,7 @@ class Controller:
         self.record_report(peer, report)
 
     def record_report(self, node: int, report: NodeReport) -> None:
-        """Record a node's report, and schedule a pass if it contains something new."""
+        """Record a member's report, and schedule the controller to run at once if its state has changed."""
         if node not in self.metadata.members.everyone():
             return
         now = self.context.now_ns
@@ -194,7 +194,9 @@ class Controller:
         self.detector.start(now_ns)
 
     def _detect_failures(self, now_ns: int) -> None:
-        """Detect dead nodes, and nodes with gray failures that placement should avoid."""
+        """Detect dead nodes and gray failures. If this node has a gray failure, transfer its leaderships
+        away.
+        """
         detector = self.detector
         assert detector is not None
         members = self.metadata.members.everyone()
@@ -275,7 +277,8 @@ class Controller:
         )
 
     def _may_join(self) -> bool:
-        """Return whether another group may start adding replicas.
+        """Return whether another group may start adding replicas: no other is, or `JOIN_TIMEOUT_NS` has
+        passed.
 
         Catching up all groups at once would disturb clients more and finish no sooner.
         """
@@ -327,7 +330,7 @@ class Controller:
         return present if len(present) >= replicas else list(voters)
 
     def unconfirmed(self, version: int | None = None) -> list[int]:
-        """Return the members that have not confirmed a catalogue version, by default the newest."""
+        """Return the members that have not reported adopting a catalogue version, by default the newest."""
         wanted = self.metadata.catalogue.version if version is None else version
         return [
             node
@@ -387,7 +390,8 @@ class Controller:
         return None if report is None else report.groups.get(keyspace.number)
 
     def _caught_up(self, keyspace: GroupSpec, leader: int) -> Iterator[int]:
-        """Yield the nodes that are ready to serve a group.
+        """Yield the joining nodes whose replicas have caught up with `leader` and are ready to serve the
+        group.
 
         The leader must have reported the node's log as complete, and the node must since have reported that
         it has no apply backlog. The second condition is waived after `APPLY_BACKLOG_TIMEOUT_NS`.

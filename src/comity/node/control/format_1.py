@@ -36,7 +36,7 @@ class Format1Entries:
         return [each for each in self.router.replicas.values() if isinstance(each, LogReplica)]
 
     def mark_boundaries(self) -> None:
-        """Set on each state machine the last log index that was written in format 1."""
+        """Tell each log replica's state machine the last log index that was written in format 1."""
         for log in self._logs():
             log.machine.format_1_until = self.wal.format_1_until(log.number)
 

@@ -43,11 +43,10 @@ class NodeHeartbeats:
 
     @property
     def deadline_ns(self) -> int:
-        """The time of the next heartbeat round; NEVER with only the default keyspace, which is never
-        quiesced.
+        """The time of the next heartbeat round; NEVER if only the `default` keyspace exists.
 
-        With any other keyspace, even nodes without a replica send heartbeats, or their peers would suspect
-        them.
+        Its group always sends its own heartbeats. With any other keyspace, even nodes without a replica send
+        node heartbeats, or their peers would suspect them.
         """
         return self._deadline_ns if len(self.router.by_name) > 1 else NEVER
 
@@ -59,9 +58,7 @@ class NodeHeartbeats:
         self.neighbours = neighbours
 
     def on_timer(self) -> None:
-        """Send a round of heartbeats, and count a miss for each peer not heard from since its
-        previous round.
-        """
+        """Send a round of heartbeats, and update which peers count as silent from their missed rounds."""
         now, peers = self.context.now_ns, self.peers
         self._rounds += 1
         to_all = not self._rounds % DISTANT_ROUNDS

@@ -29,8 +29,10 @@ class JoinTokens:
     metadata: MetadataGroup
 
     def rejection_reason(self, node: int, directory: str, token: str) -> str:
-        """Return why a connecting node is rejected; empty if its token or data directory matches, or none is
-        needed.
+        """Return why a connecting node is rejected, or "" to accept it. A valid join token is consumed.
+
+        A node is accepted if it needs no token, presents the right one, or joined earlier with this data
+        directory.
         """
         stored = self.metadata.catalogue.join_tokens.get(node)
         if stored is None:
@@ -52,8 +54,8 @@ class JoinTokens:
         return ""
 
     def _consume_token(self, node: int, directory: str) -> None:
-        """Replace a used token with the name of the node's data directory, if this node is the metadata
-        leader.
+        """On the metadata leader, propose replacing a used token's hash with the node's data
+        directory name.
         """
         joined = JOINED_PREFIX + directory
 

@@ -65,7 +65,7 @@ class MemoryLimits:
         self.deadline_ns = self.context.now_ns if self._leaderless or self._log_shards else NEVER
 
     def on_timer(self, now_ns: int, reachable: Collection[int]) -> None:
-        """Poll the replicas that cannot detect by themselves that they have to evict keys."""
+        """Trigger eviction in leaderless replicas, and in the log shards that share a memory budget."""
         for eviction in self._log_shards:
             if eviction.log.is_leader and eviction.excess() > 0:
                 self.context.dirty[eviction.log.key] = None

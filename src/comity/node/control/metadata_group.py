@@ -45,8 +45,8 @@ class PendingChange(msgspec.Struct, eq=False):
     failure_reason: Callable[[Catalogue], str]
     """Returns the reason why the change has failed for good, or an empty string if it may still succeed."""
     background_ns: int
-    """A long-running change is awaited until this time. After it, having started is enough for an
-    OK reply.
+    """Until this time a long-running change is answered only on completion. Afterwards it gets an OK reply as
+    soon as it has started.
     """
     committed: bool = False
     """Whether the catalogue is known to include the edit. Always true unless the change is long-running."""
@@ -64,7 +64,9 @@ class MetadataGroup:
         refresh: Callable[[], None],
     ) -> None:
         self.refresh = refresh
-        """Brings `catalogue` up to date with the applied log. A change that conflicted is retried on it."""
+        """Brings `catalogue` up to date with the applied log. Called before a conflicting change is
+        retried.
+        """
         self.initial_users = initial_users
         """The users that a new cluster starts with. They are proposed while the catalogue has none."""
         self.context = context
@@ -87,8 +89,8 @@ class MetadataGroup:
 
     @property
     def local_worker(self) -> dict[int, tuple[int, int]]:
-        """The worker assignment for migrations out of the metadata group: this node if it leads,
-        else empty.
+        """The migration worker for the metadata group, as {group ID: (node, incarnation)}: this node if it
+        leads that group, otherwise empty.
         """
         return {0: (self.context.node, self.context.incarnation)} if self.is_leader else {}
 

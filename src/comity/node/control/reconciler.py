@@ -110,7 +110,9 @@ class CatalogueReconciler:
     # -- becoming ready
 
     def start(self) -> None:
-        """Adopt the catalogue stored on disk, then find out how far the metadata log is committed."""
+        """Adopt the catalogue stored on disk, then request the metadata group's read index in order to become
+        ready.
+        """
         if self.config.charters_only:
             # Users are stored in the catalogue, and this node has none.
             self.access.set_users({b"default": b"off"})
@@ -162,7 +164,9 @@ class CatalogueReconciler:
         self._advance_pending()
 
     def _advance_pending(self) -> None:
-        """Advance the components that have unfinished work."""
+        """Advance pending catalogue changes, and the setup of the cluster key, format version, directory
+        names and configured keyspaces.
+        """
         if self.metadata.pending:
             self.metadata.resolve_pending(self.controller.unconfirmed)
         if not self.cluster_key.delivered:
@@ -309,8 +313,8 @@ class CatalogueReconciler:
         self.controller.on_catalogue_changed()
 
     def _fail_stale_requests(self, migration: Migration) -> None:
-        """Fail pending requests to the leaderless sources of a migration that were frozen without
-        this node.
+        """Fail this node's pending requests to a migration's leaderless source groups, which were frozen
+        without waiting for this node.
         """
         for source in migration.sources:
             for group in self.router.handles_of(source):
@@ -368,8 +372,8 @@ class CatalogueReconciler:
             group.configure(keyspace.options, len(keyspace.nodes))
 
     def on_members_changed(self) -> None:
-        """Handle a cluster membership change. A removed node gets no catalogue updates, so it stops
-        serving.
+        """Handle a cluster membership change. If this node was removed, it stops serving keyspaces, because
+        it gets no more catalogue updates.
         """
         node, members = self.context.node, self.router.default.core.members
         member = node in members.everyone()
@@ -485,7 +489,9 @@ class CatalogueReconciler:
         return ""
 
     def _follow_views(self) -> None:
-        """Move each locally led group that manages its own membership one step towards its view."""
+        """Start the next membership change towards the catalogue's view in each Raft-like group that this
+        node leads.
+        """
         if not self.metadata.ready:
             return
         metadata, now = self.metadata, self.context.now_ns
@@ -535,12 +541,16 @@ class CatalogueReconciler:
             self._report_ns = self.context.now_ns + REPORT_INTERVAL_NS
 
     def _lagging_groups(self) -> tuple[int, ...]:
-        """Return the IDs of the unsettled groups whose local replica has a large apply backlog."""
+        """Return the IDs of the groups that the controller still manages and whose local replica has a large
+        apply backlog.
+        """
         replicas = (self.router.replicas.get(each.number) for each in self.metadata.unsettled.values())
         return tuple([group.number for group in replicas if group is not None and group.lags])
 
     def _positions(self) -> dict[int, messages.Position]:
-        """Return the position of the local replica of each unsettled group."""
+        """Return the epoch and replication progress of the local replicas of the groups in
+        `MetadataGroup.unsettled`, by group ID.
+        """
         positions = {}
         for keyspace in self.metadata.unsettled.values():
             number, view = keyspace.number, keyspace.view

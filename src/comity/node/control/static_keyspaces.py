@@ -69,7 +69,11 @@ class StaticKeyspaces:
         )
 
     def check_catalogue(self) -> None:
-        """Mark declared keyspaces that now exist, and record mismatches. The catalogue must be up to date."""
+        """Remove the keyspaces that now exist from `missing`, and record an error for each that differs from
+        its declaration.
+
+        The catalogue must be up to date.
+        """
         for name in [name.decode() for name in self.missing]:
             if not self.metadata.catalogue.has(name):
                 continue
@@ -83,7 +87,9 @@ class StaticKeyspaces:
                 )
 
     def tick(self) -> None:
-        """Create the next missing keyspace, if this node leads the metadata group."""
+        """Start creating the next missing keyspace, if this node leads the metadata group and no creation is
+        in progress.
+        """
         if not self.missing or self._creating or not self._can_create:
             return
         if not self._queue:

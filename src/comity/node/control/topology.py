@@ -27,7 +27,7 @@ class NodeLocator:
 
     @property
     def group_count(self) -> int:
-        """The number of replication groups in the catalogue."""
+        """The number of replication groups in the catalogue, not counting the metadata group."""
         return len(self.metadata.catalogue.keyspaces)
 
     def keyspace_names(self) -> list[str]:

@@ -1,8 +1,9 @@
 """Evaluates the alert rules, and sends deduplicated notifications.
 
-The metadata leader checks the status of all nodes every few seconds. A condition that persists is recorded in
-the catalogue, then notified, then marked as notified. A new leader therefore continues where the previous one
-stopped, and at worst repeats a notification. Each node raises the alert for a missing leader by itself.
+The metadata leader checks the status of all nodes every few seconds. When a condition persists, it records an
+alert in the catalogue, sends the notification, and then marks the alert as notified. A new leader therefore
+continues where the previous one stopped, and at worst repeats a notification. Each node raises the alert for
+a missing leader by itself.
 """
 
 from __future__ import annotations
@@ -52,7 +53,9 @@ class AlertManager:
     _notifying: set[str] = field(default_factory=set)
     """The alerts whose notification is being sent."""
     _notified: set[str] = field(default_factory=set)
-    """The alerts that were notified but are not marked as such in the catalogue yet."""
+    """The alerts whose notification was delivered, but that are not marked as notified in the
+    catalogue yet.
+    """
     _leader_seen_ns: int = 0
     """When this node last knew of a metadata leader."""
     _no_leader_notified: bool = False
@@ -94,7 +97,7 @@ class AlertManager:
                 self._notify(name, alert)
 
     def _check_leader(self, now_ns: int) -> None:
-        """Send an alert if this node has known no metadata leader for `NO_LEADER_TIMEOUT_NS`."""
+        """Send one alert if this node has known no metadata leader for `NO_LEADER_TIMEOUT_NS`."""
         leader = self.metadata.router.default.leader
         if leader:
             self._leader_seen_ns, self._no_leader_notified = now_ns, False
@@ -118,7 +121,8 @@ class AlertManager:
         self._firing = found
 
     def _update_catalogue(self, now_ns: int) -> None:
-        """Record new, resolved and notified alerts in the catalogue.
+        """Propose recording new, resolved and notified alerts in the catalogue, then announce the resolved
+        ones.
 
         Only one change is in flight at a time. The next evaluation picks up whatever is left.
         """

@@ -91,7 +91,9 @@ class ClusterStatus:
     # -- this node
 
     def local_status(self, since: int = 0) -> NodeStatus:
-        """Return this node's status, including the events with a timestamp after `since`."""
+        """Return this node's status, including up to `MAX_EVENTS` of the newest events with a timestamp after
+        `since`.
+        """
         context, metrics, resources = self.context, self.context.metrics, self.resources()
         ready, health = self.health()
         return NodeStatus(
@@ -190,8 +192,8 @@ class ClusterStatus:
     def to_json(self, since: int = 0) -> dict[str, Any]:
         """Poll the peers, and return the cached status of the whole cluster as JSON-compatible data.
 
-        `since` is the `heard` cursor of an earlier result. Only events collected after it are included,
-        unsorted.
+        `since` is the event cursor, the field `heard` of an earlier result. Only events collected after it
+        are included, in order of arrival.
         """
         self.poll_peers()
         now_ns, statuses = self.context.now_ns, self.recent_statuses()

@@ -210,7 +210,9 @@ class TxnCoordinator(Commands):
         commands: Sequence[tuple[GroupHandle, list[bytes]] | bytes],
         once: bytes,
     ) -> None:
-        """Prefix each part with what identifies it when the transaction is retried."""
+        """Prefix each participant's commands with the CLIENT ONCE request ID, so that a retry is
+        recognized.
+        """
         # Replies that the node already knows, such as that of TIME, may differ between attempts.
         logged = [
             None if isinstance(each, bytes) else [each[1][0].upper(), *each[1][1:]] for each in commands
@@ -221,7 +223,7 @@ class TxnCoordinator(Commands):
             part.commands.insert(0, [two_phase.ONCE, once, *identity])
 
     def _on_finished(self, request: CommandGroup, replies: list[bytes]) -> list[bytes]:
-        """Release the bytes charged for a transaction that has been answered or requeued."""
+        """Subtract a finished transaction's size from the pending bytes, and return `replies` unchanged."""
         self._pending_bytes -= request.size
         return replies
 
@@ -434,7 +436,7 @@ class TxnCoordinator(Commands):
             core.on_failure(now_ns, name, participant)
 
     def _on_unlocked(self, name: Name, participant: int) -> None:
-        """Release a batch's keys in a participant that has acknowledged the outcome and unlocked them."""
+        """Release a batch's keys in the wait queue, now that one participant has acknowledged the outcome."""
         batch = self._holding_locks.get(name)
         if batch is not None and participant in batch.keys:
             keys = batch.keys.pop(participant)
@@ -501,7 +503,9 @@ class TxnCoordinator(Commands):
     # -- recovery of abandoned transactions
 
     def recover(self, number: int) -> None:
-        """Resolve the overdue prepared transactions and stored outcomes of a group that this node leads."""
+        """Start resolving the overdue prepared transactions of a group that this node leads, and resending
+        its old outcomes.
+        """
         group = self.router.replicas.get(number)
         if group is None or not group.has_log:
             return

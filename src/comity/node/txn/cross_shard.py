@@ -199,7 +199,9 @@ class CrossShardExecutor(Commands):
             self._speculate(state)
 
     def _fetch_command(self, state: CrossShardRequest, keys: list[bytes]) -> list[bytes]:
-        """Return the command that fetches keys of one group. Before format 8 it fetches whole values."""
+        """Return the command that fetches keys of one group: whole values before cluster format version 8,
+        and only the needed rows from then on.
+        """
         limit, fetched = self.context.bounds.transaction_bytes, state.fetched
         if self.context.format < WITH_ENTRY_FORMATS:
             return [migration.READ_KEYS, b"%d" % limit, b"%d" % state.version, *keys]

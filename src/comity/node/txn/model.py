@@ -97,7 +97,9 @@ class TxnBatch(msgspec.Struct, eq=False):
         return [], [args for txn in self.txns for args in txn.parts[number].commands]
 
     def record_replies(self, number: int, reply: bytes, tokens: dict[int, bytes]) -> None:
-        """Store the command replies and session tokens that came with a group's vote to commit."""
+        """Store the command replies and session tokens that came with a group's vote to commit, in each
+        transaction of the batch.
+        """
         replies = iter(_decode_replies(reply.partition(b"\r\n")[2][:-2]))
         for txn in self.txns:
             part = txn.parts[number]

@@ -138,7 +138,7 @@ class MultiExec(Commands):
         return TOO_LARGE % (self.context.bounds.transaction_commands, self.context.bounds.transaction_bytes)
 
     def _execute(self, connection: Connection, info: CommandInfo, once: Sequence[bytes] = ()) -> bytes | None:
-        """Handle EXEC by submitting the queued commands as one replicated command.
+        """Handle EXEC: submit the queued commands as one replicated command, or as a cross-shard transaction.
 
         `once` holds the client ID and sequence number of CLIENT ONCE. Such a transaction always uses
         two-phase commit, even within one group.
@@ -247,8 +247,8 @@ class MultiExec(Commands):
         watches: dict[tuple[int, bytes], tuple[int, int]],
         once: Sequence[bytes],
     ) -> None:
-        """Restore the transaction's state and requeue its EXEC, because its keys are migrating or
-        have moved.
+        """Restore the connection's MULTI queue and watches and requeue its EXEC, because the keys are
+        migrating or have moved.
         """
         connection.queued, connection.watches = commands, watches
         args = [b"CLIENT", b"ONCE", *once, b"EXEC"] if once else [b"EXEC"]

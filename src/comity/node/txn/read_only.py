@@ -39,7 +39,11 @@ class ReadOnlyTxns(Commands):
     coordinator: TxnCoordinator
 
     def begin(self, txn: Txn, tries: int = LOCK_FREE_ATTEMPTS) -> None:
-        """Read from all groups, then validate that the results form a consistent snapshot."""
+        """Read from all groups, then validate that the results form a consistent snapshot.
+
+        Falls back to two-phase commit after `tries` failed attempts, or if a key is locked, has moved or is
+        not named in the arguments.
+        """
         keys = _keys_by_group(txn)
         if keys is None or not tries:
             self.coordinator.begin(txn)
@@ -75,8 +79,8 @@ class ReadOnlyTxns(Commands):
             self._submit(txn, number, commands, partial(on_read, number))
 
     def validate(self, txn: Txn, found: Versions, otherwise: Callable[[], None]) -> None:
-        """Read the versions again. Reply to the client if none has changed, and otherwise call
-        `otherwise`.
+        """Read the versions of the keys in `found` again. Reply to the client if none has changed, or else
+        call `otherwise`.
         """
         pending, agreed = set(found), [True]
         rejections: list[bytes] = []

@@ -333,7 +333,9 @@ class ScriptExecutor(Commands):
         return bool(self._dirty_groups)
 
     def tick(self) -> None:
-        """Execute the queued requests that conflict with none in flight. Called in each pass of a turn."""
+        """Speculatively execute one batch per group of the queued requests that conflict with none in flight,
+        and propose their writes.
+        """
         dirty, self._dirty_groups = self._dirty_groups, {}
         for number in dirty:
             queue = self._queues.get(number)

@@ -103,7 +103,9 @@ class SpeculationQueue(msgspec.Struct, eq=False):
         self.busy |= conflict_set.footprint
 
     def on_completed(self, conflict_set: ConflictSet) -> None:
-        """Record that a conflict set has been applied or has failed, and reconsider the deferred requests."""
+        """Record that a conflict set has been applied or has failed, and move the deferred requests back to
+        `incoming`.
+        """
         del self.in_flight[id(conflict_set)]
         self.busy = set().union(*[other.footprint for other in self.in_flight.values()])
         self.incoming.extendleft(reversed(self.deferred))

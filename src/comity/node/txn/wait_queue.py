@@ -17,7 +17,9 @@ POLL_INTERVAL_NS = 10 * MILLISECOND_NS
 MAX_SCANNED_TXNS = 1000
 """The maximum number of waiting transactions that one call of `pop_ready` examines."""
 YIELD_NS = 4 * MILLISECOND_NS
-"""How long this node leaves contended keys alone, so that other coordinators can lock them."""
+"""How long this node's transactions are held back from contended keys, so that other coordinators can lock
+them.
+"""
 MAX_BATCH_TXNS = 256
 """The maximum number of transactions with the same batch key that are released together."""
 
@@ -67,7 +69,9 @@ class TxnWaitQueue:
                 del reserved[key]
 
     def yield_keys(self, keys: Collection[bytes], now_ns: int) -> None:
-        """Leave keys alone for a moment, because other coordinators have been blocked on them."""
+        """Hold back this node's transactions on `keys` for `YIELD_NS`, so that blocked coordinators on other
+        nodes get a turn.
+        """
         self._yielded.update(dict.fromkeys(keys, now_ns + YIELD_NS))
 
     def replace_reservation(self, before: Collection[bytes], keys: Collection[bytes]) -> None:

@@ -34,7 +34,9 @@ class LoggedCore(Core):
         self.context = context
         self.node: NodeId = context.node
         self.fresh = not recovered.records and not recovered.applied
-        """Whether this replica started with an empty disk, and so has cast no votes and backed no lease."""
+        """Whether this replica started with an empty disk, and so has never voted or acknowledged a leader's
+        lease.
+        """
         self.history = DebugTrail(f"{self.protocol} replica {context.node} of {context.group}")
         self.disk = DurabilityTracker(self.effects, self.history)
         self.log = self.log_type(replay.log, recovered.applied, replay.recorded[0], self.disk)
@@ -78,23 +80,30 @@ class LoggedCore(Core):
     # -- the WAL
 
     def entries(self, most_bytes: int) -> Sequence[Record]:
-        """Return the records of all entries for a new WAL segment, or none if they exceed `most_bytes`."""
+        """Return the WAL records of all entries for a new segment, or an empty list if they exceed
+        `most_bytes`.
+        """
         return entry_records(self.log, most_bytes)
 
     def compact(self, now_ns: int, index: int) -> None:
-        """Drop entries up to `index`, but keep `keep_log_bytes`, and up to `max_log_bytes` for followers."""
+        """Drop entries up to `index`, unless a snapshot is being installed.
+
+        At least `keep_log_bytes` are kept, and up to `max_log_bytes` if live followers still need them.
+        """
         if not self.incoming.installing:
             options = self.options
             held = self.followers.retain_after(now_ns)
             self.log.shorten(index, held, options.keep_log_bytes, options.max_log_bytes)
 
     def compact_unneeded(self, now_ns: int, index: int) -> None:
-        """Like `compact`, but keep only the entries that a live follower lacks."""
+        """Like `compact`, but ignore `keep_log_bytes`: keep only the entries that a live follower lacks."""
         if not self.incoming.installing:
             self.log.shorten(index, self.followers.retain_after(now_ns), 0, self.options.max_log_bytes)
 
     def compact_all(self, index: int) -> None:
-        """Drop every entry up to `index`. Followers that lack one get a snapshot."""
+        """Drop every entry up to `index`, unless a snapshot is being installed. Followers that lack one will
+        get a snapshot.
+        """
         if not self.incoming.installing:
             self.log.shorten(index, index, 0, 0)
 
@@ -105,7 +114,7 @@ class LoggedCore(Core):
     # -- snapshots
 
     def snapshot_chunk(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
-        """Forward a snapshot chunk that the host has read, or restart the transfer if the snapshot
+        """Send a follower the snapshot chunk that the host has read, or restart the transfer if the snapshot
         is gone.
         """
         self.followers.snapshot_chunk(now_ns, request, chunk)

@@ -59,7 +59,9 @@ class DurabilityTracker:
         self.written += 1
 
     def write_hard_state(self, record: Record) -> None:
-        """Write the hard state. Messages wait until it is durable."""
+        """Queue the record of the hard state (term and vote, or view). Later messages are held until it is
+        durable.
+        """
         self.write(record)
         self.hard_state_written = self.written
 

@@ -141,9 +141,9 @@ class DurableLog(Log):
     # -- compaction
 
     def write_base(self, record: Record | None = None) -> None:
-        """Write the compaction point to the WAL.
+        """Write the compaction point (`base`) to the WAL.
 
-        If it has moved backwards, the records above it must no longer be deleted from the WAL.
+        If it has moved backwards, `compacted` is lowered too, so that the WAL keeps the records above it.
         """
         self.compacted = min(self.compacted, self.base)
         bases = self.unsynced_bases
@@ -159,7 +159,8 @@ class DurableLog(Log):
     def shorten(self, index: int, held: int, keep_bytes: int, most_bytes: int) -> None:
         """Compact the log up to at most `index`, where the state machine is durable.
 
-        At least `keep_bytes` stay. Entries after index `held` stay while the log is within `most_bytes`.
+        At least `keep_bytes` of entries are kept. Entries after index `held` are dropped only while the log
+        exceeds `most_bytes`.
         """
         history = self.disk.history
         if index > self.commit:

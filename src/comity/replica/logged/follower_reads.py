@@ -10,8 +10,8 @@ from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.messages import ReadIndex
 
 MAX_READ_TIMEOUT_NS = 5_000_000_000
-"""The maximum timeout of one ReadIndex batch. It matches the default client deadline; the host retries reads
-that are still wanted.
+"""The upper bound of the adaptive timeout of a ReadIndex request. It matches the default client deadline; the
+node retries reads that clients still wait for.
 """
 
 
@@ -40,7 +40,9 @@ class ReadIndexClient:
         """The time at which that request was first sent."""
         self.interval_ns = 0
         self.retry_ns = self.expiry_ns = NEVER
-        """The times at which the request is resent, and at which its reads are rejected."""
+        """The times at which the ReadIndex request in flight is resent, and at which its reads are
+        rejected.
+        """
         self.timeout_ns = min_timeout_ns
         """The current adaptive timeout of a batch."""
 

@@ -29,7 +29,9 @@ def next_on_grid(now_ns: int, interval_ns: int) -> int:
 
 
 class HeartbeatRounds:
-    """A leader's heartbeat rounds, the reads that wait for them, and commit notices."""
+    """A leader's heartbeat rounds, the reads that wait for them, and the heartbeats that announce a new
+    commit index.
+    """
 
     def __init__(
         self,
@@ -43,7 +45,7 @@ class HeartbeatRounds:
         self.heartbeat, self.reply = heartbeat, reply
         self.interval_ns = followers.options.heartbeat_ns
         self.notify_ns = notify_ns
-        """The maximum delay of a commit notice."""
+        """The maximum delay before followers are sent a new commit index."""
         self.deadline_ns = self.commit_deadline_ns = NEVER
         """The deadlines of the next heartbeat and of the next commit notice."""
         self.waiting: list[RequestId] = []
@@ -51,7 +53,9 @@ class HeartbeatRounds:
         self.peers_waiting: dict[NodeId, int] = {}
         """For each follower, the ID of its ReadIndex batch that waits for the next round."""
         self.had_reads = False
-        """Whether a read has arrived since quiescence last cleared this flag."""
+        """Whether a read has arrived since this flag was last cleared by the check that suspends heartbeats
+        in idle groups.
+        """
         self.begin(0)
         self.deadline_ns = NEVER
 
@@ -64,7 +68,7 @@ class HeartbeatRounds:
         self.confirmed_ns = LONG_AGO_NS
         """The send time of the latest confirmed round."""
         self.ticked_ns = self.counted_ns = now_ns
-        """The time of the last `quorum_timed_out` call, and the start of its current timeout."""
+        """The time of the last `quorum_timed_out` call, and the time from which it measures the timeout."""
         self.read_round = self.read_index = 0
         """The round that will confirm `reads` and `peer_reads` (0 for none), and their read index."""
         self.reads: list[RequestId] = []
@@ -111,7 +115,10 @@ class HeartbeatRounds:
                 self.answer_reads()
 
     def quorum_timed_out(self, now_ns: int, timeout_ns: int) -> bool:
-        """Return True if no round sent within `timeout_ns` was confirmed (6.2). Call on each heartbeat."""
+        """Return True if no round sent within the last `timeout_ns` was confirmed (Raft's CheckQuorum).
+
+        Call on each heartbeat. The timeout is extended after a pause of this process.
+        """
         if now_ns - self.ticked_ns > timeout_ns // 2:
             # This process was paused, and acknowledgements may be waiting in its sockets.
             self.counted_ns = max(self.counted_ns, now_ns - timeout_ns // 2)
@@ -169,7 +176,7 @@ class HeartbeatRounds:
 
     @property
     def needs_read_round(self) -> bool:
-        """Whether reads are waiting and no read round is in flight."""
+        """Whether reads are waiting and no heartbeat round for earlier reads is in flight."""
         return not self.read_round and bool(self.waiting or self.peers_waiting)
 
     def begin_reads(self) -> None:

@@ -109,7 +109,8 @@ class Log:
     def compactable(self, index: int, held: int, keep_bytes: int, max_bytes: int) -> int:
         """Return the highest index, at most `index`, up to which the log may be compacted.
 
-        At least `keep_bytes` stay. Entries after index `held` stay while the log is within `max_bytes`.
+        At least `keep_bytes` of entries are kept. Entries after index `held` are dropped only while the log
+        exceeds `max_bytes`.
         """
         floor = self.base
         size_bytes = self.size_bytes

@@ -103,7 +103,7 @@ class SnapshotReply(Message, frozen=True):
 
 
 class ReadIndex(Message, frozen=True):
-    """A replica asks for an index that makes a batch of reads linearizable."""
+    """A follower's request for a log index at which a batch of reads is linearizable."""
 
     number: Natural
     """The ID of the batch, unique across restarts of the sender."""

@@ -85,7 +85,9 @@ class Progress:
         self.commit_sent = 0
         """The highest commit index sent to the follower."""
         self.eager_commit_until_ns = 0
-        """The time until which the follower gets commit notices at once, because its clients are waiting."""
+        """The time until which the follower is sent each new commit index at once, because its clients are
+        waiting.
+        """
 
     def _enter(self, state: ProgressState) -> None:
         self.state = state
@@ -95,12 +97,12 @@ class Progress:
         self.transfer = None
 
     def become_probe(self, next_index: int) -> None:
-        """Enter PROBE, and test for a match at the entry before `next_index`."""
+        """Enter PROBE, so that the next Append starts at `next_index`, or after `match` if that is later."""
         self._enter(PROBE)
         self.next = max(next_index, self.match + 1)
 
     def become_replicate(self) -> None:
-        """Enter REPLICATE, and pipeline the entries after `match`."""
+        """Enter REPLICATE, so that the entries after `match` are pipelined."""
         self._enter(REPLICATE)
         self.next = self.match + 1
 

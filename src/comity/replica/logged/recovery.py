@@ -42,7 +42,7 @@ def entry_record(index: int, entry: Entry) -> Record:
 
 
 def entry_records(log: Log, most_bytes: int) -> list[Record]:
-    """Return the WAL records of all entries in `log`, or none if it exceeds `most_bytes`."""
+    """Return the WAL records of all entries in `log`, or an empty list if it exceeds `most_bytes`."""
     if log.size_bytes > most_bytes:
         return []
     return [entry_record(index, entry) for index, entry in enumerate(log.entries, log.base + 1)]
@@ -61,8 +61,8 @@ class LogRecovery:
         self.known = True
         """Whether the term of the log's base is known."""
         self.recorded = (0, 0)
-        """The highest (index, term) among the base records. If the recovered log has a different base, that
-        must be written before any other record.
+        """The highest compaction point (index, term) found in the WAL. If the recovered log starts elsewhere,
+        its new compaction point must be written before any other record.
         """
 
     def read(self, recovered: Recovered, decode: Callable[[bytes], Any], protocol: str) -> Iterator[Any]:
@@ -100,7 +100,7 @@ class LogRecovery:
         log.append(entry)
 
     def base(self, index: int, term: int) -> None:
-        """Replay a base record."""
+        """Replay the WAL record of a compaction point."""
         self.recorded = max(self.recorded, (index, term))
         self._rebase(index, term)
 

@@ -12,7 +12,7 @@ from comity.replica.logged.options import LogOptions
 from comity.replica.logged.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 
 EAGER_COMMIT_NS = 1_000_000_000
-"""How long a follower gets immediate commit notices after it last forwarded a request."""
+"""How long a follower is sent each new commit index at once, after it last forwarded a client request."""
 
 BuiltAppend = tuple[Append, int, int]
 """An Append, the index of its last entry, and the bytes of its entries."""
@@ -39,7 +39,9 @@ class Replicator:
         self.options = options
         self.append, self.install = append, install
         self.silent_ns = silent_ns
-        """The silence after which a follower gets no retransmissions and no longer holds back compaction."""
+        """A follower that is silent for this long gets no retransmissions and no longer holds back
+        compaction.
+        """
         self.members = b""
         """The encoded bootstrap membership, sent with snapshots that record no membership."""
         self.term = 0
@@ -48,7 +50,7 @@ class Replicator:
         self.peers: tuple[Progress, ...] = ()
         """The values of `progress`, without this replica's own."""
         self.pending = False
-        """Whether the end of this turn may have something to send."""
+        """Whether there may be something to send at the end of this event-loop turn."""
 
     def set_followers(self, now_ns: int, nodes: Iterable[NodeId], next_index: int) -> None:
         """Set the nodes to replicate to. New ones are probed starting at `next_index`."""
@@ -116,7 +118,10 @@ class Replicator:
         return advanced
 
     def leave_probe(self, now_ns: int, peer: Progress) -> None:
-        """Switch to pipelining if the probe found a match or the snapshot was installed."""
+        """Switch a follower to pipelining if its probe found a match or its snapshot was installed.
+
+        If the log has meanwhile been compacted past that snapshot, start another one.
+        """
         transfer = peer.transfer
         if peer.match >= self.log.base if transfer is not None else peer.match + 1 >= peer.next:
             peer.become_replicate()
@@ -125,7 +130,9 @@ class Replicator:
             self.begin_snapshot(now_ns, peer)  # The log was compacted past it meanwhile.
 
     def back_track(self, peer: Progress, rejected: int, hint: int, hint_term: int) -> None:
-        """Handle a rejected Append by probing at the last entry that both logs may share (Raft 5.3)."""
+        """Handle a rejected Append: schedule a probe at the last entry that both logs may share
+        (Raft 5.3).
+        """
         # Ignore stale rejections, which refer to an Append that has been superseded.
         if peer.state is SNAPSHOT or (peer.state is REPLICATE and rejected <= peer.match):
             return
@@ -136,8 +143,9 @@ class Replicator:
         self.probe_from(peer, hint, hint_term, rejected <= peer.match)
 
     def probe_from(self, peer: Progress, index: int, term: int, retracts: bool = False) -> None:
-        """Probe for a match at or below (index, term). `retracts` means that acknowledged entries
-        were lost.
+        """Schedule a probe for a matching entry at or below (index, term).
+
+        `retracts` means that the follower has lost entries that it had acknowledged.
         """
         if index > self.log.base:
             index = self.log.last_at_or_below(index, term)
@@ -147,7 +155,10 @@ class Replicator:
         self.pending = True
 
     def retransmit(self, now_ns: int, last: int) -> None:
-        """Resend timed-out Appends and snapshot chunks to live followers. Call on each heartbeat."""
+        """Retry timed-out snapshot chunks, and mark timed-out Appends for resending by `replicate`.
+
+        Silent followers are skipped. Call on each heartbeat.
+        """
         options = self.options
         for peer in self.peers:
             if now_ns - peer.last_contact_ns >= self.silent_ns:
@@ -167,7 +178,9 @@ class Replicator:
         return min(needs, default=self.log.commit)
 
     def on_clients_waiting(self, now_ns: int, node: NodeId) -> None:
-        """Send `node` immediate commit notices for a while, because its clients are waiting."""
+        """For the next `EAGER_COMMIT_NS`, have each new commit index sent to `node` at once, because its
+        clients are waiting.
+        """
         if (peer := self.progress.get(node)) is not None:
             peer.eager_commit_until_ns = now_ns + EAGER_COMMIT_NS
 
@@ -193,7 +206,7 @@ class Replicator:
             self.disk.effects.snapshot.append(request)
 
     def snapshot_chunk(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
-        """Forward a snapshot chunk that the host has read, or restart the transfer if the snapshot
+        """Send a follower the snapshot chunk that the host has read, or restart the transfer if the snapshot
         is gone.
         """
         peer = self.progress.get(request.peer)

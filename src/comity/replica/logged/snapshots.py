@@ -128,7 +128,11 @@ class IncomingSnapshot:
         return self.staging < MAX_STAGING_CHUNKS and now_ns >= self.pause_until_ns
 
     def stage(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
-        """Stage a chunk if it is the next one or starts a new snapshot, and request the next one needed."""
+        """Pass a chunk to the host for storage if it is the expected one, and ask the sender for the next.
+
+        The last chunk starts the installation. Chunks are ignored during an installation and while `ready` is
+        False.
+        """
         if self.installing or not self.ready(now_ns):
             return
         arriving = self.partial
@@ -151,7 +155,9 @@ class IncomingSnapshot:
         self.disk.effects.snapshot.append(SnapshotWrite(last))
 
     def staged(self, term: int, sender: NodeId) -> None:
-        """Count a staged chunk. If backpressure had paused the current leader's transfer, resume it."""
+        """Note that the host has stored a chunk. If backpressure had paused the current leader's transfer,
+        resume it.
+        """
         full = self.staging == MAX_STAGING_CHUNKS
         self.staging -= 1
         arriving = self.partial

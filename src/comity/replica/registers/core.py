@@ -18,7 +18,9 @@ Handler = Callable[[int, NodeId, Any], None]
 
 
 class RegisterCore(KeyedCore):
-    """One replica in a per-key protocol, with diagnostics, durability tracking and a future-view buffer."""
+    """The base class of a replica in a per-key protocol. It provides diagnostics, durability tracking, and a
+    buffer for messages from views not yet received.
+    """
 
     protocol: ClassVar[str]
     """The protocol's name, used in log events and error messages."""

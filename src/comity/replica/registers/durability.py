@@ -18,7 +18,9 @@ T = TypeVar("T")
 
 
 class DurabilityTracker:
-    """A wrapper of `Cells` that counts written and synced turns. All puts of a turn form one write."""
+    """A wrapper of `Cells` that counts the writes made and the writes synced. All puts of one event-loop turn
+    form one write.
+    """
 
     __slots__ = ("cells", "dirty", "report", "synced", "written")
 

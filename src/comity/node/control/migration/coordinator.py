@@ -21,16 +21,16 @@ from comity.node.runtime.messages import MigrationProgress, NodeReport
 from comity.protocols.engine.contract import Space
 
 FREEZE_TIMEOUT_NS, MAX_FREEZE_TIMEOUT_NS = 400 * MILLISECOND_NS, 3200 * MILLISECOND_NS
-"""The initial and maximum duration of a freeze. Clients wait while a source is frozen, so after the timeout
-it is unfrozen. The next attempt gets twice as long, in case the machine is just slow.
+"""The initial and maximum time for which a migration may block writes to its source groups. After the timeout
+the sources are unfrozen. The next attempt gets twice as long, in case the machine is just slow.
 """
 BACKOFF_NS, MAX_BACKOFF_NS = 1000 * MILLISECOND_NS, 30_000 * MILLISECOND_NS
 CLEANUP_GRACE_NS = 6000 * MILLISECOND_NS
 """This long after the cutover, every request that was routed to the old groups has been answered."""
 FENCE_TIMEOUT_NS = 3500 * MILLISECOND_NS
-"""How long a drop keeps trying to fence an external backend."""
+"""How long dropping a keyspace waits for its external backend to confirm the write fence."""
 NODE_DOWN_NS = 3000 * MILLISECOND_NS
-"""A drop stops waiting for a node that is unreachable and has not reported for this long."""
+"""Dropping a keyspace stops waiting for a node that is unreachable and has not reported for this long."""
 
 
 class MigrationState:
@@ -82,7 +82,9 @@ class MigrationCoordinator:
         self._states.clear()
 
     def next_change(self, catalogue: Catalogue) -> Catalogue | None:
-        """Return the catalogue with one migration started or advanced, or None if there is nothing to do."""
+        """Return the catalogue with one migration started, advanced or aborted, or None if there is nothing
+        to do.
+        """
         for name in [name for name in self._states if name not in catalogue.migrations]:
             del self._states[name]
         for name, migration in catalogue.migrations.items():
@@ -281,7 +283,9 @@ class MigrationCoordinator:
         return ""
 
     def _reassignments(self, migration: Migration) -> dict[int, tuple[int, int]]:
-        """Return new worker assignments for the sources whose worker is missing or can no longer run."""
+        """Return new (node, incarnation) workers for the source groups whose worker is missing or can no
+        longer run.
+        """
         found = {}
         for source in migration.sources:
             worker = migration.workers.get(source)
@@ -303,7 +307,10 @@ class MigrationCoordinator:
 
 
 def _preempts(requested: DesiredState, running: DesiredState) -> bool:
-    """Return whether a new request preempts the running copy, which may never finish. Force and drop do."""
+    """Return whether a requested change preempts the running migration: a new FORCE or a drop does.
+
+    The running migration may be stuck and never finish.
+    """
     return (requested.force and not running.force) or (requested.drop and not running.drop)
 
 

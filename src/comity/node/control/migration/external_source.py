@@ -67,7 +67,9 @@ class ExternalSource(MigrationSource):
         self._new_keys = self._next_call_ns = 0
 
     def next_batch(self, limit: int) -> KeyCopies:
-        """Return the keys read since the last call, and start the next backend call if none is in flight."""
+        """Return the keys read since the last call, and start the next backend call unless one is in flight
+        or backing off.
+        """
         found, self._read = self._read, []
         self.keys_copied += len(found)
         if self.context.now_ns >= self._next_call_ns:
@@ -157,8 +159,10 @@ class ExternalSource(MigrationSource):
         return not left and self._fenced == self.space.epoch
 
     def collect_changes(self) -> int:
-        """Start another scan of the dirty markers, and return the number of keys that the previous scan
+        """Queue another scan of the dirty markers, and return the number of keys that the previous scan
         found.
+
+        The result is `NEVER` before the first scan, at least 1 while a freeze is pending, and 0 once frozen.
         """
         if self.frozen:
             return 0
@@ -167,7 +171,7 @@ class ExternalSource(MigrationSource):
         return max(new_keys, bool(self._freeze_version))
 
     def freeze(self, since: int, absent: Sequence[int]) -> None:
-        """Raise the fence, so that the backend rejects writes routed under an older catalogue."""
+        """Request a higher fence, so that the backend will reject writes routed under an older catalogue."""
         self.space, self._freeze_version = Space(self.space.name, since), since
 
     def unfreeze(self) -> None:

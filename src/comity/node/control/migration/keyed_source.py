@@ -325,7 +325,7 @@ class KeyedSource(MigrationSource):
         self._keys.update(dict.fromkeys(keys))
 
     def rewind(self) -> None:
-        """Restart the full scan on every replica."""
+        """Ask every replica to restart its scan of all keys."""
         self._rewound = True
         self._seen.clear()
         self._request_pages(from_all=True)

@@ -49,7 +49,9 @@ class MigrationSource(abc.ABC):
         self.requeue(keys)
 
     def enable_patches(self, in_flight: Container[bytes]) -> None:
-        """Switch to incremental patches for large values if supported, and skip the keys in `in_flight`."""
+        """If the source supports it, copy large values incrementally, and hold back the keys in
+        `in_flight`.
+        """
 
     @abc.abstractmethod
     def rewind(self) -> None:
@@ -66,7 +68,10 @@ class MigrationSource(abc.ABC):
 
     @abc.abstractmethod
     def freeze(self, since: int, absent: Sequence[int]) -> None:
-        """Stop accepting writes, as of catalogue version `since`. Replicas in `absent` are not waited for."""
+        """Start blocking writes as of catalogue version `since`, and set `frozen` once that has taken effect.
+
+        Replicas in `absent` are not waited for.
+        """
 
     def unfreeze(self) -> None:
         """Cancel the freeze."""
@@ -103,9 +108,11 @@ class LogSource(MigrationSource):
         self._pending_freeze = 0
         """The catalogue version of the freeze command in flight; 0 if there is none."""
         self._in_flight: Container[bytes] | None = None
-        """The keys that must wait for an earlier version to arrive. None while values are sent whole."""
+        """The keys whose previous copy has not reached the target yet. None until `enable_patches`
+        is called.
+        """
         self._senders: dict[bytes, PatchSender] = {}
-        """The large values of which a target has a copy, or a part of one."""
+        """The patch sender of each large value that has been partly or fully copied to a target, by key."""
 
     def next_batch(self, limit: int) -> KeyCopies:
         """Return the next keys from the migration cursor, with the commands that copy them."""
@@ -136,7 +143,7 @@ class LogSource(MigrationSource):
         return commands
 
     def enable_patches(self, in_flight: Container[bytes]) -> None:
-        """Switch to incremental patches for large values, and skip the keys in `in_flight`."""
+        """Copy large values incrementally from now on, and hold back the keys in `in_flight`."""
         self._in_flight = in_flight
 
     def postpone(self, keys: list[bytes]) -> None:
@@ -174,7 +181,7 @@ class LogSource(MigrationSource):
         return not self.machine.context.txns.has_pending
 
     def freeze(self, since: int, absent: Sequence[int]) -> None:
-        """Append a freeze command, after which the log rejects writes routed under an older catalogue."""
+        """Propose a freeze command, after which the log rejects writes routed under an older catalogue."""
 
         def on_reply(replies: list[bytes]) -> None:
             if self._pending_freeze == since:  # Otherwise the reply belongs to a freeze that was cancelled.

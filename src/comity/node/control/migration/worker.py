@@ -41,8 +41,8 @@ from comity.store.commands.migration import DELETE_MIGRATED, EXPORT_KEY, as_elem
 from comity.store.errors import CommandError
 
 MIN_BATCH, MAX_BATCH = 16, 512
-"""The limits of the batch size, in keys. It adapts to `TARGET_LATENCY_NS`, because clients queue
-behind it.
+"""The limits of the number of keys per batch. The size adapts to keep a batch within `TARGET_LATENCY_NS`,
+because client requests queue behind it.
 """
 TARGET_LATENCY_NS = 10 * MILLISECOND_NS
 THROTTLE_LATENCY_NS = 4 * MILLISECOND_NS
@@ -120,7 +120,7 @@ class MigrationWorker:
         self.ready_targets: set[int] = set()
         """The targets that have answered a probe and can accept keys."""
         self.probe_retry_ns: dict[int, int] = {}
-        """The time of the next probe for each target that is not ready yet."""
+        """The time of the next probe for each target whose last probe failed or is still to be sent."""
         self.blind_only: set[int] = set()
         """Targets whose protocol rejects DEL because it accepts only blind writes."""
         self.stopped = False
@@ -195,7 +195,11 @@ class MigrationWorker:
         return self.inflight_commands < 2 * self.batch_size and self.inflight_bytes < MAX_INFLIGHT_BYTES
 
     def _copy(self) -> None:
-        """Copy the next batch. The stage is done when few changed keys remain, or none after the freeze."""
+        """Copy the next batch of keys, and update `done` when none is left.
+
+        The copying stage is done when few keys have changed since the last pass, or after
+        `MAX_CATCH_UP_ROUNDS`. The frozen stage is done when none has.
+        """
         if not self._can_send():
             return
         if self._send_next_sessions() or self._copy_next_batch():
@@ -226,7 +230,9 @@ class MigrationWorker:
             self.deadline_ns = 0
 
     def _targets_take_patches(self) -> bool:
-        """Return whether all targets can apply COMITY.PATCH. A register is always written whole."""
+        """Return whether large values may be copied with COMITY.PATCH: all targets are logs, and no external
+        backend is involved.
+        """
         return (
             self.context.format >= WITH_ENTRY_FORMATS
             and not self.verifies
@@ -358,8 +364,8 @@ class MigrationWorker:
         self._send(number, [command], on_done=response)
 
     def _clean_up(self) -> None:
-        """Delete the migrated keys from a source that is kept; otherwise wait for its transactions
-        to finish.
+        """Delete the migrated keys from a source group that stays in use. For a group that will be removed,
+        wait for its transactions to finish.
         """
         source = self.source.group.number
         if source not in self.migration.retained_sources:
