@@ -76,8 +76,9 @@ def update(context: VectorClock, versions: Iterable[DottedVersion], node: int) -
 class VersionSet(msgspec.Struct, Generic[V], frozen=True):
     """The siblings of one value on a replica and their causal context, in one compact structure.
 
-    `entries` has (node, count, values), sorted by node. The context includes `count` writes that `node`
-    coordinated. `values` belong to the latest of them, newest first; earlier ones have been superseded.
+    `entries` has (node, count, values), sorted by node. The context includes the first `count` writes that
+    `node` coordinated. `values` are those of the most recent of these writes, newest first; the earlier ones
+    have been superseded.
 
     Dots must never be reused: replicas need distinct node IDs, and one that loses its disk needs a new ID.
     """

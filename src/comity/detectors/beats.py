@@ -33,10 +33,10 @@ class Peer:
 class BeatDetector(Detector):
     """Sends a heartbeat to every member each interval, and monitors theirs.
 
-    A silent member becomes suspect and then dead according to `timeouts`, and any message revives it. The
-    detector is therefore eventually perfect if delays are eventually bounded. The first heartbeat is
-    jittered, so that nodes started together do not send together. A higher `incarnation`, after a restart,
-    resets what others know about this node.
+    A silent member becomes suspect and then dead according to `timeouts`, and a new heartbeat or other
+    traffic revives it. The detector is therefore eventually perfect if delays eventually stay within the
+    timeouts. The first heartbeat is jittered, so that nodes started together do not send together. A higher
+    `incarnation`, after a restart, resets what others know about this node.
     """
 
     def __init__(

@@ -69,7 +69,7 @@ class Detector(abc.ABC):
 
     @abc.abstractmethod
     def on_timer(self, now_ns: int) -> None:
-        """Send the messages and process the timeouts that are due."""
+        """Queue the messages and process the timeouts that are due."""
 
     def drain(self, now_ns: int) -> DetectorOutput:
         """Return and clear the pending output."""

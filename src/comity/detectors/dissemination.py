@@ -21,7 +21,9 @@ _Key = tuple[NodeId, NodeId]
 
 @functools.lru_cache(maxsize=4096)
 def times_to_send(retransmit: int, members: int) -> int:
-    """Return ceil(lambda * ln(members + 1)), after which all members probably have an update (SWIM 4.1)."""
+    """Return how often each update is sent: ceil(retransmit * ln(members + 1)), enough to reach all (SWIM
+    4.1).
+    """
     return max(1, math.ceil(round(retransmit * math.log(members + 1), 6)))
 
 
@@ -52,7 +54,10 @@ class UpdateBuffer:
         return sum(len(row) for row in self._rows)
 
     def add(self, update: Update) -> None:
-        """Buffer an update. Suspicions of the same incarnation by other sources stay, as confirmations."""
+        """Buffer an update, replacing earlier ones about its member.
+
+        If it is a suspicion, other sources' suspicions of the same incarnation stay, as confirmations.
+        """
         for source, item in list(self._items.get(update.node, {}).items()):
             held = item.update
             same = held.status == update.status == Status.SUSPECT

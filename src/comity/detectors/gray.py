@@ -112,7 +112,9 @@ class GrayFailures:
                 del self._symptoms[key]
 
     def findings(self, now_ns: int) -> tuple[Finding, ...]:
-        """Return the current findings, sorted by node. Only the worst minority of nodes is ever blamed."""
+        """Return the confirmed gray failures, sorted by node. At most a minority of nodes, the worst, is
+        blamed.
+        """
         self._update_symptoms(now_ns)
         counting = [(key, symptom) for key, symptom in self._symptoms.items() if symptom.confirmed]
         worst: dict[NodeId, int] = {}
@@ -172,8 +174,10 @@ class GrayFailures:
                 seen[key] = (1000 * own_ns // median_ns, detail)
 
     def _one_way_links(self, fresh: Mapping[NodeId, Report], seen: dict[_Key, tuple[int, str]]) -> None:
-        """Find one-way links, and blame a node instead if at least two, and half, of its links are
-        affected.
+        """Add a symptom to `seen` for each one-way link.
+
+        If at least two, and at least half, of a node's links fail in the same direction, blame that node
+        instead.
         """
         lost: list[tuple[NodeId, NodeId]] = [
             (source, target)

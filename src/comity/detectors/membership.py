@@ -80,7 +80,7 @@ class MemberTable:
         return None
 
     def random_helpers(self, count: int, target: NodeId) -> list[NodeId]:
-        """Return up to `count` random live members other than `target`."""
+        """Return up to `count` random members other than `target` that are neither suspect nor dead."""
         able = [node for node in self._order if self.rows[node].status is Status.ALIVE and node != target]
         for place in range(min(count, len(able))):
             other = place + self.stream.below(len(able) - place)

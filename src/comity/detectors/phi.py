@@ -130,7 +130,9 @@ class PhiDetector(BeatDetector):
         return phi_of((now_ns - self._peers[node].last_contact_ns - mean_ns) / std_ns)
 
     def estimate(self, node: NodeId) -> tuple[int, int]:
-        """Return the mean and standard deviation of a member's intervals, with the options' adjustments."""
+        """Return the mean (plus `pause_ns`) and deviation (at least `min_std_ns`) of a member's heartbeat
+        intervals.
+        """
         window = self._windows[node]
         return window.mean_ns + self.options.pause_ns, max(window.std_ns, self.options.min_std_ns)
 

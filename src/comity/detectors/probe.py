@@ -6,7 +6,10 @@ from comity.replica import NodeId
 
 
 class Probe:
-    """The current period's probe. `helpers` probe indirectly, and `silent_helpers` have sent no nack yet."""
+    """The local node's probe of `target` in the current protocol period.
+
+    `helpers` were asked to probe it indirectly, and `silent_helpers` are those that have sent no nack yet.
+    """
 
     __slots__ = ("acknowledged", "helpers", "indirect_at_ns", "number", "silent_helpers", "target")
 
@@ -20,7 +23,9 @@ class Probe:
 
 
 class Relay:
-    """An indirect probe on behalf of `origin`, which knows it as `number`. A nack is due at `nack_ns`."""
+    """An indirect probe of `target` on behalf of `origin`, whose probe has `number`. A nack is due at
+    `nack_ns`.
+    """
 
     __slots__ = ("expires_ns", "nack_ns", "number", "origin", "target")
 

@@ -31,8 +31,8 @@ def _share(confirmations: int, wanted: int) -> int:
 def timeout(min_ns: int, max_ns: int, confirmations: int, wanted: int) -> int:
     """Return Lifeguard's timeout, max(Min, Max - (Max - Min) * log(C + 1) / log(K + 1)).
 
-    It is long while only one member, which may itself be slow, suspects. It is shortest after `wanted`
-    independent confirmations.
+    C is `confirmations` and K is `wanted`. The timeout is longest while there is only one suspecting member,
+    which may itself be slow, and shortest after K independent confirmations.
     """
     if confirmations >= wanted:
         return min_ns
@@ -40,7 +40,9 @@ def timeout(min_ns: int, max_ns: int, confirmations: int, wanted: int) -> int:
 
 
 class Suspicion:
-    """The suspicion timer of one member. `sources` are the suspecting nodes; all but the first confirm."""
+    """The suspicion timer of one member. `sources` are the suspecting nodes; all but the first are
+    confirmations.
+    """
 
     __slots__ = ("incarnation", "max_ns", "min_ns", "since_ns", "sources", "wanted")
 
@@ -52,7 +54,7 @@ class Suspicion:
         source: NodeId,
         members: int,
     ) -> None:
-        """Start a suspicion. `members` counts the nodes that are not dead, including this one and the
+        """Start a suspicion. `members` counts the nodes that are not dead, including the local one and the
         suspect.
         """
         self.incarnation = incarnation

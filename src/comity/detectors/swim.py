@@ -82,7 +82,7 @@ class Swim(Detector):
         self._schedule()
 
     def leave(self, now_ns: int) -> None:
-        """Leave the group (SWIM 3.2): gossip that this node is dead, and stop refuting."""
+        """Leave the group (SWIM 3.2): queue gossip that this node is dead, and stop refuting."""
         self.left = True
         self.updates.add(Update(self.node, Status.DEAD, self.incarnation, self.node))
 
@@ -216,9 +216,7 @@ class Swim(Detector):
                 del self._relays[number]
 
     def on_contact(self, now_ns: int, node: NodeId) -> None:
-        """Count other traffic as an ack of the current probe. Only the suspect itself can refute a
-        suspicion.
-        """
+        """Count other traffic from the current probe's target as an ack. This does not clear a suspicion."""
         if self.probe is not None and node == self.probe.target:
             self._on_probe_acked(self.probe)
             self._schedule()
@@ -258,8 +256,8 @@ class Swim(Detector):
             self._apply_update(now_ns, update)
 
     def _is_stale(self, update: Update, row: MemberState) -> bool:
-        """Return True if an update is neither newer than the stored state nor a new confirmation, as most
-        are.
+        """Return True if an update is neither newer than the stored state nor a new confirmation of a
+        suspicion.
         """
         if update.incarnation != row.incarnation:
             return update.incarnation < row.incarnation

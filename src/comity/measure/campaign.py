@@ -44,7 +44,7 @@ def count_simulations(plans: Sequence[Plan], seeds: Sequence[int]) -> int:
 def measure_all(
     plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", notify: Notify = silent
 ) -> Iterator[Measurement | None]:
-    """Yield None for each finished simulation, then each plan's results in order.
+    """Yield None after each finished simulation, then one `Measurement` per plan, in the order of `plans`.
 
     Raises `MeasurementFailed`. If workers were lost, skips the affected plans and raises `Unfinished` at the
     end.
@@ -91,8 +91,9 @@ def measure_failovers(
     backend: str = "loky",
     notify: Notify = silent,
 ) -> Iterator[FailoverTrial | list[FailoverSummary]]:
-    """Yield each failover trial as it ends, then the summaries in the order of `kinds`. Raises
-    `Unfinished`.
+    """Yield each failover trial as it ends, then one list of summaries in the order of `kinds`.
+
+    Raises `Unfinished` if workers were lost.
     """
     tasks = [
         (kind, topology, victim, way, seed, deadline_ms)

@@ -193,8 +193,8 @@ class Probes:
     def write(self, node: int) -> Sample:
         """Write the next version of one of this node's keys.
 
-        A one-time key is written instead if all of them are busy, and every second time if
-        `writes_one_time_keys`.
+        A fresh key that is never written again is used instead if all of the node's keys have a write in
+        flight, and on every second call if `writes_one_time_keys`.
         """
         keys = self.keys[node]
         turn = self._next(WRITE, node, 2 * len(keys))

@@ -82,7 +82,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     steady_ms: int = 6_000
     partition_ms: int = 12_000
     settle_ms: int = 5_000
-    """Time after the partition starts from which each side's behavior counts as its steady state."""
+    """Time that each side gets to detect the partition. Later requests count towards its settled
+    statistics.
+    """
     deadline_ms: int = 2_500
     """The nodes' request deadline."""
     after_ms: int = 40_000
@@ -115,7 +117,9 @@ class Observation(msgspec.Struct, frozen=True, array_like=True):
     took_us: int
     age_us: int = 0
     behind: int = 0
-    """For a stale read, the number of acknowledged versions missed. `age_us` is the age of the oldest."""
+    """For a stale read, the number of acknowledged versions missed. `age_us` is the age of the oldest of
+    them.
+    """
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
@@ -139,7 +143,10 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RoundTripCounts(msgspec.Struct, frozen=True, kw_only=True):
-    """The median number of round trips of a read and of a write through each node, in order of node ID."""
+    """The median number of round trips of a read and of a write through each node, in order of node ID.
+
+    The count is -1 for a node at which no such request succeeded.
+    """
 
     reads: tuple[float, ...]
     writes: tuple[float, ...]
@@ -275,7 +282,10 @@ def _staleness(probes: Probes, sample: Sample) -> tuple[int, int]:
 
 
 def missed_versions(key: Key, requested_ns: int, seen: int) -> tuple[int, int]:
-    """Return (age of the oldest, count) of the versions above `seen` acknowledged before `requested_ns`."""
+    """Return (age of the oldest in ns, count) of the acknowledged versions that a read missed.
+
+    The read was sent at `requested_ns` and returned version `seen`.
+    """
     newest = bisect_left(key.acknowledged, (requested_ns, 0))
     first = bisect_right(key.acknowledged, seen, key=lambda each: each[1])
     if first >= newest:

@@ -15,7 +15,9 @@ MAJORITY = "majority"
 
 ROUND_TRIP_SLACK = 0.2
 MIN_AVAILABILITY = 0.99
-"""A side counts as available from this success rate on, and as unavailable up to one minus it."""
+"""A side of a partition is available at this success rate or above, and unavailable at up to 1 minus this
+rate.
+"""
 VIEW_CHANGE_MS = 3_000
 """Allowance for a view change: a second to suspect a node, one to elect a metadata leader, and two catalogue
 updates.
@@ -64,8 +66,8 @@ class Side(msgspec.Struct, frozen=True, kw_only=True):
     runs: tuple[float, ...]
     """Each run's write success rate in the settled period."""
     first_answer_ms: float
-    """Time from the partition to a node's first success, at worst over all nodes and runs; -1 if one had
-    none.
+    """Time from the partition until every node had completed a read and a write, in the worst run; -1 if
+    never.
     """
     first_refusal_ms: float
     """Time from the partition to the earliest error reply; -1 if there was none."""

@@ -18,30 +18,31 @@ from typing import NamedTuple
 from comity.placement.machines import UNLABELLED, Machine
 
 IDLE_REPLICAS_LOAD = 0.05
-"""The utilization charged for all replicas of an average node even when idle, so that replica counts are
-balanced too. Under load it matters little.
+"""The CPU utilization charged to an average node for hosting its replicas even when they are idle, so that
+replica counts are balanced too. Under load it matters little.
 """
 START_THRESHOLD = 0.3
 """The relative load difference that triggers rebalancing. Equal nodes appear to differ by a fifth if each
 measurement is off by a tenth.
 """
 FOLLOW_UP_THRESHOLD = 0.15
-"""The lower trigger right after a rebalancing, which reveals the load that does not come from groups."""
+"""The lower threshold used right after a rebalancing, whose result reveals load that groups do not cause."""
 MIN_IMBALANCE = 0.08
 """The relative load difference below which no step is ever planned."""
 MIN_GAIN = 0.2
 """A step must relieve a node by more than this fraction of its average load per group."""
 MIN_SAMPLE_SHARE = 0.05
-"""Below this fraction of the busiest node's command rate, overhead dominates and a node's cost is not
-measured.
+"""A node with less than this fraction of the highest work of any node is assumed to have the median cost per
+command, because overhead dominates its own measurement.
 """
 MAX_STEPS = 32
 
 
 class GroupLoad(NamedTuple):
-    """A group's placement and its commands per second.
+    """A replication group's placement and its commands per second.
 
-    An empty `allowed_nodes` pins the group. With `has_leader`, the first of `nodes` is the leader.
+    Replicas may move to `allowed_nodes`; if it is empty, the group is pinned. With `has_leader`, the first of
+    `nodes` is the leader.
     """
 
     name: str
@@ -115,8 +116,9 @@ class _Costs:
         self._usual = known[len(known) // 2] if known else 0.0
 
     def of(self, commands: float, node: int) -> float:
-        """Return the utilization that a command rate causes on a node, using the median cost if
-        unmeasured.
+        """Return the CPU utilization that a command rate causes on a node.
+
+        A node whose cost per command was not measured gets the median cost.
         """
         return commands * self._command.get(node, self._usual)
 
@@ -167,6 +169,8 @@ def _candidate_steps(group: GroupLoad, node: int, takers: Collection[int], costs
 
 
 def _shared_labels(nodes: Sequence[int], machines: Mapping[int, Machine]) -> int:
-    """Return how many location labels these nodes have in common, counting each repeat."""
+    """Return how often a location label of one of these nodes repeats on another. Lower means
+    better spread.
+    """
     labels = Counter(item for node in nodes for item in machines.get(node, UNLABELLED).labels.items())
     return sum(count - 1 for count in labels.values())

@@ -14,7 +14,9 @@ from typing import Protocol, TypeVar
 VIRTUAL_NODES = 100
 """The points per node on the hash ring. With this many, the nodes' shares differ by about a tenth."""
 LOAD_BOUND = 1.25
-"""With consistent hashing, a node takes at most this multiple of the average load."""
+"""With consistent hashing, a node gets a request only while its load is below this multiple of the
+average.
+"""
 
 RandomSource = Callable[[], float]
 """Returns a random number in [0, 1)."""

@@ -1,4 +1,6 @@
-"""Replica placement: spreads each group across failure domains, and groups evenly across nodes."""
+"""Replica placement: spreads each replication group across failure domains, and groups evenly
+across nodes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shard map of a keyspace, which assigns each key to a group."""
+"""The shard map of a keyspace, which assigns each key to a replication group."""
 
 from __future__ import annotations
 
@@ -28,11 +28,16 @@ def _itself(key: bytes) -> bytes:
 
 
 PARTITIONS: dict[str, Callable[[bytes], bytes]] = {WHOLE: _nowhere, HASH: _slot, RANGE: _itself}
-"""For each partitioning, the function that maps a key to its point. Points compare as bytes."""
+"""For each partitioning, the function that maps a key to its point (its position in the shard map),
+as bytes.
+"""
 
 
 class Shards(msgspec.Struct, frozen=True, array_like=True):
-    """A keyspace's shard map. Group `groups[i]` owns the points from `starts[i]` up to the next start."""
+    """A keyspace's shard map. Group `groups[i]` owns the points from `starts[i]` up to the next start.
+
+    A key's point is its hash slot or the key itself, depending on `partition`; see `PARTITIONS`.
+    """
 
     partition: str
     starts: tuple[bytes, ...]

@@ -23,7 +23,7 @@ from comity.simulator.simulation import Result
 from comity.workers import Notify, silent, spread
 
 COLLECT_EVERY = 50_000
-"""Number of allocations between two garbage collections in a worker."""
+"""Net container allocations between two collections of the youngest garbage collector generation."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,12 +36,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     duration_ms: int = 8_000
     per_second: int = 50
     mutant: str = ""
-    """The name of a deliberate bug to insert. The mutant also sets the faults, nodes, duration and rate."""
+    """The name of a deliberate bug to insert. The mutant then sets the protocol, faults, size, duration and
+    rate.
+    """
     bug: bool = True
     """If False, run the mutant's scenario without inserting its bug."""
     liars: int = 0
     lies: tuple[str, ...] = ()
-    """The misbehaviors of the `liars` Byzantine nodes; see `with_liars`."""
+    """The misbehaviors of the Byzantine nodes, whose number is `liars`; see `with_liars`."""
     mixed: bool = False
     """Whether every case includes a rolling upgrade; see `faults.mixed_versions`."""
     choice: Choice = Choice()
@@ -140,7 +142,9 @@ class Summary(msgspec.Struct, kw_only=True):
 
     @property
     def confidence(self) -> Confidence:
-        """Statistical confidence of the run. Any seed without a verdict counts as a possible failure."""
+        """The run's statistical confidence. It has no failure rate bound if any seed failed or had no
+        verdict.
+        """
         inconclusive = self.failures or self.lost or self.unknown_keys or not self.operations.get("ok")
         return self.covered.confidence(self.protocol, bool(inconclusive))
 
@@ -222,8 +226,9 @@ class MutantSearch(msgspec.Struct, frozen=True, kw_only=True):
 def hunt(
     mutant: str, *, first: int = 0, seeds: int = 300, healthy: int = 3, source: str = ""
 ) -> MutantSearch:
-    """Run a mutant on successive seeds until one catches it. Also run `healthy` control seeds without the
-    bug.
+    """Run a mutant on up to `seeds` successive seeds, until one catches it.
+
+    As a control, first run its scenario without the bug on `healthy` seeds.
     """
     simulated_ms = 0
     wrong: dict[int, Violation] = {}

@@ -28,7 +28,7 @@ SIGNIFICANCE_LEVEL = 0.05
 
 
 class MixedMessages:
-    """Placeholder type for a turn that received messages of more than one type."""
+    """Stands for the received message type when a replica got several types in one event loop turn."""
 
 
 class Coverage:
@@ -132,7 +132,7 @@ class Confidence(msgspec.Struct, frozen=True):
     """The statistical strength of a test run."""
 
     failing_share_below: float | None
-    """95 % upper confidence bound on the fraction of failing seeds. None if any seed failed or none ran."""
+    """95 % upper confidence bound on the fraction of failing seeds. None unless seeds ran and all passed."""
     states: Novelty
     behaviours: Novelty
     newest_behaviour: str
@@ -140,7 +140,9 @@ class Confidence(msgspec.Struct, frozen=True):
 
 
 class CoverageTotals(msgspec.Struct):
-    """Coverage of many simulations: each state or behaviour maps to (lowest seed, number of seeds)."""
+    """Coverage of many simulations. Each state or behaviour maps to (lowest seed that reached it, seed
+    count).
+    """
 
     seeds: set[int] = set()
     states: dict[int, tuple[int, int]] = {}

@@ -24,7 +24,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - state-machine-safety: different entries were applied at one index.
     - election-safety: two nodes led the same term.
     - invariant: a replica or node failed an internal check.
-    - linearizability, level, session, order, total, elements: clients saw impossible results.
+    - linearizability, level, session, order, total, elements, transactions: clients saw impossible results.
+    - cache, message: a client missed a cache invalidation, or got a Pub/Sub message twice or out of order.
     - reply: a client got an error that a correct node never returns.
     - digest: replicas have different data at the same index.
     - corruption: recovery accepted a damaged log, or rejected an intact one.
@@ -32,7 +33,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - exception: the program raised an unexpected exception.
     - format: a frame did not survive encoding, or stored state was too new for its node.
     - double-vote: an honest replica signed two votes in one step.
-    - time: a log's time is far ahead of all clocks.
+    - time: a log's time is far ahead of all clocks, or a key does not expire.
     """
     detail: str
     """A human-readable explanation."""

@@ -26,7 +26,7 @@ from comity.simulator.workloads.plan import clients_of, operations_of
 
 QUICK_TURNS_US = (20, 400)
 MEMBERSHIP = frozenset({"transfer", "remove", "replace"})
-"""Faults that reconfigure the metadata group. They are left out when another keyspace is under test."""
+"""Faults that reconfigure the metadata group. They are used only if the `default` keyspace is under test."""
 
 
 def case_of(
@@ -40,7 +40,7 @@ def case_of(
 ) -> Case:
     """Generate the case for `seed`, deterministically.
 
-    A fifth of the cases include a rolling upgrade; `mixed` forces one.
+    A fifth of the cases include a rolling upgrade, and `mixed` forces one, except with an external backend.
     """
     trial = trial_of(protocol)
     settings, faults = plan(SeededRng(seed, "faults"), nodes, duration_ms)

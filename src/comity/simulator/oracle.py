@@ -23,7 +23,9 @@ class Oracle:
         self.entries = 0
 
     def watch(self, node: int, group: LogReplica) -> None:
-        """Wrap a replica's `take` so that the effects of each turn are checked."""
+        """Wrap the `take` method of a replica's core, to check the entries it applies and the terms
+        it leads.
+        """
         core: Any = group.core
         take = core.take
         name = group.name if not group.number else f"{group.name} ({group.number})"

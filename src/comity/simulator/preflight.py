@@ -27,7 +27,7 @@ class _BuildError(Exception):
 
 
 def startup_failure(case: Case) -> str | None:
-    """Return why the protocol of a case cannot be started, or None if it starts."""
+    """Return why the protocol of a case cannot be started, or None if it starts or needs no check."""
     include(case.source)
     trial = trial_of(case.protocol)
     if not trial.prefix or trial.chartered:

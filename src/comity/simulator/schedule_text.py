@@ -70,7 +70,7 @@ WRITES = ("set", "cas", "setnx", "getset", "append", "pair", "put")
 MAX_DURATION_MS = 600_000
 MAX_NODES = 15
 MAX_DESCRIBED_EVENTS = 12
-"""A case with more events than this is not described."""
+"""`describe_case` returns no lines for a case with more events than this."""
 
 
 class ScheduleError(ValueError):

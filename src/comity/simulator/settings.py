@@ -22,7 +22,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     reorder: float = 0.0
     """`loss`, `duplicate` and `reorder` are probabilities per peer frame."""
     loop_us: tuple[int, int] = (20, 1500)
-    """Minimum and maximum delay between an input event and the turn that handles it."""
+    """Minimum and maximum delay between an input event and the node's event loop turn that handles it."""
     fsync_us: tuple[int, int] = (150, 1_500)
     """Minimum and maximum duration of a WAL fsync."""
     job_us: tuple[int, int] = (500, 20_000)
@@ -46,7 +46,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     replicas: int = 0
     """Replicas of the keyspace under test; 0 for all nodes."""
     remembered: int = 0
-    """Number of clients whose CLIENT ONCE requests are remembered; 0 for the default."""
+    """Number of clients whose CLIENT ONCE requests are remembered for deduplication; 0 for the default."""
     earlier: tuple[int, ...] = ()
     """Nodes that run the previous release until an "upgrade" fault."""
     latencies_us: tuple[tuple[int, ...], ...] = ()
@@ -119,9 +119,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Client(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A simulated client: its initial node, consistency level, RESP version, and whether it uses
-    CLIENT ONCE.
-    """
+    """A simulated client: its initial node, consistency level and RESP version (`protocol`)."""
 
     number: int
     node: int
@@ -158,7 +156,11 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def checks_clocks(self) -> bool:
-        """Whether nodes correct their clocks. Cases with only `jump` test the protocols under that skew."""
+        """Whether nodes correct their clocks by their peers'.
+
+        They do not if the case has a "jump" fault but no "wrong-clock", so that protocols are tested under
+        that skew.
+        """
         kinds = {fault.kind for fault in self.faults}
         return "wrong-clock" in kinds or "jump" not in kinds
 

@@ -111,7 +111,8 @@ INCLUDED: dict[str, Trial] = {}
 
 
 def trial_of(name: str, protocols: dict[str, Protocol | KeyedProtocol] | None = None) -> Trial:
-    """Return the profile called `name`, or the default one of that protocol in `protocols`. Raises
-    `KeyError`.
+    """Return the profile called `name`, or else the default profile of the protocol `protocols[name]`.
+
+    Raises `KeyError` if there is neither.
     """
     return _ALL.get(name) or INCLUDED.get(name) or with_defaults((protocols or {})[name], Declared())

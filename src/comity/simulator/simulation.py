@@ -79,7 +79,11 @@ def create_keyspace(cluster: Cluster) -> None:
 
 
 def _creation_failure(cluster: Cluster, creator: SimulatedClient) -> str:
-    """Return why the keyspace does not exist. A repeated KEYSPACE CREATE only finds the first one pending."""
+    """Return why the keyspace does not exist.
+
+    The creator's last reply may not tell, because a retried KEYSPACE CREATE only reports that the name is
+    taken.
+    """
     if cluster.move_failure:
         return f"its first write failed: {cluster.move_failure}"
     if creator.last is None or "there is a keyspace" in str(creator.last):
@@ -208,7 +212,9 @@ class Simulation:
             check_expiry(self.cluster)
 
     def _restore_members(self) -> bool:
-        """Add removed members back as voters. Return True while that is still in progress."""
+        """Periodically request that a removed member become a voter again. Return True until all
+        are voters.
+        """
         leader = self.cluster.leader()
         if leader is None or leader.host is None:
             return True
@@ -285,10 +291,10 @@ class Simulation:
         )
 
     def _format_blocker(self, live: list[Process]) -> str | None:
-        """Return why the nodes do not yet write the newest common format, or None. Finalize a pending
-        upgrade.
+        """Return why the nodes do not yet write the newest format that all support, or None if they do.
 
-        A permanently failed node may legitimately block the upgrade.
+        If a rolling upgrade is pending, also request its finalization. A permanently failed node may
+        legitimately block the upgrade, so the result is None then.
         """
         hosts = [process.host for process in live if process.host is not None]
         newest = min(host.config.formats.newest for host in hosts)
@@ -328,7 +334,9 @@ class Simulation:
         return None
 
     def _final_reads(self, deadline: int) -> None:
-        """Read every key once more to expose lost writes, then check caches, queues and counters."""
+        """Read the checked keys once more to expose lost writes, write once, then check caches, queues and
+        counters.
+        """
         keys = sorted(
             {operation.key for operation in self.case.operations if operation.kind in FINAL_READ_KINDS}
         )
@@ -392,7 +400,10 @@ class Simulation:
         return entries * len(self.case.clients) * (found.view.epoch - 1)
 
     def _check_histories(self) -> int:
-        """Check each recorded history against its consistency model. Return the number of undecided keys."""
+        """Check each recorded history against its consistency model. Raises `ViolationFound`.
+
+        Return the number of keys for which the linearizability checker hit its search limit.
+        """
         limits = Limits(time_ns=None, states=CHECK_STATES, clock_ns=_stopped_clock)
         report = check_history(self.cluster.history(), KeyValue(), limits)
         if report.status is Status.VIOLATION:

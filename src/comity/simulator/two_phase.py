@@ -60,7 +60,9 @@ class TxnOutcome(msgspec.Struct, frozen=True):
 
     @property
     def blocked(self) -> bool:
-        """Whether clients had to wait for the coordinator to restart."""
+        """Whether a client waited for over half of the coordinator's downtime, and so presumably for its
+        restart.
+        """
         return self.waited_ms > DOWNTIME_MS / 2
 
 

@@ -46,7 +46,7 @@ class Quantiles(msgspec.Struct, frozen=True):
 
 
 class FalsePositives(msgspec.Struct, frozen=True):
-    """False suspicions and false deaths per observer and hour, summed over all its peers.
+    """Rates of wrongly declaring a peer suspect or dead, per observing node and hour, summed over its peers.
 
     `node_hours` is the observation time simulated. `messages` and `size` (bytes) are sent per node and
     second.
@@ -80,8 +80,10 @@ class Row(msgspec.Struct, frozen=True):
 
 
 class Effort(msgspec.Struct, frozen=True):
-    """The simulation budget at one cluster size: runs with and without crashes, and the latter's lengths by
-    scenario.
+    """The simulation budget at one cluster size.
+
+    `crash_runs` runs measure detection time. Each crash-free scenario gets `runs` runs, whose length is
+    `run_ns[scenario name]`.
     """
 
     crash_runs: int
@@ -93,8 +95,8 @@ CRASH_RUN_NS = 54 * SECOND_NS
 
 
 WARMUP_NS = 18 * SECOND_NS
-"""Events before this time are ignored, because no detector can have timed out yet. SWIM needs 17 s at 1,000
-nodes.
+"""False positives count only from this time on, because no detector can time out much earlier. SWIM needs 17
+s at 1,000 nodes.
 """
 
 
@@ -146,8 +148,9 @@ def _row(contender: Contender, nodes: int, seed: int) -> Row:
 def detections(
     contender: Contender, scenario: Scenario, nodes: int, duration_ns: int, seed: int
 ) -> list[tuple[int | None, int | None]]:
-    """Return, for each crash, the time until the first and until all survivors declared the node dead, or
-    None.
+    """Return, per crash, the nanoseconds until the first survivor and until all survivors declared it dead.
+
+    None means never. For an all-to-all detector, at most `MAX_VICTIMS` crashes are measured.
     """
     if contender.all_to_all:
         links = Links(contender, scenario, nodes, duration_ns, seed)
@@ -198,8 +201,8 @@ def traffic(
 def false_positives(
     contender: Contender, scenario: Scenario, nodes: int, runs: int, duration_ns: int, seed: int
 ) -> FalsePositives:
-    """Measure false suspicions and deaths among healthy nodes. A slow member is neither observer
-    nor subject.
+    """Measure how often healthy nodes are wrongly declared suspect or dead, ignoring verdicts by or on a slow
+    node.
     """
     suspicions = deaths = 0.0
     observed_ns = messages = size = 0
@@ -226,8 +229,10 @@ def false_positives(
 
 
 def _sampled(links: Links, scenario: Scenario, seed: int) -> tuple[list[StatusChange], float, int]:
-    """Simulate a random sample of links. Return their status changes, each link's weight and the observer
-    count.
+    """Simulate a random sample of links.
+
+    Return their status changes, the number of links that each sampled one stands for, and the number of
+    observers.
     """
     stream = SeededRng(seed, f"sample {scenario.name} {links.nodes}")
     healthy = list(range(2 if scenario.slow else 1, links.nodes + 1))

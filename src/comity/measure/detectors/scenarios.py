@@ -29,7 +29,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     delay_ns: tuple[int, int] = (200_000, 2 * MILLISECOND_NS)
     """Range of the uniformly distributed message delay."""
     crash_share: float = 0.0
-    """Fraction of nodes that crash permanently at random times. At least one crashes, and at least two
+    """Fraction of nodes that crash permanently at random times. If nonzero, at least one crashes and two
     survive.
     """
     pause_every_ns: int = 0
@@ -87,7 +87,9 @@ def skip_window(windows: Windows, time_ns: int) -> int:
 
 
 class NodeFaults:
-    """The crashes, pauses and message blocks of each node in one run. Identical for all detectors."""
+    """When each node crashes, is paused, or has its messages held back in one run. Identical for all
+    detectors.
+    """
 
     def __init__(self, scenario: Scenario, nodes: int, duration_ns: int, seed: int) -> None:
         self.crashes: dict[int, int] = {}
@@ -118,8 +120,8 @@ class NodeFaults:
 
 
 def _pauses(stream: SeededRng, duration_ns: int, scenario: Scenario) -> Windows:
-    """Generate pauses that start with equal probability every 100 ms, so that short runs get the
-    same rate.
+    """Generate one node's pauses. Each 100 ms step starts one with equal probability, however short
+    the run.
     """
     begins: list[int] = []
     ends: list[int] = []

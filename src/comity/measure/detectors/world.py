@@ -21,8 +21,9 @@ class StatusChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Run(msgspec.Struct):
-    """The status changes of one run, and the messages and bytes sent, including lost ones but no UDP or IP
-    headers.
+    """The status changes of one run, and the number and total bytes of the messages sent.
+
+    Lost messages are counted. UDP and IP headers are not.
     """
 
     seen: list[StatusChange]
@@ -133,5 +134,7 @@ class DetectorCluster:
 
 
 def delivery_time(fates: NodeFaults, node: NodeId, arrives_ns: int) -> int:
-    """Return when `node` handles a message that arrives at `arrives_ns`, after any pause or block."""
+    """Return when `node` handles a message that arrives at `arrives_ns`, waiting out pauses and held
+    messages.
+    """
     return skip_window(fates.blocks(node), skip_window(fates.pauses(node), arrives_ns))

@@ -157,7 +157,7 @@ class ProtocolAttacker(FaultyNode):
         return [self.stream.pick(forged)]
 
     def mutated(self, body: bytes) -> bytes:
-        """Alter one field of a message and, if it is a vote, sign it again."""
+        """Alter one field of a message. If the result is a vote, sign it again."""
         changed = super().mutated(body)
         vote = messages.read(_VOTE, changed)
         return changed if vote is None else encode(self._signed(vote))

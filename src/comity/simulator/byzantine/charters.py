@@ -1,4 +1,5 @@
-"""The charter and signing keys of a simulated Byzantine keyspace.
+"""The charter (the operator-signed list of replicas and clients) and signing keys of a simulated Byzantine
+keyspace.
 
 Signatures are idealized, as in the papers: a hash that simulated attackers compute only for their own keys.
 Ed25519 would dominate the run time, and the unit and chaos tests cover it.
@@ -52,8 +53,8 @@ def faulty_node_for(case: Case, host: Host, control: bool) -> FaultyNode:
 def charter_of(case: Case) -> Charter:
     """Return the signed charter for a case, with every node as a replica.
 
-    If there are ordinary clients, only honest replicas accept them. A Byzantine replica that did could issue
-    valid writes of its own, which no history would contain.
+    If the case has ordinary (non-BFT) clients, only honest replicas accept them. A Byzantine replica that
+    accepted them could issue valid writes of its own, which no client history would contain.
     """
     stock = not all(client.doubts for client in case.clients)
     replicas = {

@@ -30,7 +30,9 @@ class ReplicaConnection(RespConnection):
         self.busy = False
 
     def send(self, order: bytes) -> None:
-        """Send a signed request, unless it was sent already or the previous one is still unanswered."""
+        """Send a signed request, unless it was sent already, the previous one is unanswered, or the node is
+        down.
+        """
         process = self.cluster.processes[self.node]
         if self.busy or order in (b"", self.last_sent) or process.host is None:
             return

@@ -42,14 +42,15 @@ def falsified(data: bytes) -> bytes:
 
 
 class FaultyNode:
-    """Tampers with one node's replication messages: the metadata group's if `control`, else all other
-    groups'.
+    """Tampers with the replication messages that one node sends.
+
+    With `control`, only the metadata group's messages are affected; otherwise those of all other groups.
     """
 
     def __init__(self, host: Host, stream: SeededRng, lies: Collection[str], control: bool = False) -> None:
         self.host, self.stream, self.lies, self.control = host, stream, lies, control
         self.injected: list[Outgoing] = []
-        """Extra messages to send with the next turn."""
+        """Extra messages to send at the end of the node's next event loop turn."""
         self._old: deque[Outgoing] = deque(maxlen=MAX_REMEMBERED)
         self._late: deque[tuple[int, Outgoing]] = deque(maxlen=MAX_REMEMBERED)
         self._period = -1
@@ -60,7 +61,7 @@ class FaultyNode:
         return lie in self.lies and self.stream.chance(probability)
 
     def favours(self, peer: NodeId) -> bool:
-        """Return True if `peer` gets correct messages in the current period."""
+        """Return True if `peer` is spared from withholding and equivocation in the current period."""
         if self._period != (spell := self.host.context.now_ns // FAVOUR_PERIOD_NS):
             self._period, self._favoured = spell, {}
         if peer not in self._favoured:

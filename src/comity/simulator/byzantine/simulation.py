@@ -26,15 +26,18 @@ from comity.simulator.workloads.clients import PLAIN, SimulatedClient
 BFT_CLIENT_KINDS = frozenset({*PLAIN, "pair", "both", "ttl"})
 """The operation kinds that BFT clients support."""
 BYZANTINE_FAULTS = ("amend", "usurp")
-"""Fault kinds of Byzantine runs (charter amendment, metadata takeover), kept under any fault selection."""
+"""Fault kinds of Byzantine runs (charter amendment, metadata takeover), kept if the faults are
+regenerated.
+"""
 DAY_MS = 86_400_000
 
 
 def as_byzantine_case(case: Case, usurped: bool) -> Case:
-    """Adapt a case to a Byzantine keyspace. Disk corruption is removed, as it would add a faulty replica.
+    """Adapt a case to a Byzantine keyspace, and add a charter amendment to its faults.
 
-    If `usurped`, a Byzantine node takes over the metadata group. It can then lock out ordinary clients, so
-    all clients become BFT clients.
+    Rolling upgrades are removed, and so is disk corruption, which would add a faulty replica. If `usurped`, a
+    Byzantine node takes over the metadata group. It can then lock out ordinary clients, so all clients become
+    BFT clients.
     """
     stream = SeededRng(case.seed, "siege")
     clients = tuple(
@@ -67,7 +70,9 @@ class ByzantineSimulation(Simulation):
     """Whether an attack on the metadata group has yet to take effect."""
 
     def client(self, plan: Client) -> SimulatedClient:
-        """Create a client. Unplanned clients, such as the final reader, are BFT clients."""
+        """Create a BFT or ordinary client as planned. Clients outside the case, such as the final reader, use
+        BFT.
+        """
         stock = plan in self.case.clients and not plan.doubts
         return super().client(plan) if stock else SimulatedBftClient(self.cluster, plan)
 

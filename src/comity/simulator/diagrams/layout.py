@@ -14,11 +14,13 @@ from comity.simulator.simulation import FINAL_READER
 
 MILLISECOND_NS = 1_000_000
 MAX_LABELLED_OPERATIONS = 24
-"""Client operations are labelled only if there are at most this many."""
+"""Client operations are labelled only up to this many, except for violating ones and on the
+interactive page.
+"""
 INSTANT_NS = 30_000
 LONG_NS = 10 * MILLISECOND_NS
-"""On a non-linear axis, gaps below `INSTANT_NS` get almost no width, and none gets more than one of
-`LONG_NS`.
+"""On a non-linear axis, time gaps far below `INSTANT_NS` get almost no width, and gaps above `LONG_NS` are
+drawn as if they lasted `LONG_NS`.
 """
 
 
@@ -63,7 +65,7 @@ def window_of(recording: Recording, length_ms: int = 1_000) -> Window:
 
 
 def thin(frames: Sequence[Frame], limit: int, kinds: Sequence[str]) -> list[Frame]:
-    """Reduce `frames` to `limit` by evenly dropping frames of the last, least informative, `kinds` first."""
+    """Reduce `frames` to at most `limit`, dropping evenly spaced frames of the last of `kinds` first."""
     kept = list(frames)
     for kind in reversed(kinds):
         excess = len(kept) - limit
@@ -84,7 +86,10 @@ def thin(frames: Sequence[Frame], limit: int, kinds: Sequence[str]) -> list[Fram
 
 
 def without_repeats(frames: Iterable[Frame], moments: Sequence[int]) -> list[Frame]:
-    """Keep only the first of identical frames between consecutive `moments`, and the response to it."""
+    """Drop frames that repeat an earlier one on the same link between the same two consecutive `moments`.
+
+    A repeated frame is kept if it promptly answers a frame that is not itself a repeat.
+    """
     kept, seen = [], set()
     unanswered: dict[tuple[int, int], int] = {}
     for frame in frames:
@@ -100,8 +105,9 @@ def without_repeats(frames: Iterable[Frame], moments: Sequence[int]) -> list[Fra
 
 
 class Axis:
-    """Maps times to x coordinates, with space between all given `moments`. With only two, the scale is
-    linear.
+    """Maps times to x coordinates, leaving space between consecutive `moments`.
+
+    A gap's width grows logarithmically with its duration. With only two moments, the scale is linear.
     """
 
     def __init__(self, moments: Iterable[int], left: float, right: float) -> None:

@@ -42,8 +42,8 @@ def page(recording: Recording, window: Window | None = None, title: str = "") ->
 
 
 def _steps(drawing: Drawing) -> list[dict[str, Any]]:
-    """Return the diagram's events in time order, each with the replica statuses that changed since
-    the last.
+    """Return the diagram's events in time order, each with the replica statuses changed since the
+    one before.
     """
     recording = drawing.recording
     found: list[tuple[int, int, str, str]] = []

@@ -107,12 +107,12 @@ class Recording(msgspec.Struct, kw_only=True):
     isolations: list[Isolation]
     operations: list[RecordedOperation]
     events: list[tuple[int, int, str]]
-    """(time_ns, node, what), as `Cluster.events`."""
+    """(time_ns, node, description) of each lifecycle event and fault."""
     end_ns: int
     history: History
     """The history of the linearizable clients."""
     levels: dict[str, History]
-    """The non-empty histories of weaker levels, named by level and any non-default keyspace."""
+    """The non-empty histories of weaker consistency levels, keyed by "level" or "level-keyspace"."""
     colours: dict[str, str]
     """Message kind -> colour, most informative kind first."""
     began_ns: int = 0
@@ -237,8 +237,9 @@ class _Recorder:
                 open_one.end_ns = self.cluster.world.now_ns
 
     def _kind_of(self, name: str) -> str:
-        """Return the style kind with the longest match in a message name, adding a new kind if none
-        matches.
+        """Return the kind of the style whose keyword is the longest match in a message name.
+
+        If no keyword matches, add a style for that name.
         """
         if name not in self._kinds:
             words = {word.lower(): drawn.kind for drawn in reversed(self.styles) for word in drawn.messages}

@@ -48,7 +48,7 @@ DEATH_LABELS = {
     "crash at a delicate moment": "targeted crash",
     "refused": "failed to start",
 }
-"""Display names for events whose recorded names are part of the trace hash."""
+"""Display labels for events. Other events are shown by their recorded names."""
 
 TERM_COLOURS = ("#f59f00", "#37b24d", "#4263eb", "#d6336c", "#0c8599", "#9c36b5")
 OUTCOME_COLOURS = {"ok": "#2f9e44", "fail": "#f08c00", "info": "#e03131", "": "#ced4da"}

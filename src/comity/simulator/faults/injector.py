@@ -65,8 +65,9 @@ KINDS = (
 
 
 def settings_of(stream: SeededRng, kinds: set[str]) -> Settings:
-    """Generate random environment settings. Loss, duplication, reordering and misdirection need to be in
-    `kinds`.
+    """Generate random environment settings.
+
+    Frame loss, duplication, reordering and misdirected writes are each enabled only if named in `kinds`.
     """
 
     def some(name: str, value: float) -> float:
@@ -157,7 +158,9 @@ class Nemesis:
         self._clock_is_wrong = False
 
     def inject(self, fault: Fault) -> None:
-        """Apply a fault now, and schedule its undoing."""
+        """Apply a fault now, and schedule its undoing if it has one. Skip it after `heal`, or if it does not
+        apply.
+        """
         action: Callable[[Fault], Callable[[], None] | None] = getattr(
             self, "_" + fault.kind.replace("-", "_")
         )
@@ -178,7 +181,9 @@ class Nemesis:
         return all(node in numbers or node == 0 for node in fault.nodes)
 
     def heal(self) -> None:
-        """End all faults, and restart the processes that are down."""
+        """Heal the network and disks, end pauses and false suspicions, and restart the processes that are
+        down.
+        """
         cluster = self.cluster
         cluster.healed = True
         cluster.suspected.clear()
@@ -226,7 +231,7 @@ class Nemesis:
         return empty_disk(self.cluster, fault)
 
     def _crash_voters(self, fault: Fault) -> Callable[[], None]:
-        """Make nodes crash briefly just after they vote for another node, while the fault lasts."""
+        """Make nodes crash just after they vote for another node, and restart soon, while the fault lasts."""
         return self._arm_crash_trigger("voter")
 
     def _crash_young_leaders(self, fault: Fault) -> Callable[[], None]:
@@ -355,7 +360,7 @@ class Nemesis:
         self.world.after(700 * MILLISECOND_NS, self.restore, node)
 
     def _replace(self, fault: Fault) -> None:
-        """Replace the voters in one membership change, first adding those that are not members."""
+        """Replace the voters by the fault's nodes in one membership change, after adding any non-members."""
         leader = self.cluster.leader()
         if leader is None or leader.host is None:
             return
@@ -416,7 +421,8 @@ class Nemesis:
     def _request_keyspace(self, spec: KeyspaceSpec, part: int = 0) -> None:
         """Ask the controller to migrate a keyspace to `spec`.
 
-        A nonzero `part` selects a shard to split or a pair to merge instead, if the keyspace is sharded.
+        If `part` is nonzero and the keyspace is hash-sharded, split one shard or merge two instead; `part`
+        selects which.
         """
         leader = self.cluster.leader()
         if leader is None or leader.host is None:
@@ -468,8 +474,9 @@ class Nemesis:
         return self._suspect(self._at_leader(fault))
 
     def _mislead(self, fault: Fault) -> Callable[[], None]:
-        """Suspect the leader, and slow the links to it from non-replicas so that it learns of new
-        views late.
+        """Make the controller consider the leader dead, and delay the leader's learning of the new view.
+
+        The delay comes from slowing the links to the leader from all nodes without a replica.
         """
         trust = self._mistrust(fault)
         node = self._at_leader(fault).nodes[0]
@@ -516,7 +523,7 @@ class Nemesis:
     # -- members
 
     def restore(self, node: int) -> None:
-        """Add a node back as a learner, and promote it to a voter a little later."""
+        """Request that a node be added back as a learner, and promoted to a voter a little later."""
         member = next(member for member in self.cluster.members if member.node == node)
         self._administer(AddMember(member))
         self.world.after(900 * MILLISECOND_NS, self._administer, PromoteMember(node))

@@ -19,9 +19,10 @@ LOST_MS = 2000
 
 
 def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
-    """Return faults in which a minority misses writes, then restarts with only the emptied node.
+    """Return faults that make a minority miss writes, then run it with only one other node, whose disk is
+    empty.
 
-    If the emptied node counted, these nodes would form a majority that lacks acknowledged writes.
+    If that node's vote counted, these nodes would form a majority that lacks acknowledged writes.
     """
     order = stream.shuffled(list(range(1, nodes + 1)))
     behind, (emptied, *late) = order[: nodes // 2], order[nodes // 2 :]
@@ -42,10 +43,13 @@ def with_lost_disk(seed: int, faults: tuple[Fault, ...], nodes: int, duration_ms
 
 
 def empty_disk(cluster: Cluster, fault: Fault) -> Callable[[], None] | None:
-    """Crash all nodes and restart the fault's first node on an empty directory. Its other nodes stay down.
+    """Crash all nodes, and restart the first of `fault.nodes` on an empty directory.
 
-    Returns the function that mounts the original directory again and starts all nodes. Does nothing if some
-    node has not recorded the first one yet: such a loss cannot be detected.
+    The rest of `fault.nodes` stay down, and all other nodes restart. Returns a function that mounts the
+    original directory again and starts all nodes.
+
+    Does nothing if the victim has failed permanently, if a directory is already lost, or if some peer has not
+    yet recorded the victim's directory ID, because the loss could not be detected then.
     """
     victim, processes = cluster.processes[fault.nodes[0]], list(cluster.processes.values())
     known = all(each is victim or each.volume.has_recorded(victim.number, each.disk) for each in processes)
@@ -70,7 +74,7 @@ def empty_disk(cluster: Cluster, fault: Fault) -> Callable[[], None] | None:
 
 
 def remount(process: Process) -> None:
-    """Stop a node that runs on an empty directory, and give it its original one."""
+    """If a node runs on an empty directory, crash it and give it back its original one."""
     if process.volume.unmounted is not None:
         process.crash("disk back")
         process.volume.name, process.disk, process.engine = process.volume.unmounted

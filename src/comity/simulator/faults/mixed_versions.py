@@ -24,7 +24,9 @@ STEPS = ("upgrade", "downgrade", "finalize", "configure")
 
 
 def check_readable(engine: Engine, formats: Formats, node: int) -> None:
-    """Raise `ViolationFound` if `engine` holds state that a release limited to `formats` could not read."""
+    """Raise `ViolationFound` if the storage engine holds state that a release limited to `formats` cannot
+    read.
+    """
     if formats == SUPPORTED:
         return
     for key, value in engine.scan(b"", b"\xff" * layout.PREFIX_BYTES):

@@ -16,7 +16,7 @@ PROBE_STEPS = 250
 
 
 def planned(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...]:
-    """Return a seed's clock faults. Each kind occurs in a quarter of the seeds."""
+    """Return a seed's clock faults. Each kind occurs in a quarter of the runs that last over a second."""
     return tuple(
         Fault(
             at_ms=500 + stream.below(duration_ms - 1000),
@@ -31,13 +31,19 @@ def planned(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...
 
 
 def can_be_outvoted(case: Case) -> bool:
-    """Return whether a majority of members that compare their clocks remains beside one wrong clock."""
+    """Return True if the case always has enough honest, clock-comparing members to outvote one
+    wrong clock.
+    """
     shrinks = any(fault.kind in ("remove", "replace") for fault in case.faults)
     return case.nodes >= 3 and not (shrinks or case.settings.earlier or case.liars)
 
 
 def check_expiry(cluster: Cluster) -> None:
-    """Raise `ViolationFound` if a log's time has followed the wrong clock, or a new key does not expire."""
+    """Raise `ViolationFound` if a replicated log's time is over an hour ahead, or a new TTL key does not
+    expire.
+
+    This writes a probe key and advances the simulation.
+    """
     for process in cluster.processes.values():
         for served in process.host.router.replicas.values() if process.host is not None else ():
             if served.clock_lead_ms() > HOUR_MS:

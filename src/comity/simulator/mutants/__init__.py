@@ -2,8 +2,8 @@
 
 A guarantee counts as verified when thousands of seeds pass and every mutant is caught. A mutant declares its
 bug, the methods that it replaces during one simulation, and the faults that expose it. A protocol's mutants
-are in the module of its name; those of the node are in `node`, of migrations in `moving`, and of cross-shard
-transactions in `transactions`.
+are in the module named after it; those of the node are in `node`, of migrations in `moving`, and of
+cross-shard transactions in `transactions`.
 """
 
 from comity.simulator.mutants import (

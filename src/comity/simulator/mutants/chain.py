@@ -103,8 +103,9 @@ split_off = world(quick(options={"reads": "confirm"}), FaultSeries(1800, 2100, _
 
 
 def commit_known_only_to_tail(stream: SeededRng, nodes: int, duration_ms: int) -> World:
-    """Plan a run in which only the tail knows of a commit, and all but a new node are then removed from the
-    view.
+    """Plan a run in which only the chain's tail learns of a commit.
+
+    Then all members except a newly joined node are removed from the view.
     """
     at_ms = 1200 + stream.below(400)
     lost_ms = at_ms + 50 + stream.below(300)

@@ -32,7 +32,7 @@ _answer = GossipCore.reply_when_durable
 
 
 def follows_with_gaps(self: GossipCore, batch: Batch) -> bool:
-    """Accept any later batch of an origin, not just the next."""
+    """Accept any later batch from the same originating replica, not just the next one."""
     return batch.previous >= self.vector.get(batch.origin, 0)
 
 

@@ -1,4 +1,4 @@
-"""Mutants that count a member although it has lost its disk."""
+"""Mutants that let a member vote although it has lost its disk."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ def step_and_delete(self: MigrationWorker) -> None:
 
 
 def apply_by_any_map(self: StateMachine, context: CommandContext, batch: Batch, index: int) -> Answer | None:
-    """Apply a batch even if it was routed by a shard map from before the freeze."""
+    """Apply a batch even if it was routed by a shard map from before the migration source was frozen."""
     sealed, context.frozen_version = context.frozen_version, 0
     answer: Answer | None = _apply_batch(self, context, batch, index)
     context.frozen_version = max(sealed, context.frozen_version)
@@ -46,7 +46,7 @@ def apply_by_any_map(self: StateMachine, context: CommandContext, batch: Batch, 
 
 
 def freeze_in_memory(self: LogSource, since: int, absent: Sequence[int]) -> None:
-    """Freeze the source, and note the freeze in the current leader's memory."""
+    """Freeze the migration source, and note the freeze in the current leader's memory."""
     vars(self.group)["refuses_before"] = since
     _seal(self, since, absent)
 
@@ -91,7 +91,9 @@ def may_always_begin(catalogue: Catalogue, name: str) -> bool:
 
 
 def find_by_sequence(self: Receipts, sequence: int, scope: int, digest: bytes) -> Receipt | None:
-    """Return an inherited receipt for any command with the same sequence number."""
+    """Match a deduplication record inherited from another keyspace by sequence number alone, ignoring the
+    command.
+    """
     inherited = (receipt for receipt in self.inherited.values() if receipt.sequence == sequence)
     return _find_receipt(self, sequence, scope, digest) or next(inherited, None)
 

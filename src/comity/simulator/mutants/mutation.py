@@ -28,8 +28,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """The rule that the bug breaks, with its source."""
     replacements: tuple[Replacement, ...]
     unaudited: type | None = None
-    """A core class whose invariant checks are disabled, so that only its external behavior can expose the
-    bug.
+    """A protocol core class whose invariant checks are disabled, so that only its external behavior can
+    expose the bug.
     """
     plan: Plan | None = None
     """The fault plan that exposes the bug, or None for the default random faults."""

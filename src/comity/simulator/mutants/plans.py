@@ -16,7 +16,7 @@ from comity.simulator.settings import Fault, Settings
 
 MS = 1_000_000
 MARGIN_MS = 300
-"""Time at the start and at the end of a run in which no episode begins."""
+"""Time at the start and at the end of a run in which no `FaultSeries` begins an episode."""
 
 World = tuple[Settings, tuple[Fault, ...]]
 Plan = Callable[[SeededRng, int, int], World]
@@ -26,7 +26,7 @@ Episode = Callable[[SeededRng, int, int], Iterable[Fault]]
 
 
 class FaultSeries(NamedTuple):
-    """A recurring episode of faults, with a random interval between its starts."""
+    """A recurring episode (group of related faults), with a random interval between its starts."""
 
     min_gap_ms: int
     max_gap_ms: int

@@ -1,4 +1,6 @@
-"""Mutants of Raft quiescence, tested in a keyspace that quiesces between any two commands."""
+"""Mutants of Raft quiescence (idle groups stop heartbeats), tested in a keyspace that idles between
+commands.
+"""
 
 from __future__ import annotations
 

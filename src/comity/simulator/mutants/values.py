@@ -1,4 +1,4 @@
-"""Mutants of collections, blocking commands, caching and scripts, tested with Raft."""
+"""Mutants of collections, blocking commands, client-side caching, Pub/Sub and scripts, tested with Raft."""
 
 from __future__ import annotations
 

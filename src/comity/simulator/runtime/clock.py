@@ -52,7 +52,9 @@ class NodeClock:
         self._rate = PARTS + drift_ppm
 
     def resume(self, suspended_ns: int) -> None:
-        """End a suspend. As on Linux, only CLOCK_BOOTTIME has counted it."""
+        """Account for a machine suspend: the monotonic clock loses that time, unless nodes use
+        CLOCK_BOOTTIME.
+        """
         if elapsed.clock_name("linux") != "CLOCK_BOOTTIME":
             self._monotonic_ns -= suspended_ns * self._rate // PARTS
 

@@ -39,8 +39,9 @@ class Cluster(Environment):
         self._next_process = 0
 
     def leader(self) -> Process | None:
-        """Return the running leader with the highest term: of the keyspace under test, else of the metadata
-        group.
+        """Return the unpaused leader of the keyspace under test, or else of the metadata group, or None.
+
+        If several nodes claim to lead, the one with the highest term is chosen.
         """
         return (None if self.trial.chartered else self._leader(NAME)) or self._leader("default")
 

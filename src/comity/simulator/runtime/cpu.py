@@ -1,7 +1,7 @@
 """A CPU cost model for simulated nodes, used when a case gives them speeds.
 
-Each turn has a small fixed cost, plus a cost per applied log entry (doubled on a leader) or per command of a
-leaderless replica. No turn starts while the CPU is busy.
+Each event loop turn has a small fixed cost, plus a cost per applied log entry (doubled on a leader) or per
+command of a leaderless replica. No turn starts while the CPU is busy.
 """
 
 from __future__ import annotations

@@ -12,10 +12,10 @@ RESERVE_BYTES = 16 << 10
 class Disk:
     """The WAL segment files of one node.
 
-    A write starts with `begin` and becomes durable with `complete`. A `crash` in between leaves nothing,
-    everything, a prefix or a random subset of its sectors, or writes it to the wrong place. Durable bytes
-    change only through `rot`, `cut` or a misdirected write. `damaged` names the affected files, which
-    recovery must reject.
+    A write starts with `begin` and becomes durable with `complete`. A `crash` in between leaves none, all, a
+    prefix or a random subset of its sectors, or writes it to the wrong place. Durable bytes are corrupted
+    only by `rot`, `cut` or a misdirected write. `damaged` names the affected files, which recovery must
+    reject.
     """
 
     def __init__(self, stream: SeededRng) -> None:
@@ -23,7 +23,7 @@ class Disk:
         self.pending: WalWrite | None = None
         self.full = False
         self.reserve_bytes = RESERVE_BYTES
-        """Space left in the ballast file, which a full disk can still use."""
+        """Space left in the reserve file, which writes can still use when the disk is full."""
         self.slow = 1
         self.damaged: set[str] = set()
         self.written = 0

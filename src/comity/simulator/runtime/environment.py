@@ -99,12 +99,16 @@ class Environment(ABC):
         self.events.append((self.world.now_ns, node, what))
 
     def note(self, event: str, **fields: object) -> None:
-        """Receive a log event of a node."""
+        """Handle a node's log event: keep the reason if it reports a failed migration, and ignore
+        all others.
+        """
         if event in ("move begins anew", "move given up"):
             self.move_failure = str(fields["reason"])
 
     def watch(self, node: int, group: Replica) -> None:
-        """Attach the oracle and the watchers to a replica that `node` has just started."""
+        """Attach the safety oracle and the `watchers`, where they apply, to a replica that `node` has just
+        started.
+        """
         # A keyspace that may lose acknowledged writes can legitimately apply different entries at one index.
         if isinstance(group, LogReplica) and not (self.trial.loses and group.number != 0):
             self.oracle.watch(node, group)

@@ -47,7 +47,7 @@ class SimulatedEngine:
         return Findings("a simulated engine", {}, False, "nothing", [])
 
     def fence(self, space: Space) -> None:
-        """Raise the fencing epoch of `space`. It never decreases."""
+        """Raise the fencing epoch of a storage namespace to `space.epoch`. It never decreases."""
         self.fences[space.name] = max(space.epoch, self.fences.get(space.name, 0))
 
     def _rows(self, space: Space) -> dict[bytes, Row]:
@@ -60,7 +60,7 @@ class SimulatedEngine:
         return [held.get(place) or Row(place, None, ABSENT) for place in places[: self.answer_rows]]
 
     def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
-        """Return the first rows in [start, end), at most `answer_rows` of them."""
+        """Return the first rows in [start, end), limited by both `most` and `answer_rows`."""
         found = sorted(row for row in self._rows(space).values() if start <= row.place < end)
         return found[: min(most, self.answer_rows)]
 
@@ -84,7 +84,7 @@ class SimulatedEngine:
         return None
 
     def erase(self, name: str) -> bool:
-        """Delete all rows of a space in one step."""
+        """Delete all rows of a storage namespace in one step."""
         self.rows.pop(name, None)
         return True
 

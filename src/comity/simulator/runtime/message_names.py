@@ -39,7 +39,9 @@ def decode_messages(codecs: Mapping[int, Codec], envelopes: Sequence[Envelope]) 
 
 
 def status_of(core: Any) -> Mapping[str, Any]:
-    """Return a core's status without affecting the run. Paxos would otherwise cache an RTT estimate."""
+    """Return a protocol core's status without affecting the run: an RTT estimate that Paxos caches
+    is undone.
+    """
     if type(core) is not PaxosCore:
         return dict(core.status())
     pace = core.common.rtt

@@ -323,7 +323,7 @@ class Network:
         return reconnect
 
     def heal(self) -> None:
-        """End all network faults."""
+        """End all network faults: cuts, slow links, loss, duplication and reordering."""
         self.loss = self.duplicate = self.reorder = 0.0
         for link in self.links.values():
             link.cuts = 0

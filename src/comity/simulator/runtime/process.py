@@ -35,8 +35,8 @@ NO_SPACE = "No space left on device"
 CHECK_EVERY_TURNS = 4
 """A broken invariant stays broken, so checking every few turns finds it at a lower cost."""
 EXTREME_DRIFT_PPM = 10_000
-"""From this drift bound on, clocks drift by exactly its extremes or not at all, which is where
-leases break.
+"""If the drift bound is at least this, each clock drifts by the full bound in either direction or not at all,
+because leases break at the extremes.
 """
 NEVER_NS = 1 << 62
 WALL_START_MS = 1_700_000_000_000
@@ -118,8 +118,10 @@ class Process:
     # -- lifecycle
 
     def boot(self) -> None:
-        """Start the process from its disk, and check that recovery rejects the WAL exactly if it is
-        damaged.
+        """Start the process from its disk, unless it is running or has failed permanently.
+
+        A damaged WAL makes the node fail permanently. Raises `ViolationFound` if recovery accepts a damaged
+        WAL or rejects an intact one.
         """
         if self.host is not None or self.permanently_failed:
             return
@@ -243,7 +245,9 @@ class Process:
         self._wake()
 
     def stop(self) -> None:
-        """Shut the process down gracefully, and restart it afterwards."""
+        """Begin a graceful shutdown, after which the process restarts. Does nothing if it is down
+        or paused.
+        """
         if self.host is not None and not self.paused:
             self._update_clock()
             self.host.stop()
@@ -252,13 +256,15 @@ class Process:
             self._schedule_turn()
 
     def install(self, formats: Formats) -> None:
-        """Restart the node with a release that supports `formats`."""
+        """Install a release that supports `formats`, and restart the process gracefully if it is running."""
         self.formats = formats
         self.resume()
         self.stop()
 
     def send_command(self, *words: str) -> None:
-        """Send the node a command as an operator, and discard the reply."""
+        """Send the node a command as an operator, and discard the reply. Does nothing if it is down or
+        paused.
+        """
         if self.host is not None and not self.paused:
             clients, number = self.host.client_input, self.environment.new_connection(None)
             request = resp.array([resp.bulk(word.encode()) for word in words])
@@ -273,8 +279,10 @@ class Process:
         self.host.set_time(*self.clock.read(self.world.now_ns))
 
     def deliver(self, generation: int, action: Callable[..., object], *arguments: Any) -> None:
-        """Deliver an input event by calling `action`, unless `generation` is stale. Queue the event while
-        paused.
+        """Deliver an input event by calling `action`, and schedule the turn or timer that the node then
+        needs.
+
+        The event is dropped if the process is down or `generation` is stale, and queued if it is paused.
         """
         host = self.host
         if generation != self.generation or host is None:

@@ -16,8 +16,8 @@ from comity.simulator.settings import Case, Delay, DelayKind
 
 MILLISECOND_NS = 1_000_000
 EARLY_NS = 20 * MILLISECOND_NS
-"""A recorded delay also covers actions that start this much earlier, as they do once earlier delays are
-removed.
+"""A recorded delay also covers actions that start up to this much earlier, as they do once shrinking has
+removed preceding delays.
 """
 RECORD_INTO_RECOVERY_MS = 3_000
 """How far into the recovery phase delays are recorded."""
@@ -44,7 +44,9 @@ class Timing:
         self.recorded: list[Delay] = []
         """The delays that reproduce this run's timing in a case with `Settings.steady`."""
         self.matched: dict[Delay, list[str]] = {}
-        """The case's delays that affected anything, each with the names of the messages that it affected."""
+        """The case's delays that took effect, each with the names of the messages affected. Kept only if
+        `recording`.
+        """
         self.match_counts = dict.fromkeys(map(_name, case.delays), 0)
         """Number of frames or other actions affected, by delay kind and message name."""
         self._last_ms = case.duration_ms + RECORD_INTO_RECOVERY_MS
@@ -99,7 +101,7 @@ class Timing:
         return takes_ns
 
     def record(self, kind: DelayKind, node: int, peer: int, until_ns: int) -> None:
-        """Record that an action starting now ends at `until_ns`."""
+        """Record that an action starting now ends at `until_ns`, if random timing is being recorded."""
         now_ns, line = self.world.now_ns, _channel(kind, node, peer)
         if not self.recording or self.steady or self._ms(now_ns) > self._last_ms:
             return

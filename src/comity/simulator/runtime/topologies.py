@@ -171,7 +171,9 @@ TOPOLOGIES: Mapping[str, Topology] = MappingProxyType(
 
 
 def uniform(nodes: int, one_way_us: int) -> Topology:
-    """Return a topology in which all links have the same delay, so that latency measures round trips."""
+    """Return a topology in which all links have the same delay, so that a latency reveals its round trip
+    count.
+    """
     names = tuple(f"place{number}" for number in range(1, nodes + 1))
     between = {here: {there: one_way_us for there in names if there != here} for here in names}
     return Topology(name="even", nodes=names, inside_us=one_way_us, between_us=between)

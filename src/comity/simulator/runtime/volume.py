@@ -18,12 +18,13 @@ class Volume:
         self.unmounted: tuple[str, Disk, MemoryEngine] | None = None
         """The original name, log and state, while the node runs on an empty directory."""
         self._recorded_by: dict[int, int] = {}
-        """For each peer, the sequence number of a WAL write that began after its handshake."""
+        """For each peer, the sequence number of a WAL write that began after its handshake.
+
+        Once that write is durable, a correct node has stored the peer's directory ID.
+        """
 
     def on_handshake(self, peer: int, disk: Disk) -> None:
-        """Record a peer's handshake. A WAL write may be in progress already, so only the one after
-        it counts.
-        """
+        """Note which WAL write will store the peer's directory ID, skipping one that may be in progress."""
         if self.unmounted is None:
             self._recorded_by.setdefault(peer, disk.written + 2)
 

@@ -56,8 +56,9 @@ SELF_TARGETING_FAULTS = (
 
 
 def with_recorded_timing(ran: Simulation) -> Case:
-    """Return the case of a finished run with its timing made explicit: delays, and operation times
-    and nodes.
+    """Return a finished run's case with its timing made explicit.
+
+    Random timing becomes `Delay` values, and each operation gets the time and node at which it was sent.
     """
     case, timing = ran.case, ran.cluster.network.timing
     if timing is None:
@@ -76,7 +77,9 @@ def with_recorded_timing(ran: Simulation) -> Case:
 
 
 def explicit_crashes(case: Case, ran: Simulation) -> Iterator[Case]:
-    """Replace triggered faults by the crashes that they caused, which can then be removed individually."""
+    """Replace the `TRIGGERED_FAULTS` by the crashes that they caused, which can then be removed
+    individually.
+    """
     events = [((time_ns - ran.began_ns) / 1e6, node, what) for time_ns, node, what in ran.cluster.events]
     for event, kinds in TRIGGERED_FAULTS.items():
         faults = [fault for fault in case.faults if fault.kind not in kinds]
@@ -95,7 +98,7 @@ def explicit_crashes(case: Case, ran: Simulation) -> Iterator[Case]:
 
 
 def _violation_span_ms(result: Result) -> tuple[float, float]:
-    """Return the start and end of the violation, in the case's own time."""
+    """Return the start and end of the violation, in milliseconds since the workload started."""
     assert result.violation is not None
     guilt, found_ms = result.violation.guilt, result.violation.time_ms
     start_ms, end_ms = (guilt.from_ns / 1e6, guilt.to_ns / 1e6) if guilt else (found_ms, found_ms)
@@ -232,7 +235,8 @@ def fewer_delays(case: Case, result: Result) -> Iterator[Case]:
 def narrowed_to_message(case: Case, delay: Delay, names: Sequence[str]) -> Iterator[Case]:
     """Restrict `delay` to one of the message types that it affected.
 
-    Its window is also widened, so that no other delay is needed just to make the message leave at that time.
+    The first candidates also start its window earlier, so that no other delay is needed just to make the
+    message leave within it.
     """
     for early_ms in (50, 3, 0):
         for name in dict.fromkeys(reversed(names)):

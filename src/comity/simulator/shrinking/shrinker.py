@@ -154,8 +154,9 @@ class _Shrinker:
         return self.case is candidate
 
     def _apply(self, *several: reductions.Reduction) -> None:
-        """Try each reduction's candidates. After a success, regenerate them and continue at the
-        same index.
+        """Try each reduction's candidates in order.
+
+        After a success, regenerate the candidates from the smaller case and continue at the same index.
         """
         for reduction in several:
             place = 0
@@ -178,7 +179,10 @@ class _Shrinker:
         self._apply(lambda case, _: reductions.explicit_crashes(case, ran))
 
     def _try_lateral_changes(self) -> bool:
-        """Return True if size-neutral changes allowed a fault or delay to be removed. Otherwise undo them."""
+        """Try changes that do not shrink the case, and return True if one lets a fault or delay be removed.
+
+        Otherwise undo them all.
+        """
         before = self.case, self.result, list(self.kept)
         faults, operations, _ = _size(self.case)
         if faults <= 2 or max(faults, operations) > reductions.MAX_INDIVIDUAL_ITEMS:

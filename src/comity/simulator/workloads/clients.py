@@ -58,7 +58,9 @@ class Request:
         self.attempt = 1
         self.context: Any = None
         self.session = -1
-        """The process ID under which it is recorded in a weaker level's history, or -1 if it is not."""
+        """The process ID under which the request is recorded in a weaker consistency level's
+        history, or -1.
+        """
 
 
 class SimulatedClient(RespConnection):
@@ -125,8 +127,10 @@ class SimulatedClient(RespConnection):
         self.node = nodes[(nodes.index(self.node) + 1) % len(nodes)]
 
     def disconnected(self) -> None:
-        """Handle a broken connection: retry idempotent requests, record the rest as indeterminate, and
-        reconnect.
+        """Handle a broken connection, and schedule a reconnect to the next node.
+
+        CLIENT ONCE requests with attempts left are queued for retry. Other requests in flight are recorded as
+        indeterminate.
         """
         self.connection = 0
         self.switching_node = False
@@ -151,7 +155,9 @@ class SimulatedClient(RespConnection):
     # -- operations
 
     def submit(self, operation: Operation) -> None:
-        """Queue an operation and send it when possible, first switching to its node if it names one."""
+        """Queue an operation and send it when possible. If it names a node and nothing is in flight, switch
+        to it.
+        """
         elsewhere = operation.node != self.node or not self.connection
         if operation.node in self.cluster.processes and elsewhere and not self.sent:
             self.close()
@@ -222,8 +228,9 @@ class SimulatedClient(RespConnection):
             self.send(Request(operation, process, [encode(*UNRECORDED.get(kind, _get)(operation))]))
 
     def _weak_request(self, operation: Operation, process: int) -> Request:
-        """Build a read or write and record it in this level's history, unless another recorded one is in
-        flight.
+        """Build a GET or SET, and record its invocation in the history of this client's consistency level.
+
+        If another recorded request is in flight, build an unrecorded GET instead.
         """
         key, value = operation.key, operation.value
         writes = operation.kind == "put"
@@ -284,7 +291,7 @@ class SimulatedClient(RespConnection):
         self._send_queued()
 
     def _maybe_switch_node(self) -> None:
-        """With probability `moves`, request the session token in order to continue on another node."""
+        """With probability `plan.moves`, request the session token in order to continue on another node."""
         if self.stream.chance(self.plan.moves):
             self.switching_node = True
             asked = Operation(at_ms=0, client=0, kind="token", key="")

@@ -135,7 +135,9 @@ class CollectionChecker:
         return [_with_key(value, key)], None
 
     def check_reply(self, operation: Operation, context: Any, reply: Any, known: bool = True) -> None:
-        """Check an operation's reply, or note its unknown outcome. Raises `ViolationFound`."""
+        """Check an operation's reply or, if not `known`, note that its outcome is unknown. Raises
+        `ViolationFound`.
+        """
         if not known and operation.kind == "popped":
             self._unknown[operation.key] = self._unknown.get(operation.key, 0) + 1
         if not known or isinstance(reply, Exception):
@@ -162,8 +164,9 @@ class CollectionChecker:
                 )
 
     def check_queues(self, directories: Sequence[KeyRouter]) -> None:
-        """Check, after recovery, that every pushed element is queued or was popped. Raises
-        `ViolationFound`.
+        """Check, after recovery, that every pushed element is still queued or was popped.
+
+        Each pop with an unknown outcome excuses one missing element. Raises `ViolationFound`.
         """
         for key, pushed in self._pushed.items():
             having = [directory.route_key(key.encode()) for directory in directories]

@@ -15,7 +15,9 @@ LONG_EVERY = 7
 
 
 def clients_of(stream: SeededRng, nodes: int, count: int, trial: Trial) -> tuple[Client, ...]:
-    """Generate `count` clients. Most use the profile's strongest consistency level, and some a weaker one."""
+    """Generate `count` clients. Most use the profile's first consistency level, and some one of its
+    others.
+    """
     clients = []
     weaker = tuple(dict.fromkeys(level for level in trial.levels if level != trial.levels[0]))
     for number in range(count):

@@ -10,10 +10,12 @@ from comity.simulator.runtime.cluster import Cluster
 
 
 class OnceNumbering:
-    """One sequence for all requests, except in a run that creates a keyspace over live keys.
+    """Assigns client IDs and sequence numbers to one client's CLIENT ONCE requests.
 
-    In such a run the client writes to both keyspaces under one id and counts each separately, so the new
-    keyspace inherits receipts whose sequences the client has yet to use there.
+    Normally there is one ID and one sequence. If the nodes remember only a few clients, each request gets a
+    new ID. If the run creates a keyspace over existing keys, the client keeps one sequence per keyspace under
+    one ID, so the new keyspace inherits deduplication records with numbers that the client has yet to use
+    there.
     """
 
     def __init__(self, cluster: Cluster, client: int) -> None:
@@ -23,8 +25,9 @@ class OnceNumbering:
         self._creates = not cluster.trial.prefix and any(each.kind == "found" for each in cluster.case.faults)
 
     def next(self, key: str) -> tuple[str, int, str]:
-        """Return the client ID, sequence number and key of the next request. `key` is the
-        workload's choice.
+        """Return the client ID, sequence number and key of the next request.
+
+        The key is `key`, with a prefix added if the request should go to the keyspace created mid-run.
         """
         if self._creates and not self._cluster.case.settings.remembered and self._upgraded():
             if key.endswith("1") and ":" not in key:

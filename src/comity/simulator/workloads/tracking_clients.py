@@ -51,7 +51,9 @@ class TrackingClient(RespConnection):
         self.write(encode(*words))
 
     def _tick(self) -> None:
-        """Publish a message, and read the next key if it is not cached."""
+        """Reconnect or time out if needed. When idle, abandon a BLPOP, publish, and read the next key if
+        uncached.
+        """
         if self.cluster.healed and self.cluster.case.settings.zones:
             return  # With latencies above a tick, constant traffic would keep the replicas from converging.
         self.cluster.world.after(TICK_NS, self._tick)

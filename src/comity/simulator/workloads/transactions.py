@@ -28,8 +28,9 @@ Words = tuple[str | int, ...]
 
 
 def random_transaction(stream: SeededRng, kind: str, number: int) -> str:
-    """Generate a transaction as JSON: a list of [key, value] steps, with null for a read or a transfer's
-    target.
+    """Generate a transaction as a JSON list of [key, value] steps.
+
+    The value is null for a read, and for the target account of a transfer.
     """
     if kind == "lists":
         steps = [
