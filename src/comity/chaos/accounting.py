@@ -33,7 +33,7 @@ class Account:
     refused: int
     unknown: int
     problems: tuple[str, ...]
-    """One sentence each; empty when every write is accounted for."""
+    """One sentence for each lost or unexplained write; empty when every write is accounted for."""
 
 
 def account_for(history: History, final: Mapping[str, str | None]) -> Account:

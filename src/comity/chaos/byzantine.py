@@ -34,15 +34,16 @@ class ByzantineRun:
         quorums = [quorum_of(path, directory / "client-app.key", 5.0) for _ in listeners]
         self.charter = quorums[0].charter
         self.addresses: list[tuple[str, int]] = [listener.getsockname() for listener in listeners]
-        """The addresses of the verifying proxies, the same kind that `Client(trust="quorum")` runs
-        internally.
+        """The addresses of the local proxies that verify the replicas' replies, like the one that
+        `Client(trust="quorum")` runs internally.
         """
         self.verifiers = list(map(Verifier, quorums, listeners))
 
     def finish(self) -> tuple[str, list[str]]:
-        """Return a summary of the evidence against the attacker, and a list of honest nodes that voted twice.
+        """Return a summary of the evidence against the attacker, and a message for each honest node that
+        voted twice.
 
-        Also kill the attacker, so that the honest replicas can converge.
+        Also kill the attacker, so that the honest replicas can converge, and close the verifying proxies.
         """
         proofs = double_votes(self.charter, replica_statuses(self.charter))
         proof = proofs.pop(self.attacker.number, None)

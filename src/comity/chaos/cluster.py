@@ -212,7 +212,7 @@ class Cluster(Servers):
             raise NotConverged(f"not ready within {timeout_s:g} s; {'; '.join(reports)}") from None
 
     def leader(self, group: str = "default") -> Node | None:
-        """Return the group's leader in the highest term that any running node reports, or None."""
+        """Return the group's leader in the highest term that any running, unpaused node reports, or None."""
         best: tuple[int, int] | None = None
         for node in self.nodes:
             if not node.running or node.paused:

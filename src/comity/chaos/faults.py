@@ -27,7 +27,9 @@ COOLDOWN_S = 3.0
 
 @dataclass(slots=True)
 class FaultEvent:
-    """One injected fault, with its victims and its monotonic start and heal times (0 until healed)."""
+    """One injected fault. `detail` describes the affected nodes. Times are monotonic, and `healed_ns` is 0
+    until the fault is healed.
+    """
 
     kind: str
     detail: str
@@ -244,7 +246,7 @@ class Nemesis(threading.Thread):
             self._cluster.restore()
 
     def finish(self) -> None:
-        """Heal all faults and wait for the thread to exit."""
+        """Ask the thread to stop, and wait until it has healed all faults and exited."""
         self._finish.set()
         self.join()
 

@@ -219,7 +219,9 @@ class KeyspaceWorkload(RecordedWorkload):
         create_keyspaces(self.address, {name: trial.create(name) for name, trial in TRIALS.items()})
 
     def check_convergence(self, cluster: Cluster) -> list[str]:
-        """Return a message for each keyspace whose replicas do not converge after all faults are healed."""
+        """Wait for replicas to converge, and return a message for each keyspace that should converge but does
+        not. Call this after all faults are healed.
+        """
         problems = []
         deadline = time.monotonic() + CONVERGE_TIMEOUT_S
         for name in (name for name, trial in TRIALS.items() if trial.converges):
@@ -290,7 +292,7 @@ def violation_messages(what: str, analyses: Mapping[str, Analysis]) -> list[str]
 
 
 def _digests(cluster: Cluster, keyspace: str) -> dict[int, str]:
-    """Return each node's state digest, or an error message for a node that fails to reply."""
+    """Return each node's digest of the keyspace, or an error message for a node that fails to reply."""
     found = {}
     for node in cluster.nodes:
         try:

@@ -40,17 +40,14 @@ class Endpoint:
 
     @property
     def redis_address(self) -> str:
-        """host:port of the Redis port."""
         return f"{self.host}:{self.redis_port}"
 
     @property
     def peer_address(self) -> str:
-        """host:port of the peer port."""
         return f"{self.host}:{self.peer_port}"
 
     @property
     def admin_address(self) -> str:
-        """host:port of the admin port."""
         return f"{self.host}:{self.admin_port}"
 
 
@@ -187,7 +184,7 @@ class Namespaces:
             self._iptables(target, "-I", "INPUT", "-s", self._host(source), "-j", "DROP")
 
     def heal(self) -> None:
-        """Flush the rules of every namespace that has some."""
+        """Flush the iptables INPUT rules of every namespace in which a link was cut."""
         for target in sorted({target for _, target in self._dropped}):
             self._iptables(target, "-F", "INPUT")
         self._dropped.clear()

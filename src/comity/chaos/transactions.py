@@ -20,7 +20,7 @@ KINDS = {"bank": ("raft", "SHARDS", "4"), "till": ("chain",), "safe": ("primary-
 ACCOUNTS = tuple(f"{name}:account{number}" for name in KINDS for number in range(4))
 LISTS = tuple(f"{name}:list{number}" for name in KINDS for number in range(3))
 RESOLVED_EVENT = '"event": "transaction left undecided"'
-"""The log event of a node that resolves a transaction which another node began."""
+"""The text that a node logs when it resolves a transaction that another node began."""
 
 
 class _Teller(Worker):

@@ -23,7 +23,7 @@ RESTART_PAUSE_S = 0.5
 """The minimum pause between node restarts, so that clients can reconnect to the restarted node."""
 PAUSE_MS = 15_000
 TRANSIENT_ERROR = "LOADING"
-"""The error that a starting node returns, as Redis does. Clients treat it as a failed connection."""
+"""The error code that a starting node returns, as Redis does. Clients treat it as a failed connection."""
 
 
 class NoSuchVersion(ValueError):

@@ -28,7 +28,9 @@ class RunVerdict:
     report: Report
     account: Account
     digests: Mapping[int, tuple[int, str]]
-    """Node -> (applied index, hex digest); empty when they were not compared."""
+    """The (applied index, hex state digest) of each node, by node ID; empty if the replicas were not
+    compared.
+    """
     outage_ns: int
     """The longest time without an acknowledged write."""
     recovery_ns: int

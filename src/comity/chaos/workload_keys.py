@@ -32,8 +32,8 @@ def kind_of(key: str) -> Kind:
 class Keys:
     """A thread-safe source of workload keys.
 
-    `active` keys of each type are in use at a time, and each is replaced after `operations_per_key`
-    operations.
+    `active` keys of each type except ledger are in use at a time, and each is replaced after
+    `operations_per_key` operations.
     """
 
     def __init__(self, active: int = 4, operations_per_key: int = 100, prefix: str = "") -> None:
@@ -52,7 +52,9 @@ class Keys:
         return key
 
     def pick(self, kind: Kind, rng: random.Random) -> str:
-        """Return an active key of the given type. Ledger keys are never reused."""
+        """Return a random active key of the given type and count its use. For the ledger type, always return
+        a new key.
+        """
         with self._lock:
             if kind is Kind.LEDGER:
                 return f"{self._prefix}{kind}:{next(self._numbers)}"

@@ -254,7 +254,9 @@ def _semantics(reading: Reading, options: dict[str, str | None]) -> Any:
 
 @contextmanager
 def _reading(file: Path, wanted: bool) -> Iterator[Callable[[int], None] | None]:
-    """Show a progress bar for reading a file, and yield a callback that takes the number of bytes read."""
+    """Show a progress bar for reading a file, and yield a callback that takes the total bytes read so far.
+    Yield None if no bar is wanted or the file is under 1 MiB.
+    """
     size, done = _size(file) >> 20, 0
     if not wanted or not size:
         yield None

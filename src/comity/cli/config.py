@@ -144,8 +144,8 @@ def undo(
 
 
 def _last(changes: list[dict[str, Any]]) -> int:
-    """Return the newest change that is not an undo and has not been undone, so that repeated undos go further
-    back.
+    """Return the number of the newest change that is not an undo and has not been undone, so that repeated
+    undos go further back.
     """
     undone = set()
     for each in reversed(changes):

@@ -28,7 +28,7 @@ COLOURS = {FINE: "green", WARNING: "yellow", PROBLEM: "red"}
 
 
 class LocalNode(NamedTuple):
-    """A node on this machine."""
+    """A node on this machine. `place` is its configured ID, which a rebuild does not change."""
 
     place: int
     directory: Path

@@ -13,7 +13,9 @@ from comity.ops.redis_connection import execute
 
 
 def fail(command: str, message: str, code: int) -> NoReturn:
-    """Print the message and exit: with 1 if the operation failed, and with 2 if the input is invalid."""
+    """Print the message to standard error and exit with `code`, by convention 1 for a failed operation and 2
+    for invalid input.
+    """
     typer.echo(f"comity {command}: {message}", err=True)
     raise typer.Exit(code)
 

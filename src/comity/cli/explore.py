@@ -57,7 +57,9 @@ class Subject(NamedTuple):
     model: Model[Any]
     mutant: str = ""
     bug: Mutant | None = None
-    """The mutant to patch into a protocol core. An abstract model's mutants are separate models instead."""
+    """The mutant to patch into a protocol core. None for an abstract model, whose mutants are separate
+    models.
+    """
 
 
 class SearchMonitor:
@@ -85,8 +87,10 @@ class SearchMonitor:
 
     @contextmanager
     def guarding(self) -> Iterator[None]:
-        """Raise `LimitExceeded` inside a step that never ends. The search first gets one timer period to stop
-        cleanly.
+        """Enforce the limits with a CPU timer, so that they also interrupt a model step that never returns.
+
+        After a limit is exceeded, the search has `GUARD_SECONDS` to stop by itself before `LimitExceeded` is
+        raised.
         """
         limit = ""
 

@@ -1,4 +1,4 @@
-"""`comity fix-clock`: recover after all clocks were ahead."""
+"""`comity fix-clock`: restore key expiration after the clocks of all nodes were set too far ahead."""
 
 from __future__ import annotations
 
@@ -63,7 +63,9 @@ def fix_clock(url: Url = "", short_ttl: ShortTtl = 3600) -> None:
 
 
 def _reset(addresses: list[str], short_ttl_s: int) -> dict[str, int]:
-    """Ask each node to reset the logs that it leads. Return how far each log was ahead before that."""
+    """Ask each node to reset the time of the logs that it leads. Return how many milliseconds each log was
+    ahead of the clocks before that.
+    """
     import redis
 
     found: dict[str, int] = {}

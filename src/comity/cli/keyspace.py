@@ -193,8 +193,8 @@ def _prompt_delete_keys(name: str, url: str) -> bool:
 
 
 def _finish_change(name: str, url: str, wanted: bool | None, *, gone: bool = False) -> bool:
-    """Return whether a keyspace change has completed, waiting for it if requested or in an interactive
-    session.
+    """Return whether a keyspace change has completed. Wait for it if `wanted` is true, or if `wanted` is None
+    and standard error is a terminal.
 
     If it is still running, print how to follow its progress.
     """

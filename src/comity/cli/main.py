@@ -72,12 +72,12 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "grade": ("comity.cli.grade", "Grade a solution to a course exercise."),
     },
 }
-"""Help heading -> command name -> (module, summary)."""
+"""The (module, summary) of each command, by help heading and command name."""
 
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
 FUNCTIONS = {"fix-clock": "fix_clock", "import": "import_", "probe": "watch"}
-"""Commands whose function is not named after the command."""
+"""The function name of each command whose function is not named after it."""
 
 GROUPS = (
     "member",
@@ -143,7 +143,9 @@ class _SectionedGroup(TyperGroup):
 
 
 class _CommandGroup(TyperGroup):
-    """A command with subcommands. Its help wraps their summaries and shows the first one's example."""
+    """A command with subcommands. Its help shows their summaries in full, and the first
+    subcommand's example.
+    """
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         shown = {name: each for name, each in self.commands.items() if not each.hidden}

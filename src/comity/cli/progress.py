@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 
 LINE_EVERY_S = 30.0
 RATE_WINDOW_S = 900.0
-"""The window over which the rate for the ETA is measured. It spans many batches."""
+"""The minimum period over which the rate for the ETA is measured, once that much time has passed. It is long
+because results arrive in batches.
+"""
 
 
 @contextmanager

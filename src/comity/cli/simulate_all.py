@@ -17,7 +17,7 @@ from comity.cli.simulate_report import SHRUNK_FAILURES, Simulations, exit_of
 def simulate_every_kind(
     simulations: Simulations, nodes: int, duration_ms: int, rate: int, seeds: int
 ) -> NoReturn:
-    """Simulate every replication mode, print one summary table, and exit."""
+    """Simulate every mode in `TRIALS`, print one summary table, and exit."""
     from comity.simulator.sim_profiles import TRIALS
 
     table = Table()

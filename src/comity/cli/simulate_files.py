@@ -13,7 +13,9 @@ if TYPE_CHECKING:
 
 
 def write_case(case: Case, folder: Path) -> dict[str, str]:
-    """Write all files for a case. Return their paths by label, and the replay command under "replay"."""
+    """Write a simulation case's reproducer, diagrams and histories. Return their paths by label, and the
+    replay command under "replay".
+    """
     from comity.simulator.diagrams.recording import record
     from comity.simulator.settings import encode_case
 

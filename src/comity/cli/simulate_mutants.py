@@ -24,8 +24,8 @@ TABLE_WIDTH = 220
 
 
 def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
-    """Run each mutant of a protocol ("" for all) until it is caught, and the same scenario without
-    the bug.
+    """Simulate each mutant of a protocol ("" for all) for up to `SEEDS` seeds until it is caught, check that
+    its scenario passes without the bug, print the results and exit.
     """
     import msgspec
 

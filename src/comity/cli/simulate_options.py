@@ -1,4 +1,4 @@
-"""The scenario options of `comity simulate`, and the confidence section of its report."""
+"""The scenario options of `comity simulate`, and the report's rows on coverage and statistical confidence."""
 
 from __future__ import annotations
 

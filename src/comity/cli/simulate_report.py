@@ -78,7 +78,7 @@ class Simulations:
         self.interrupted = False
         self.schedule_unmatched = False
         self.shrunk_to: dict[int, Violation] = {}
-        """The violation of the shrunk case, by seed."""
+        """For each seed whose failing case was shrunk, the violation that the shrunk case produces."""
         self.console = Console(highlight=False, markup=False, soft_wrap=True)
         self.progress_console = Console(stderr=True, highlight=False)
 
@@ -98,7 +98,7 @@ class Simulations:
             self.usage_error(str(error))
 
     def included(self, advice: str = "") -> Included:
-        """Load the custom protocol, and return the profiles and mutants that it defines."""
+        """Load the custom protocol, and return the simulation profiles and mutants that it defines."""
         from comity.protocols.plugins import UnusableProtocol
         from comity.simulator.plugins import include
 
@@ -310,7 +310,7 @@ class Simulations:
             self.console.print(violation.detail)
 
     def print_violation(self, seed: int, violation: Violation, before: str = "") -> None:
-        """Print a violation. If the case was shrunk, print the shrunk case's, which matches the
+        """Print a seed's violation. If its case was shrunk, print the shrunk case's details, which match the
         saved files.
         """
         when = "in the shrunk case" if seed in self.shrunk_to else f"after {violation.time_ms} ms"
@@ -413,8 +413,10 @@ class Simulations:
         return summaries
 
     def gather(self, running: Iterator[Found], total: int, take: Callable[[Found], str]) -> dict[Any, str]:
-        """Pass each result to `take`, which returns the progress text. Return the reason for each missing
-        result.
+        """Pass each result to `take`, which returns the progress text. Return the reason for each result that
+        the workers lost.
+
+        Ctrl-C ends the collection early and disables shrinking.
         """
         from comity.workers import BackendMissing, Unfinished
 

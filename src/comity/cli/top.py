@@ -28,7 +28,9 @@ HEADINGS = {
     "held": "verified for",
 }
 VALUES = {"serves": "healthy", "no answer": "unreachable", "not watched": "not probed"}
-"""Display text for values in the `--json` output, which is a released interface and cannot change."""
+"""The table's text for certain values. The `--json` output keeps the original values, because it is a public
+interface.
+"""
 WARMUP_S = 0.8
 """The delay after the first query, while the node collects the status of its peers."""
 
@@ -168,7 +170,9 @@ def _figures(last: Row, sight: Row, edges_ns: Sequence[int], passed_s: float) ->
 
 
 def _change(before: Sequence[int], now: Sequence[int]) -> list[int]:
-    """Return a histogram's increase per bucket, without the first element, which is the sum of all times."""
+    """Return a histogram's increase per bucket. The first element of each input is the sum of all latencies,
+    and is dropped.
+    """
     return [count - last for count, last in zip(now, before or [0] * len(now), strict=True)][1:]
 
 

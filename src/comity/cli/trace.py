@@ -19,7 +19,9 @@ from comity.ops.node_status import NoNodeReachableError
 from comity.ops.redis_connection import connect
 
 POLLS, POLL_S = 4, 0.25
-"""Spans are polled repeatedly: a node fetches its peers' spans on demand, and some end after the reply."""
+"""How many times, and at what interval, to fetch the spans. Once is not enough: a node fetches its peers'
+spans on demand, and some spans end after the reply.
+"""
 BAR = 36
 
 Span = dict[str, Any]

@@ -226,10 +226,10 @@ def _check(
 
 
 def _numbers(data: Path, engine: str, wanted: int | None) -> list[int]:
-    """Return the numbers of the nodes to start.
+    """Return the configured IDs of the nodes to start.
 
-    For an existing cluster, --nodes is ignored and every node with a data directory starts. Removed members
-    are detected later.
+    For an existing cluster with persistent storage, --nodes is ignored and every node with a data directory
+    starts. Removed members are detected later.
     """
     found = node_directories(data)
     begun = any((data / f"node-{node}" / "identity.json").exists() for node in found)

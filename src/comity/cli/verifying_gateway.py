@@ -1,4 +1,6 @@
-"""`comity serve --gateway --charter`: a gateway that trusts no single node and not the metadata group."""
+"""`comity serve --gateway --charter`: a gateway that verifies a quorum of signed replies instead of trusting
+any single node or the metadata group.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ CALL_S = 5.0
 
 
 def verify(config: str | None, flags: dict[str, Any], charter: str, key: str, stop_with_stdin: bool) -> None:
-    """Serve until SIGINT or SIGTERM. Raises `StartError`."""
+    """Run the verifying gateway until SIGINT, SIGTERM or, with `stop_with_stdin`, the end of standard input.
+    Raise `StartError` if it cannot start.
+    """
     if not charter or not key:
         raise SettingsError("--charter and --client-key must be used together, and with --gateway")
     settings = load(config, flags)

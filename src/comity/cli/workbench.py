@@ -1,4 +1,4 @@
-"""`comity workbench`: programs in any language, under faults."""
+"""`comity workbench`: test a distributed program written in any language under injected faults."""
 
 from __future__ import annotations
 

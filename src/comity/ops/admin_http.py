@@ -12,7 +12,7 @@ from comity.server.http_client import open_url
 TIMEOUT_S = 20.0
 
 ADMIN_SCHEME = "admin://"
-"""Marks the address of an admin port where `--url` expects Redis addresses."""
+"""The `--url` scheme for giving admin-port addresses instead of Redis addresses."""
 
 
 def ask(address: str, path: str, timeout_s: float = 2.0) -> dict[str, Any] | None:

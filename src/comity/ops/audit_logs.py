@@ -46,8 +46,8 @@ def read_log(directory: Path, key_source: str = "") -> Iterator[ChainedLine]:
 
 
 def _files_missing_their_start(directory: Path, key_source: str) -> Iterator[str]:
-    """Yield the files whose first record is not the one in the file's name. Rotation deletes only whole
-    files, so these were altered.
+    """Yield the files whose first record's number differs from the number in the file's name. Rotation
+    deletes only whole files, so these were altered.
     """
     cipher = _cipher(directory, key_source)
     for name in files_in(str(directory)):

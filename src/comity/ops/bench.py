@@ -25,7 +25,7 @@ TESTS = ("set", "get", "incr", "mset", "ping")
 
 @dataclass(frozen=True, slots=True)
 class BenchResult:
-    """The result of one test. Each latency covers a whole pipeline."""
+    """The result of one benchmark test, such as `set`. Each latency is the round trip of a whole pipeline."""
 
     test: str
     requests: int
@@ -48,7 +48,7 @@ class UnreachableError(ConnectionError):
 
 
 class LoadGenerator:
-    """Runs tests over several connections, each with `pipeline` requests in flight."""
+    """Runs benchmark tests over `clients` connections, each with up to `pipeline` requests in flight."""
 
     def __init__(self, host: str, port: int, clients: int, pipeline: int, size: int, keys: int) -> None:
         self._host = host

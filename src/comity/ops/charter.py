@@ -104,7 +104,8 @@ def amend_charter(
 
 
 def activate(versions: list[Charter]) -> dict[int, int | str] | None:
-    """Submit the charter's versions in order until a quorum of replicas reports the last one.
+    """Submit to each replica the charter version after its active one, until a quorum reports the last
+    version.
 
     Return None on success. After a timeout, return each replica's active version or error message.
     """

@@ -129,8 +129,8 @@ def overview(url: str, name: str = "") -> list[KeyspaceStatus]:
 
 
 def merge_shard_info(known: KeyspaceStatus, others: Sequence[KeyspaceStatus]) -> dict[str, Any]:
-    """Return a keyspace's info, in which shards without a key count are replaced by the other
-    nodes' entries.
+    """Return the info of `known`, with each shard entry that lacks a key count replaced by an entry from
+    `others` that has one.
     """
     held = {shard["number"]: shard for each in others for shard in each.shards if shard["keys"] is not None}
     shards = [held.get(shard["number"], shard) if shard["keys"] is None else shard for shard in known.shards]

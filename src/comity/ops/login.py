@@ -1,4 +1,6 @@
-"""The credentials with which commands connect: from `rediss://USER:PASSWORD@HOST:PORT` and COMITY_CA."""
+"""The credentials with which CLI commands connect, taken from `rediss://USER:PASSWORD@HOST:PORT` and
+COMITY_CA.
+"""
 
 from __future__ import annotations
 

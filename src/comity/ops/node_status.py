@@ -31,7 +31,7 @@ class NodeStatus:
 
     @property
     def keyspaces(self) -> dict[str, dict[str, Any]]:
-        """The node's status for each keyspace, by name. Keyspaces of which it has no replica have no role."""
+        """The node's status for each keyspace, by name, including keyspaces of which it holds no replica."""
         return {} if self.status is None else {**self.status.get("elsewhere", {}), **self.status["groups"]}
 
     @property

@@ -27,7 +27,9 @@ def outcome_of(error: BaseException) -> Outcome:
 
 
 def unexpected(error: BaseException) -> str | None:
-    """Return the error's text if a correct server never sends that reply to the workload, otherwise None."""
+    """Return the error's text if it is an error reply that a correct server never sends to a test workload,
+    otherwise None.
+    """
     if isinstance(error, exceptions.WatchError):
         return None
     code = reply_code(error)

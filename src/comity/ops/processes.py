@@ -22,10 +22,10 @@ class ServerProcess:
     """A child process that can be paused, killed and restarted. Every method may be called in any state.
 
     Both output streams are appended to `log`. With `log_command`, each start first logs the command line.
-    `environment` adds variables to those of this process.
+    `environment` adds variables to those of the calling process.
 
-    `stop_with_parent` is for `comity serve` only. The node's standard input becomes a pipe that only this
-    process holds, and the node stops when the pipe closes, even if this process was killed.
+    `stop_with_parent` is for `comity serve` only. The node's standard input becomes a pipe that only the
+    calling process holds, so the node stops when that process exits, even if it was killed.
     """
 
     def __init__(
@@ -71,7 +71,9 @@ class ServerProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code of the latest run, or None if it has not exited. A negative code is a signal."""
+        """The exit code of the latest run, or None if it has not exited. A code of -N means death by signal
+        N.
+        """
         return self._child.poll() if self._child is not None else None
 
     def start(self) -> None:
@@ -121,7 +123,7 @@ class ServerProcess:
         self._exit_expected = self._signal(signal.SIGTERM) or self._exit_expected
 
     def wait_or_kill(self, timeout_s: float) -> bool:
-        """Wait for the process to exit. After the timeout, kill it and return False."""
+        """Wait for the process to exit and return True. After the timeout, kill it and return False."""
         if self._child is not None:
             try:
                 self._child.wait(timeout_s)

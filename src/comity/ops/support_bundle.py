@@ -70,7 +70,9 @@ def _node_files(seen: NodeStatus) -> dict[str, str]:
 
 
 def _redacted(name: str, reply: Any) -> str:
-    """Format a reply as the content of the named file, with keys, command arguments and secrets removed."""
+    """Format a reply as the content of the named file. Remove keys and command arguments from cluster.json,
+    and secrets from settings.json.
+    """
     if name == "cluster.json":
         cluster = json.loads(reply)
         for node in cluster["nodes"]:

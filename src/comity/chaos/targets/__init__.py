@@ -1,7 +1,8 @@
 """Clusters of other systems for `comity chaos --target`, run from locally installed programs.
 
-Each target is a module with a subclass of `target.Target`, and takes the module's name. It imports its driver
-lazily. `scenario` has the clients shared by all targets, and `anomalies` classifies what they observed.
+Each target is a module with a subclass of `target.Target`, and the module's name is the target's name. It
+imports its client library lazily. `scenario` has the clients shared by all targets, and `anomalies`
+classifies what they observed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Classifies and counts the linearizability anomalies in a history.
 
-Ledger keys are written only once, so a lost write can be told from a stale read without a search. Register
-keys are ignored, so every count is a lower bound.
+Only ledger keys are examined. They are written once, so a lost write can be told from a stale read without a
+search. Other keys are ignored, so every count is a lower bound.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ANOMALIES = {
 
 
 def anomalies(history: History, final: Mapping[str, str | None]) -> dict[str, int]:
-    """Count each type in `ANOMALIES`. `final` holds the final value of every key."""
+    """Count the anomalies of each kind in `ANOMALIES`. `final` holds the final value of every key."""
     acknowledged: dict[str, int] = {}
     seen: dict[str, int] = {}
     missed = []

@@ -49,7 +49,9 @@ REPLAYED = """SELECT pg_last_wal_replay_lsn() - '0/0' FROM pg_stat_activity
     WHERE wait_event = 'RecoveryRetrieveRetryInterval' AND NOT EXISTS (SELECT FROM pg_stat_wal_receiver)"""
 """A query for a standby's replay position. It returns no row while WAL is being received or replayed."""
 ISOLATION_S = ANSWER_TIMEOUT_S + 0.5
-"""How long a primary runs without its standbys before it is killed: long enough for clients to time out."""
+"""How long a primary runs without its cut-off standbys before it is killed: long enough for clients to time
+out.
+"""
 
 
 def programs() -> Path | None:
@@ -70,7 +72,9 @@ def _parent(process: int) -> int | None:
 
 
 class Postmaster(Member):
-    """A PostgreSQL server. Its processes run in separate sessions, so each one is signalled individually."""
+    """A PostgreSQL server. Its child processes run in separate POSIX sessions, so each one is signalled
+    individually.
+    """
 
     def _signal(self, number: signal.Signals) -> bool:
         if number is signal.SIGTERM:  # SIGTERM would wait for clients to disconnect.
@@ -217,7 +221,7 @@ class PostgreSQL(Target):
         return self.primary
 
     def connect(self, rng: random.Random, reader: bool) -> Connection:
-        """Connect to the primary, or to a random standby for a reader if the settings say so."""
+        """Connect to the primary or, for a reader with the setting `reads=standby`, to a random standby."""
         node = rng.choice(self.standbys) if reader and self.settings["reads"] == "standby" else self.primary
         return Client(node, cancels=self.settings["timeout"] == "cancel")
 
@@ -405,8 +409,8 @@ class Client:
 
 
 def _socket(node: Member) -> Path:
-    """Return the node's socket directory. It is outside the data directory so that its lock file is not
-    cloned.
+    """Return the directory of the node's Unix socket. It is outside the data directory, so that the socket's
+    lock file is not cloned.
     """
     return node.data.with_suffix(".socket")
 

@@ -32,7 +32,9 @@ RECONNECT_PAUSE_S = 0.2
 
 
 class Clients:
-    """A pool of `count` clients that together send at most `rate` operations per second."""
+    """A pool of `count` clients that together send about `rate` operations per second, or fewer if replies
+    are slow.
+    """
 
     def __init__(self, target: Target, recorder: Recorder, count: int, rate: float, seed: int) -> None:
         self._target = target
@@ -104,7 +106,9 @@ class Clients:
         return answer
 
     def read_everything(self) -> dict[str, str | None]:
-        """Read every key over a writer's connection. Raise `NotConverged` after a minute without a reply."""
+        """Read and return every key's final value, in the strongest read mode. Raise `NotConverged` after
+        `READ_TIMEOUT_S` without a reply.
+        """
         left = list(dict.fromkeys(operation.key for operation in self._recorder.history().operations))
         final, answered = {}, time.monotonic()
         while left:

@@ -26,8 +26,8 @@ class Unusable(ValueError):
 
 
 class Connection(Protocol):
-    """A client connection to one node. It never retries, and raises `ConnectionError` after
-    `ANSWER_TIMEOUT_S`.
+    """A client connection to one node. It never retries, and raises `ConnectionError` if a request fails or
+    gets no reply within `ANSWER_TIMEOUT_S`.
     """
 
     def get(self, key: str) -> str | None:

@@ -36,7 +36,9 @@ class Failure(NamedTuple):
 
 
 def grade(task: Task, seats: Sandboxes, seed: int = 0, effort: int = 1) -> Grade:
-    """Grade a task. The result depends only on the solution, the seed and the effort."""
+    """Grade a task. Unless grading times out, the result depends only on the solution, the seed and the
+    effort.
+    """
     runs, failure = 0, None
     try:
         seats.renew()
@@ -88,7 +90,9 @@ def _play(run: Run, plan: SeededRng | list[Move], to_end: bool = True) -> Failur
 
 
 def _shrunk(task: Task, seats: Sandboxes, failure: Failure) -> Failure:
-    """Remove moves one at a time, with their consequences, as long as the same rule is still violated."""
+    """Remove the adversary's moves one at a time as long as the same rule is still violated, within
+    `SHRINKING_CALLS` calls to the solution.
+    """
     budget, place, kept = seats.calls + SHRINKING_CALLS, 0, 0
     while failure.flaw.rule != LIMITS and kept < len(failure.moves) and seats.calls < budget:
         place %= len(failure.moves)

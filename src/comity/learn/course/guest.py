@@ -54,7 +54,7 @@ class World:
 
 
 class Printed(io.TextIOBase):
-    """Captures the first characters that one call prints."""
+    """Captures the first `PRINTED` characters that the solution prints during one call."""
 
     words = ""
 

@@ -28,8 +28,8 @@ DUPLICATES, LOSS, RESTARTS, STOPS = "duplicates", "loss", "restarts", "stops"
 MESSAGE_BYTES, HOP, SAVED_SHOWN = 1000, 25, 100
 SYLLABLES = tuple(first + second for first in "bdklmrst" for second in "aeiou")
 Name = tuple[int, int, int, int]
-"""A message's ID: move number, sender, target and position. It is stable when shrinking removes
-other moves.
+"""A message's ID: move number, sender, target, and position among the call's messages to that target. It
+stays the same when shrinking removes other moves.
 """
 
 
@@ -57,8 +57,8 @@ class Network(Run):
         super().start()
 
     def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
-        """Make a move that gives the node a request. In a trap, `sign` is `!` for a write or `?`
-        for a read.
+        """Make a move that gives the node a client request. In a fixed schedule (`traps`), `sign` is `!` for
+        a write or `?` for a read.
         """
         raise NotImplementedError
 
@@ -67,7 +67,7 @@ class Network(Run):
         raise NotImplementedError
 
     def victims(self, rng: SeededRng) -> list[int]:
-        """Choose the nodes that crash permanently: a largest minority."""
+        """Choose the nodes that crash permanently: as many as possible while a majority survives."""
         return rng.shuffled(self.nodes)[: (len(self.nodes) - 1) // 2]
 
     def fresh(self, rng: SeededRng) -> str:

@@ -1,4 +1,6 @@
-"""One run of a task. The adversary's moves are recorded, so that shrinking can replay a subset of them."""
+"""One run of a course task. The adversary's moves are recorded, so that a failing run can be shrunk by
+replaying a subset of them.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +12,8 @@ from comity.learn.course.sandboxes import Reply, Sandboxes
 from comity.replica import SeededRng
 
 LIMITS = "limits"
-"""The rule for resource limits. Its violations are not shrunk, because each attempt would hit the limit
-again.
+"""The name of the rule that a solution violates by exceeding a resource limit. Such runs are not shrunk,
+because each attempt would hit the limit again.
 """
 STEPS = 5000
 
@@ -51,8 +53,8 @@ class Task(NamedTuple):
 
 
 class Move(NamedTuple):
-    """A recorded call of the run's method `kind`. It has no effect if a move that it depends on was
-    removed.
+    """One action of the adversary: a recorded call of the `Run` method named `kind`. On replay, it has no
+    effect if shrinking removed a move that it depends on.
     """
 
     number: int
@@ -78,9 +80,9 @@ class Step:
 
 
 class Run:
-    """The adversary and checker of one run.
+    """The adversary and checker of one run of a solution.
 
-    Its phases are `start`, `attack`, `calm` and `finish`. Each may raise `RuleViolation`.
+    Its phases are `start`, `attack`, `calm` and `finish`. Each raises `Flaw` if the solution violates a rule.
     """
 
     entry = "Node"
@@ -134,8 +136,10 @@ class Run:
             self.steps.pop()
 
     def call(self, node: int, method: str, *arguments: Any, step: Step | None = None) -> Any:
-        """Call a method of a node and return its result. `step` may be the latest step, to extend
-        that line.
+        """Call a method of a solution's node and return its result. Raise `Flaw` if the call fails.
+
+        `step` is the call's line in the report. Pass the latest step to extend that line instead of adding
+        one.
         """
         step = step or Step(node, f"{method}({show(*arguments)})")
         if not self.steps or step is not self.steps[-1]:

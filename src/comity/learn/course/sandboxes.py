@@ -40,8 +40,8 @@ def _too_deep(value: Any, room: int = DEPTH) -> bool:
 
 
 class Sandboxes:
-    """The sandbox processes, started on demand. Once `seconds` have passed, every call raises
-    `TimeoutError`.
+    """One sandbox process per node of a solution, started on demand. Once `seconds` have passed, every call
+    raises `TimeoutError`.
     """
 
     def __init__(self, source: bytes, seconds: float) -> None:
@@ -63,7 +63,7 @@ class Sandboxes:
         self._exchange(node)
 
     def renew(self) -> None:
-        """Kill every node."""
+        """Kill every node, so that each one's next call goes to a fresh process."""
         for node in self._guests:
             self.kill(node)
 

@@ -18,7 +18,8 @@ HORIZON = 500
 
 
 def without(system: System, silent: int) -> Witnesses:
-    """Return the decision reached while node `silent` takes no step, with its schedule; empty if none is.
+    """Return {value: schedule} for a decision reached while node `silent` takes no step and its messages are
+    withheld, or {} if none is reached within `HORIZON` steps.
 
     A correct protocol must decide in that case, because the silent node might have crashed.
     """
@@ -39,7 +40,9 @@ def without(system: System, silent: int) -> Witnesses:
 
 
 def look(system: System, known: Witnesses) -> Witnesses:
-    """Add witnesses, by silencing each node in turn, until there is one for each value."""
+    """Return `known` extended with witnesses (schedules that reach a decision), found by silencing each node
+    in turn. Stop early once both 0 and 1 have a witness.
+    """
     for node in NODES:
         if len(known) < 2:
             known = without(system, node) | known
@@ -47,7 +50,8 @@ def look(system: System, known: Witnesses) -> Witnesses:
 
 
 def detour(system: System, event: Event, witnesses: Witnesses) -> tuple[list[Event], Witnesses]:
-    """Apply lemma 3: return steps that end with `event` and keep the system bivalent, and the new witnesses.
+    """Apply FLP's lemma 3: return steps that end with `event` and keep the system bivalent, and the new
+    witnesses. If there are no such steps, return only `event` and no witnesses.
 
     Without the event's target, the other nodes decide some value, whether or not the event happens. The
     search follows the witness of the opposite value, and stops at the last step at which that still holds.
@@ -72,18 +76,22 @@ def detour(system: System, event: Event, witnesses: Witnesses) -> tuple[list[Eve
 
 
 class Bivalent:
-    """An adversary that keeps both decisions reachable, or else delivers the oldest event."""
+    """An adversary that schedules events so that both decisions stay reachable. When it cannot, it delivers
+    the oldest event.
+    """
 
     def __init__(self) -> None:
         self.stage: list[Event] = []
-        """The remaining steps of the current stage."""
+        """The remaining steps of the current stage, a sequence of steps that ends by delivering the oldest
+        event.
+        """
         self.after: Witnesses = {}
-        """The witnesses that hold at the end of the current stage."""
+        """For each reachable decision, a schedule that reaches it from the end of the current stage."""
         self.expected: list[Event] = []
 
     @property
     def witnesses(self) -> Witnesses:
-        """The witnesses that hold after the most recently chosen step."""
+        """For each reachable decision, a schedule that reaches it after the most recently chosen step."""
         return {value: self.stage + schedule for value, schedule in self.after.items()}
 
     def __call__(self, system: System) -> Event:

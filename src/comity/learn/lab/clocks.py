@@ -50,7 +50,9 @@ def talk(seed: int, length: int) -> list[Stamped]:
 
 
 def judge(events: list[Stamped], clock: str) -> dict[str, int | str]:
-    """Count the event pairs that `clock` (wall, lamport or vector) orders wrongly."""
+    """Count the causal event pairs whose cause `clock` (wall, lamport or vector) does not order first, and
+    the concurrent pairs that it orders anyway.
+    """
     causal, concurrent = [], []
     for a, b in combinations(events, 2):
         first, second = getattr(a, clock), getattr(b, clock)

@@ -80,7 +80,9 @@ class Rounds(abc.ABC):
         return [each for each in self.inbox if each.round == self.round and each.kind == self.awaited]
 
     def tell(self, nodes: tuple[int, ...], kind: str, value: int | None, adopted: int = 0) -> None:
-        """Send a message of the current round. A message to this node is delivered immediately."""
+        """Queue a message of the current round for `nodes`. A message to this node goes straight into its
+        inbox.
+        """
         message = Message(kind, self.round, value, adopted)
         self.effects.send += [Send(node, message) for node in nodes if node != self.node]
         if self.node in nodes:
@@ -134,7 +136,9 @@ class BenOr(Rounds):
         return True
 
     def adopt(self, proposed: list[int]) -> int:
-        """Return the next round's value. A proposed value wins, because another node may have decided it."""
+        """Return the next round's value: a proposed one, because another node may have decided it, or else a
+        coin toss.
+        """
         return proposed[0] if proposed else self.coin()
 
     def coin(self) -> int:
@@ -178,7 +182,9 @@ class ChandraToueg(Rounds):
         self.go_on(now_ns)
 
     def advance(self, now_ns: int) -> bool:
-        """Phases 2 to 4: propose the latest estimate; adopt it; decide it when a majority has."""
+        """Run the next of phases 2 to 4 if its messages have arrived: propose the latest estimate, adopt the
+        proposal, or decide it once a majority has adopted it.
+        """
         heard = self.heard()
         if len(heard) < (1 if self.awaited == "proposal" else MAJORITY):
             return False

@@ -1,5 +1,5 @@
-"""Runs the consensus experiments. A run executes each of the adversary's witnesses and measures its
-delays.
+"""Runs the FLP consensus experiments. A run measures message delays, and verifies the adversary's witnesses
+(schedules that decide 0 and 1) by executing them.
 """
 
 from __future__ import annotations
@@ -21,9 +21,11 @@ from comity.replica.logged import MILLISECOND_NS
 Adversary = Callable[[System], Event]
 
 PATIENCE = 200
-"""A run forces the delivery of an event that has waited this many steps. `Bivalent` is fair by itself."""
+"""A run forces the delivery of an event that has waited this many steps, except under the `Bivalent`
+adversary, which is already fair.
+"""
 DRAWN = 6
-"""The number of steps that a diagram shows before the witness begins."""
+"""The number of a run's last steps that a diagram shows before the schedule that reaches a decision."""
 BOUND_NS = 50 * MILLISECOND_NS
 """Once delays are bounded, no event may overtake one that was due more than this much earlier."""
 
@@ -37,7 +39,9 @@ class Experiment(msgspec.Struct, frozen=True):
     """Whether the protocol is expected to reach a decision."""
     secret_coins: bool = False
     calm: tuple[int, int] | None = None
-    """The range of the step from which the failure detector is accurate, or Raft's delays are bounded."""
+    """The range from which a run draws its stabilization step. From that step on, the failure detector is
+    accurate or Raft's delays are bounded. None if that never happens.
+    """
 
     @property
     def provable(self) -> bool:
@@ -65,7 +69,9 @@ EXPERIMENTS = {
 
 
 def beginning(experiment: Experiment, seed: int) -> System:
-    """Return a bivalent initial configuration (lemma 2). The seed determines the order of the search."""
+    """Return a bivalent initial configuration (FLP's lemma 2). The seed determines the order of the
+    search.
+    """
     for inputs in SeededRng(seed, "inputs").shuffled(list(itertools.product((0, 1), repeat=len(NODES)))):
         system = System(experiment.core, inputs, seed, even=issubclass(experiment.core, Raft))
         if len(look(_shown(system, experiment, seed), {})) == 2:
@@ -91,8 +97,8 @@ class Run:
         self.undecided = 0
         """The number of steps after which no node had decided."""
         self.proved = 0 if experiment.provable and isinstance(adversary, Bivalent) else None
-        """The number of steps after which both witnesses were verified; None if the theorem does
-        not apply.
+        """The number of steps after which both 0 and 1 were verified to be reachable; None unless the FLP
+        theorem applies and the adversary is `Bivalent`.
         """
         self.overruled = 0
         self.longest_delay = 0
@@ -153,7 +159,9 @@ def tally(name: str, runs: Iterable[Run]) -> dict[str, Any]:
 
 
 def replay(run: Run, witness: list[Event]) -> tuple[dict[int, int], Panel]:
-    """Replay a run and then a witness on new cores, and return the decisions and a diagram panel."""
+    """Replay a run on new cores and continue it with the `witness` schedule. Return the decisions and a
+    diagram panel.
+    """
     system, fork = beginning(run.experiment, run.seed), len(run.schedule)
     first = max(0, fork - DRAWN)
     sent: dict[tuple[int, int], int] = {}

@@ -18,7 +18,9 @@ LANES = ("worker A", "store", "worker B")
 
 
 class Play:
-    """One run. With fencing, the store rejects a token below the highest it has seen, including on reads."""
+    """One run of the lease experiment. With fencing, the store rejects a write whose token is below the
+    highest that any read has carried.
+    """
 
     def __init__(self, seed: int, fencing: bool) -> None:
         self.world, self.fencing = EventLoop(), fencing

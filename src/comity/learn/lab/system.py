@@ -15,7 +15,7 @@ from comity.replica.logged import MILLISECOND_NS
 
 
 class Refuted(Exception):
-    """A protocol violated safety, or a witness of the adversary was invalid."""
+    """A protocol violated safety, or an experiment could not start or continue."""
 
 
 class Event(NamedTuple):
@@ -52,7 +52,7 @@ class System:
         self.cores = {node: core(node, value, seed) for node, value in zip(NODES, inputs, strict=True)}
         stream = SeededRng(seed, "links")
         self.links_ms = {(a, b): 1 if even else stream.between(1, 5) for a in NODES for b in NODES}
-        """The minimum delay of each link."""
+        """The minimum delay of each link, by (sender, target)."""
         self.pending: list[Event] = []
         self.decisions: dict[int, int] = {}
         self.clocks_ns = dict.fromkeys(NODES, 0)

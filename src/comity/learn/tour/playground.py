@@ -57,7 +57,7 @@ class Playground:
         return [node for node in NODES if self.cluster.node(node).running]
 
     def reset(self) -> None:
-        """Heal partitions, restart nodes, close connections and wait for a leader.
+        """Heal partitions, restart killed nodes, close client connections and wait for a leader.
 
         Raise `ProcessFailed` or `TimeoutError` if the cluster does not recover.
         """

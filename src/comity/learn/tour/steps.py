@@ -14,7 +14,9 @@ class Step:
     expected: str = "OK"
     """A regular expression that must match the whole reply."""
     eventually: bool = False
-    """Whether the reply is only eventually expected, so that the command is retried until it matches."""
+    """Whether the expected reply may take time to appear, so that the command is retried until it matches or
+    times out.
+    """
 
     def matches(self, answer: str) -> bool:
         """Return whether a reply is the expected one."""

@@ -35,7 +35,9 @@ def archive_at(place: str, key: str) -> Archive:
 
 
 def time_of(at: str) -> int:
-    """Parse the value of --at and return Unix milliseconds. Reject a time in the future."""
+    """Parse the value of --at (UTC by default) and return Unix milliseconds. Reject a time more than a minute
+    in the future.
+    """
     try:
         found = datetime.fromisoformat(at.strip())
         at_ms = round(found.replace(tzinfo=found.tzinfo or UTC).timestamp() * 1000)
@@ -87,7 +89,7 @@ def disk_key(data: Path, given: str) -> str:
 
 
 def record_of(lines: Sequence[str]) -> list[Line]:
-    """Return audit records for the lines, with the current time, user and host."""
+    """Return an audit record for each line of text, with the current time, user and host."""
     user = str(os.getuid())
     with suppress(KeyError, OSError):
         user = getpass.getuser()

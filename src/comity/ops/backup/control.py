@@ -24,9 +24,13 @@ from comity.ops.errors import CommandError
 from comity.ops.redis_connection import connect, execute, resolve_url
 
 RECOVERY_POINT_TIMEOUT_S = 20.0
-"""How long `start` waits for the first recovery point, and `stop` for the last."""
+"""How long starting a backup waits for the first recovery point. Stopping gives up once the latest recovery
+point is this old.
+"""
 STOP_GRACE_S = 1.5
-"""Time for the backup process to notice the stop. If the cluster shut down first, it would keep waiting."""
+"""The time allowed for the backup process to notice that the backup has stopped. If the cluster shut down
+first, the process would keep waiting for it.
+"""
 
 
 def backup_progress(url: str) -> Progress | None:
@@ -36,7 +40,9 @@ def backup_progress(url: str) -> Progress | None:
 
 
 def claim_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
-    """Reserve a backup target for the cluster, and return the spool directory for that pair."""
+    """Reserve the backup's storage location for this cluster, and return the path of the local spool
+    directory for that cluster and location.
+    """
     running = backup_progress(url)
     if running is not None and running.target not in ("", archive.url):
         raise BackupError(

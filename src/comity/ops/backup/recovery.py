@@ -82,7 +82,8 @@ class Recovery:
         ]
 
     def apply(self, bar: ProgressBar) -> tuple[int, dict[str, int], Path]:
-        """Convert the first survivor into a new cluster, and close the stack.
+        """Convert the first readable survivor into a new single-node cluster, and close the constructor's
+        `stack`.
 
         Return the node's ID, the number of keys in each keyspace, and the directory that holds the old files.
         """
@@ -192,11 +193,11 @@ def _table(groups: Sequence[SalvagedGroup]) -> list[str]:
 
 
 def _swap_files(home: Path, new: Path, aside: Path, paths: Sequence[Path]) -> None:
-    """Move the files of `home` into `aside` and those of `new` into `home`, and rename the other survivors
-    beside it.
+    """Move the files of `home` into `aside` and those of `new` into `home`. Rename the other survivors'
+    directories that are siblings of `home`, unless they are mount points.
 
-    `home` itself is not renamed, because it may be a mount point. identity.json moves out first and moves
-    in last, so that no node starts on a mix of old and new files.
+    `home` itself is not renamed, because it may be a mount point. identity.json moves out first and moves in
+    last, so that no node starts on a mix of old and new files.
     """
     for other in paths:
         if other != home and other.parent == home.parent and not other.is_mount():

@@ -53,7 +53,9 @@ class RestoreRequest:
 
 
 class RestoreResult(NamedTuple):
-    """The outcome of a restore. The image's storage engine is closed, so only its metadata can be read."""
+    """The outcome of a restore. `image` is the replayed backup; its storage engine is closed, so only its
+    metadata can be read.
+    """
 
     image: Image
     point: RestorePoint
@@ -101,7 +103,9 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
 
 
 def _check_image(image: Image, request: RestoreRequest) -> None:
-    """Raise `BackupError` if the image lacks the requested keyspace, or a backend cannot be taken over."""
+    """Raise `BackupError` if the backup lacks the requested keyspace's data, or if --engines cannot take over
+    an external backend.
+    """
     keyspace = request.keyspace
     for each in image.external if request.engines else ():
         _check_backend(image, each)

@@ -18,10 +18,11 @@ from comity.server.config import ServerConfig
 def verify_by_restoring(
     backup_url: str, encryption_key: str, at: str, bar: ProgressBar, *, all_segments: bool
 ) -> tuple[PackName, Image, dict[str, int], int]:
-    """Restore a recovery point into a temporary node, and raise `DamageError` if the node's data differs.
+    """Restore a recovery point into a temporary node, and raise `DamageError` if the node's data differs from
+    the backup's.
 
-    Return the recovery point's segment, its image (only the metadata remains readable), the number of keys in
-    each keyspace, and the number of segments in the backup.
+    Return the name of the recovery point's segment, the replayed `Image` (only its metadata remains
+    readable), the number of keys in each keyspace, and the number of segments in the backup.
     """
     temporary = partial(scratch, None, encrypted=bool(encryption_key))
     with temporary() as (path, engine), temporary() as (_, other):

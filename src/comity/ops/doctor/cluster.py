@@ -14,7 +14,7 @@ from comity.ops.redis_connection import connect
 from comity.version import __version__
 
 MAX_CLOCK_SKEW_MS = 500
-"""The clock skew above which to warn. Synchronized clocks are much closer."""
+"""The clock skew between two nodes above which `comity doctor` warns."""
 MAX_LOCAL_CLOCK_OFFSET_MS = 5_000
 
 
@@ -80,7 +80,7 @@ def versions(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 
 def clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
-    """Check the clocks and report active alerts. One COMITY.CLUSTER reply per node provides both."""
+    """Check each node's clock and each keyspace's time, and report active alerts and ineffective settings."""
     ahead_ms: dict[int, tuple[float, float]] = {}
     alerts: dict[str, Finding] = {}
     logs_ahead_ms: dict[str, int] = {}

@@ -8,7 +8,9 @@ FINE, WARNING, PROBLEM = "ok", "warning", "problem"
 
 
 class Finding(NamedTuple):
-    """The result of a check. A problem stops a node from serving or puts data at risk; a warning can wait."""
+    """The result of a check. The level `PROBLEM` means that a node cannot serve or data is at risk; a
+    `WARNING` can wait.
+    """
 
     level: str
     subject: str

@@ -38,8 +38,8 @@ def ports(addresses: Collection[str]) -> Iterator[Finding]:
 
 
 def limits(process: int, clients: int) -> Iterator[Finding]:
-    """Check the resource limits of a node's process or, for process 0, those that a new node would
-    inherit.
+    """Check the open-file and file-size limits of the process with this ID. ID 0 means the limits that a new
+    node would inherit.
     """
     lines = Path(f"/proc/{process or 'self'}/limits").read_text(encoding="ascii").splitlines()
     limits_by_name = {line[:26].strip(): line[26:].split() for line in lines}

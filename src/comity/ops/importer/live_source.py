@@ -17,7 +17,7 @@ from comity.ops.importer.target import WORKERS, Target
 BATCH_KEYS = 250
 """The number of keys in one pipeline."""
 SAMPLE = 1000
-"""The number of keys that are compared after the import."""
+"""The maximum number of keys that are compared after the import."""
 ELEMENTS = 100
 EXPIRY_TOLERANCE_MS = 2000
 """Two expiry times that differ by less than this count as equal, since each is computed from a PTTL reply."""
@@ -37,8 +37,8 @@ CONTENTS = {
     "list": ("LRANGE", (0, ELEMENTS - 1)),
     "stream": ("XRANGE", ("-", "+", "COUNT", ELEMENTS)),
 }
-"""The commands that read the start of an ordered value. Other types, except sorted sets, are compared by
-size.
+"""The command that reads a string, or the first elements of a list or stream, for comparison after the
+import. Sorted sets use ZRANGE, and other types are compared only by size.
 """
 
 
@@ -113,7 +113,8 @@ class LiveImport:
     """The SCAN patterns that cover all keys of a comity source, which scans each keyspace separately."""
 
     def prepare(self) -> None:
-        """Copy the functions and, from a comity source, create the keyspaces on the target.
+        """Copy the function libraries. If all keys of a comity source are imported, also create its keyspaces
+        on the target.
 
         Keyspaces whose replication mode is not in `IMPORTABLE_PROTOCOLS` are reported as rejected.
         """

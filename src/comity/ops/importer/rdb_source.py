@@ -21,7 +21,7 @@ BATCH_KEYS = 250
 BATCH_BYTES = 1 << 20
 SAMPLE = 1000
 SAMPLED_BYTES = 64 << 10
-"""Larger values are left out of the verification sample."""
+"""Values larger than this are left out of the sample that is verified after the import."""
 FOOTER_BYTES = 10
 
 

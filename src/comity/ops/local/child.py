@@ -1,4 +1,4 @@
-"""The two ends of `comity up`'s process tree: its nodes, and the process that started it."""
+"""The child node processes of `comity up`, and detection of the exit of its own parent process."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Child(ServerProcess):
         self._started_s = time.monotonic()
 
     def schedule_restart(self) -> float:
-        """Record that the node has exited, and return the delay before its restart in seconds."""
+        """Record that the node has exited, set `restart_at_s`, and return the backoff delay in seconds."""
         now_s = time.monotonic()
         if now_s - self._started_s >= BACKOFF_RESET_S:
             self.failures = 0

@@ -24,7 +24,9 @@ STOP_TIMEOUT_S = 15.0
 PROBE_STOP_TIMEOUT_S = 2.0
 KEYSPACES_TIMEOUT_S = 15.0
 SLOW_START_S = 3.0
-"""If startup takes longer than this, check for members whose data directory is missing."""
+"""If startup takes longer than this, check for members whose data directory is missing without waiting for it
+to end.
+"""
 MEMBERSHIP_CHECK_S = 5.0
 """The interval between checks for nodes that were removed from the cluster."""
 DEFAULT_BASE_PORT = 7001
@@ -82,8 +84,8 @@ class LocalCluster:
         return self.signalled or self.parent.gone
 
     def address(self, node: int, offset: int = 0) -> str:
-        """Return a node's HOST:PORT. The offset is 0 for Redis, 100 for peers, 200 for admin and 300 for
-        cluster clients.
+        """Return a node's HOST:PORT. The port offset is 0 for Redis, 100 for peers, 200 for admin and 300 for
+        Redis Cluster clients.
         """
         return f"{self.host}:{self.base_port + offset + node - 1}"
 
@@ -162,7 +164,7 @@ class LocalCluster:
     # -- waiting for readiness
 
     def _wait_ready(self) -> bool:
-        """Wait until every member that can run is ready.
+        """Wait until every child node is ready or has failed.
 
         Return False if at least half of the nodes have failed, on a timeout, or if a stop is requested.
         """
@@ -255,7 +257,8 @@ class LocalCluster:
         return bool(members)
 
     def _wait_keyspaces(self) -> dict[str, str]:
-        """Wait until the configured keyspaces are active on every node, and report those that are not.
+        """Wait up to `KEYSPACES_TIMEOUT_S` for the configured keyspaces to be active on every ready node, and
+        report those that are not.
 
         Return "replication:level" for each active keyspace, by name.
         """

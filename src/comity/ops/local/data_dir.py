@@ -32,7 +32,9 @@ def node_directories(data: Path) -> dict[int, Path]:
 
 
 def current_node_id(data: Path, place: int) -> int:
-    """Return a node's current ID in the cluster. It differs from the configured ID after a rebuild."""
+    """Return the current cluster ID of the node whose configured ID is `place`. The two differ after a
+    rebuild.
+    """
     with suppress(StartError):  # The node reports this error when it starts.
         if successor := read_replacement(data / f"node-{place}"):
             return successor.node
@@ -59,7 +61,9 @@ def register_supervisor(data: Path, url: str) -> Iterator[None]:
 
 
 def addresses_at(url: str, place: int) -> dict[str, str]:
-    """Return a local node's redis, peer and admin addresses, given the cluster's URL from `url_of`."""
+    """Return the redis, peer and admin addresses of the node whose configured ID is `place`, given the
+    cluster's URL from `url_of`.
+    """
     host, _, base_port = login_in(url)[1].split(",")[0].rpartition(":")
     return {name.lower(): f"{host}:{int(base_port) + offset + place - 1}" for name, offset in PORTS}
 

@@ -16,7 +16,9 @@ SHUTDOWN_WAIT_S = 10.0
 def wait_for_unused_nodes(
     data: Path, nodes: Sequence[int], stopping: Callable[[], bool], report: Callable[[str], None]
 ) -> list[int]:
-    """Return the nodes whose data directories are not in use, after waiting for exiting processes."""
+    """Return the nodes whose data directories are not locked, after waiting up to `SHUTDOWN_WAIT_S` for the
+    locks to be released.
+    """
     deadline_s = time.monotonic() + SHUTDOWN_WAIT_S
     reported = False
     while True:

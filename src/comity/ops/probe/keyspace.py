@@ -18,21 +18,23 @@ from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, 
 Client = Session | RoamingSession
 KEYS = 4
 WRITES = 2
-"""The number of sequential writes in a burst, all through one node."""
+"""The number of sequential writes through one node in each call of `KeyspaceProbe.burst`."""
 READS = 12
-"""The maximum number of reads through each other node while a burst's writes are running."""
+"""The maximum number of reads through each reading node while a burst's writes are running."""
 PAUSE_S = 0.001
-"""The first pause between those reads. It doubles each time, so that the reads also span a slow write."""
+"""The first pause between a node's reads in a burst. It doubles each time, so that the reads also span a slow
+write.
+"""
 ROAMING_COST = 3
 """The extra cost, in operations, of moving a session to a node: a connection and two token commands."""
 NODES_PER_BURST = 3
-"""The number of nodes that take part in a burst."""
+"""The maximum number of nodes that write or read concurrently in a burst."""
 MAX_HISTORY_OPERATIONS = 400
 """The length at which a history ends and a new one starts with fresh keys."""
 KEY_TTL_S = 600
 """The TTL of the probe's keys, which removes those of earlier histories."""
 VIOLATION_RETENTION_S = 3600
-"""How long the verdict stays negative after the latest violation."""
+"""How long after its latest violation a keyspace is still reported as violating its consistency level."""
 CHECK_LIMIT_NS = 5_000_000_000
 LATENCIES = 1000
 FLUSHES = ("flushall", "flushdb")
@@ -75,7 +77,9 @@ class KeyspaceProbe:
         self._start_history()
 
     def _load_last_violation(self) -> None:
-        """Load the latest violation that an earlier probe saved for this keyspace."""
+        """Load the time and history path of the latest violation that an earlier probe saved for this
+        keyspace.
+        """
         for path in self._directory.glob("*.jsonl"):
             name, _, when = path.stem.rpartition("-")
             if name == self.name and when.isdigit() and float(when) > self.violation_at_s:
@@ -96,9 +100,10 @@ class KeyspaceProbe:
     # -- workload
 
     def burst(self, sessions: Sequence[Session], pool: Executor) -> int:
-        """Write a key through one node while reading it through others, then read it through all of them.
+        """Write a key through one node while reading it through others, then read it through all of those
+        nodes.
 
-        The concurrent reads catch transient violations. Return the cost in operations.
+        The concurrent reads catch transient violations. Return the cost in operations, for rate limiting.
         """
         self._sessions = sessions
         if not self._count:
@@ -170,8 +175,8 @@ class KeyspaceProbe:
             self.stale_ms = max(self.stale_ms, 1000 * (began_s - newer[0]))
 
     def _execute(self, session: Client, f: str, key: str, value: str | None) -> tuple[str | None] | None:
-        """Execute and record a read or write. Return its result in a 1-tuple, or None if it failed or timed
-        out.
+        """Execute and record a read or write. Return its result in a 1-tuple, or None if it failed or its
+        outcome is unknown.
         """
         with self._counting:
             self._count += 1
@@ -225,7 +230,11 @@ class KeyspaceProbe:
     # -- checking
 
     def check(self) -> bool:
-        """Check the current history. If it has a violation, save the history and return False."""
+        """Check the current history. If it has a violation, save the history and return False.
+
+        A violation is ignored if a flush or eviction may have caused it. Start a new history after any
+        violation, or when the current one is too long or too old.
+        """
         history = self._recorder.history()
         models = LEVELS.get(self.level, (self.level,))
         analysis = analyse(history, "register", models=models, limits=Limits(time_ns=CHECK_LIMIT_NS))

@@ -20,7 +20,7 @@ REPORT_INTERVAL_S = 2.0
 
 
 def _sessions(url: str, known: Sequence[Session]) -> list[Session]:
-    """Return a session for each member of the cluster, reusing those in `known`."""
+    """Return a session for each cluster member that has a Redis address, reusing those in `known`."""
     at = {(session.node, session.address): session for session in known}
     members = [(each.node, each.redis) for each in query_members(url) if each.redis]
     return [at.get(member) or Session(*member) for member in members]
@@ -110,7 +110,7 @@ class ProbeRunner:
         return {name: probe.level for name, probe in self.probes.items()}
 
     def _report(self, probe: KeyspaceProbe) -> None:
-        """Send a keyspace's verdict to every node, unless it was sent recently."""
+        """Send a keyspace's verdict to every node, unless one was sent within `REPORT_INTERVAL_S`."""
         now_s = time.monotonic()
         if now_s - self._reported_s.get(probe.name, 0.0) < REPORT_INTERVAL_S:
             return

@@ -15,7 +15,9 @@ from comity.ops.outcomes import connection_usable, outcome_of
 
 SESSION_COMMAND = "COMITY.SESSION"
 TIMEOUT_S = 1.0
-"""Short, so that the probe sends more requests to a partitioned node while the partition lasts."""
+"""The reply timeout. It is short, so that the probe sends more requests to a partitioned node while the
+partition lasts.
+"""
 
 
 class DefiniteFailureError(Exception):
@@ -33,8 +35,8 @@ class Session:
         self.node = node
         self.address = address
         self.generation = 0
-        """A counter that changes on each reconnect, because session guarantees hold only within one
-        connection.
+        """The number of calls to `close`. It tells connections apart, because session guarantees hold only
+        within one connection.
         """
         self._client: Any = None
 
@@ -71,11 +73,11 @@ class Session:
 
     @property
     def client(self) -> Hashable:
-        """The session's client identity in a history."""
+        """The (node ID, generation) pair that identifies this session in a recorded history."""
         return self.node, self.generation
 
     def clone(self) -> Session:
-        """Return a new session with the same node."""
+        """Return a new, unconnected session for the same node."""
         return Session(self.node, self.address)
 
     def close(self) -> None:

@@ -13,7 +13,7 @@ from comity.protocols import load
 
 PROTOCOLS = load()
 RAFT = PROTOCOLS["raft"]
-"""The stand-in for a protocol plugin, which is assumed to need a majority."""
+"""The fallback for an unknown protocol plugin, which is assumed to need a majority as Raft does."""
 REBUILD_ID_STEP = 1000
 """The increment of a node's ID in each rebuild: node 3 becomes 1003, then 2003.
 
@@ -33,8 +33,8 @@ class ClusterState:
     keyspaces: Sequence[KeyspaceStatus]
 
     def lineage(self, place: int) -> list[int]:
-        """Return the members that are the configured node or its replacements at the same address, oldest
-        first.
+        """Return the current members among node `place` (a configured ID) and its replacements from rebuilds,
+        oldest first. They all have the same peer address.
         """
         addresses = self.leader.addresses
         line = sorted(node for node in addresses if node >= place and (node - place) % REBUILD_ID_STEP == 0)
@@ -52,8 +52,8 @@ class ClusterState:
         )
 
     def removal_blockers(self, leaving: Collection[int]) -> Iterator[str]:
-        """Yield a message for each group that would have too few working replicas without the `leaving`
-        members.
+        """Yield a message for each replica group that would have too few working replicas without the
+        `leaving` members.
         """
         options = {each.name: each.info.get("options", {}) for each in self.keyspaces}
         current = {each.name: each.replication for each in self.keyspaces}
@@ -93,7 +93,10 @@ class ClusterState:
                     )
 
     def _replica_sets(self) -> Iterator[tuple[str, str, Sequence[int]]]:
-        """Yield each group's name, protocol and replicas. Outgoing replicas are yielded as a separate set."""
+        """Yield (name, protocol, node IDs) for each replica group, except those of Byzantine keyspaces.
+
+        The old replicas of an unfinished membership change are yielded as a separate set.
+        """
         deleted = {each.name for each in self.keyspaces if each.migration.get("to") == "nothing"}
         for name, group in self.leader.keyspaces.items():
             if (
@@ -122,7 +125,8 @@ class ClusterState:
         ]
 
     def next_change(self, log: str, place: int, node: int) -> tuple[NodeStatus, dict[str, Any]] | str:
-        """Return the next step that makes `node` replace its predecessors in the Raft keyspace `log`.
+        """Return the next step that makes `node` replace its predecessors in the Raft keyspace `log`. `place`
+        is the node's configured ID.
 
         The result is the leader and the membership change to send to it, or a description of what to wait
         for, or "" if the replacement is complete.

@@ -182,8 +182,8 @@ def _add_replacement(
 
 
 def _issue_certificate(secrets: Path, node: int, host: str, report: Report) -> None:
-    """Issue a certificate for the new node ID if the CA key is here, as with `comity up`. Otherwise, tell
-    the operator how to.
+    """Issue a certificate for the new node ID if `secrets` holds the CA key, as it does with `comity up`.
+    Otherwise, tell the operator how to issue one.
     """
     if (secrets / pki_dir.AUTHORITY_KEY).exists():
         pki_dir.PkiDirectory(secrets).issue_node(node, [host, "localhost", "127.0.0.1"])
@@ -195,7 +195,9 @@ def _issue_certificate(secrets: Path, node: int, host: str, report: Report) -> N
 
 
 def _stop_predecessor(directory: Path, process: int, report: Report) -> None:
-    """Stop the process that uses the directory, unless it has already started as the replacement."""
+    """Send SIGTERM to the process that uses the directory, unless it has already started as the
+    replacement.
+    """
     time.sleep(POLL_S)
     successor = read_replacement(directory)
     if successor is not None and not successor.begun and lock_holder(str(directory)) == process:

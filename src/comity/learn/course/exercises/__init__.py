@@ -1,5 +1,5 @@
-"""The exercises, in order. Each has a module here, a starter file, a page and a solution with the
-same name.
+"""The course exercises, in order. Each has a module here, and a starter file, a documentation page and a
+solution of the same name.
 """
 
 from __future__ import annotations

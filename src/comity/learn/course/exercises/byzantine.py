@@ -1,6 +1,7 @@
 """Exercise 8: synchronous Byzantine agreement (Berman, Garay and Perry 1989).
 
-A message is 0, 1 or absent, so the adversary can produce every faulty behaviour for any algorithm.
+A message is 0, 1 or absent, so the adversary can produce every faulty behaviour without knowing the
+algorithm.
 """
 
 from __future__ import annotations
@@ -14,12 +15,16 @@ LIES: tuple[tuple[int | None, ...], ...] = ((0,), (1,), (None,), (0, 1), (0, 1, 
 
 
 def _dealt(nodes: list[int], bits: tuple[int | None, ...], rng: SeededRng) -> dict[int, int | None]:
-    """Distribute the bits evenly over the nodes, because an even split is the hardest to resolve."""
+    """Assign one of `bits` to each node at random and as evenly as possible, because an even split is the
+    hardest to resolve.
+    """
     return dict(zip(nodes, rng.shuffled((rng.shuffled(bits) * len(nodes))[: len(nodes)]), strict=True))
 
 
 class Generals(Run):
-    """A run whose moves script the Byzantine nodes' messages, which `finish` then executes."""
+    """A run in which the adversary first scripts the Byzantine nodes' messages, and `finish` then executes
+    all rounds.
+    """
 
     def start(self) -> None:
         self.most = (len(self.nodes) - 1) // 3

@@ -1,4 +1,6 @@
-"""Exercise 4: checking histories of correct and faulty registers. comity's checker provides the answers."""
+"""Exercise 4: a linearizability checker for register histories. comity's own checker provides the expected
+answers.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,9 @@ def _named(operation: dict[str, Any]) -> str:
 
 
 class Histories(Run):
-    """A run in which each move is one operation, so that a misjudged history can be shrunk."""
+    """A run that generates a history for the solution to check. Each move adds one operation, so that a
+    misjudged history can be shrunk.
+    """
 
     entry, lane = "", "client"
 
@@ -76,7 +80,7 @@ class Histories(Run):
         self.operations.append((client, operation))
 
     def _history(self) -> History:
-        """Build the history for comity's checker, and record its operations as steps."""
+        """Build the history for comity's checker, and add its operations to the report's steps."""
         moments = [
             (o[key], n) for n, (_, o) in enumerate(self.operations) for key in ("start", "end") if o[key]
         ]

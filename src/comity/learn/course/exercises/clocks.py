@@ -48,7 +48,9 @@ class Vector(Clock):
             raise Flaw("stamp", f"step {event + 1} has timestamp {show(result)}, but {why}")
 
     def ask(self, method: str, arguments: list[Any], due: object, why: str) -> None:
-        """Call a method and compare its result with `due`. The report shows the call only if they differ."""
+        """Call a method of the solution and compare its result with the expected value `due`. The report
+        shows the call only if they differ.
+        """
         answer = self.call(0, method, *arguments, step=Step(None, f"{method}({show(*arguments)})"))
         if not same(answer, due):
             raise Flaw(method, f"{method} returns {show(answer)} instead of {due!r}: {why}")

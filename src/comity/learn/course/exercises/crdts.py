@@ -18,11 +18,11 @@ class Replicas(Gossip):
     state_bytes = 4000
 
     def due(self, node: int) -> Any:
-        """Return the value that the node must read."""
+        """Return the value that a correct replica on this node must return from `read`."""
         raise NotImplementedError
 
     def heard(self, node: int, method: str) -> dict[int, Any]:
-        """Return the argument of each call of `method` that the node has seen, by event."""
+        """Return the argument of each call of `method` that the node has seen, by event index."""
         return {each: self.events[each][1] for each in self.known[node] if self.events[each][0] == method}
 
     def judge(self, node: int, event: int, result: Any) -> None:
@@ -36,7 +36,7 @@ class Replicas(Gossip):
 
 
 class Counter(Replicas):
-    """A counter: its value is the sum of all updates seen."""
+    """Checks a counter, whose value is the sum of all observed updates."""
 
     entry, state_bytes, length = "Counter", 120, 80
 
@@ -48,7 +48,9 @@ class Counter(Replicas):
 
 
 class Register(Replicas):
-    """A multi-value register: its value is the writes that no other write has superseded."""
+    """Checks a multi-value register, whose value is the writes that no other observed write has
+    superseded.
+    """
 
     entry = "Register"
 
@@ -61,7 +63,7 @@ class Register(Replicas):
 
 
 class Set(Replicas):
-    """An observed-remove set: it contains the additions that no removal has seen."""
+    """Checks an observed-remove set, which contains the additions that no observed removal has seen."""
 
     entry = "Set"
 
@@ -74,7 +76,9 @@ class Set(Replicas):
 
 
 class SmallSet(Set):
-    """An observed-remove set whose run is too long for the state to keep tombstones."""
+    """Checks an observed-remove set with a long run and a state size limit that leaves no room for
+    tombstones.
+    """
 
     state_bytes, length = 300, 500
 

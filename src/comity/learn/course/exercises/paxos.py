@@ -10,8 +10,8 @@ from comity.replica import SeededRng
 
 
 class Consensus(Network):
-    """Checks consensus. Any node may propose at any time, and finally one node proposes without
-    competition.
+    """Checks consensus. Any node may propose at any time. At the end, one node proposes alone and must
+    decide.
     """
 
     traps = (
