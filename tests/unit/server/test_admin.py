@@ -33,17 +33,17 @@ class Admin:
             access=SimpleNamespace(users={DEFAULT: Permissions(DEFAULT, DEFAULT_USER)}),
             health=lambda: (True, "ready"),
             status=lambda: {"node": 1},
-            directory=SimpleNamespace(by_name={b"default": None}),
+            router=SimpleNamespace(by_name={b"default": None}),
             administer=self.administer,
-            logins=SimpleNamespace(
-                recognise=lambda *who: SimpleNamespace(
-                    refusal="", slow=None, rights=Permissions(DEFAULT, DEFAULT_USER)
+            authenticator=SimpleNamespace(
+                check_credentials=lambda *who: SimpleNamespace(
+                    rejection="", argon2_hashes=None, rights=Permissions(DEFAULT, DEFAULT_USER)
                 ),
-                judge=lambda *who, right: None,
+                record_attempt=lambda *who, matched: None,
             ),
             clients=SimpleNamespace(
                 limits=SimpleNamespace(allows=lambda address: True),
-                audit=SimpleNamespace(note=lambda *words, allowed=True: None),
+                audit=SimpleNamespace(record=lambda *words, allowed=True: None),
             ),
         )
         driver = SimpleNamespace(

@@ -55,8 +55,8 @@ class Port:
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits(**bounds)),
             client_input=SimpleNamespace(
-                connected=lambda *_: None,
-                writable=lambda number, ok: self.writable_events.append((number, ok)),
+                on_connect=lambda *_: None,
+                on_writable=lambda number, ok: self.writable_events.append((number, ok)),
             ),
         )
         loop = SimpleNamespace(

@@ -41,51 +41,51 @@ class FakeHost:
         self.context = SimpleNamespace(now_ns=0)
         self.fatal: str | None = None
         self.stopped = False
-        self.has_work = True
+        self.busy = True
         self.turns: list[Turn] = []
         self.calls: list[tuple[Any, ...]] = []
         self.jobs = SimpleNamespace(disk_full=False)
         self.client_input = self
         self.disk = SimpleNamespace(
-            ran_low=lambda reason: self.calls.append(("low", reason)),
+            on_space_low=lambda reason: self.calls.append(("low", reason)),
         )
 
-    def disk_has_room(self) -> None:
+    def on_disk_space_restored(self) -> None:
         self.calls.append(("room",))
 
-    def at(self, now_ns: int, wall_ms: int) -> None:
+    def set_time(self, now_ns: int, wall_ms: int) -> None:
         self.context.now_ns = now_ns
 
     def start(self) -> None:
         self.calls.append(("start",))
 
-    def wake(self) -> bool:
+    def on_timer(self) -> bool:
         self.calls.append(("wake",))
         self.deadline_ns = FAR_NS
         return True
 
-    def wants_turn(self) -> bool:
-        return self.has_work
+    def has_work(self) -> bool:
+        return self.busy
 
     def turn(self) -> Turn:
         return self.turns.pop(0) if self.turns else Turn()
 
-    def data(self, connection: int, data: bytes) -> None:
+    def on_data(self, connection: int, data: bytes) -> None:
         self.calls.append(("data", connection, data))
 
-    def connected(self, connection: int, address: str, certified: bytes, clustered: bool = False) -> None:
+    def on_connect(self, connection: int, address: str, certified: bytes, clustered: bool = False) -> None:
         self.calls.append(("connected", connection))
 
-    def disconnected(self, connection: int) -> None:
+    def on_disconnect(self, connection: int) -> None:
         self.calls.append(("disconnected", connection))
 
-    def journal_written(self, sequence: int) -> None:
+    def on_wal_written(self, sequence: int) -> None:
         self.calls.append(("written", sequence))
 
-    def journal_failed(self, sequence: int, reason: str) -> None:
+    def on_wal_failed(self, sequence: int, reason: str) -> None:
         self.calls.append(("failed", sequence, reason))
 
-    def job_done(self, job: int, error: str | None) -> None:
+    def on_job_done(self, job: int, error: str | None) -> None:
         self.calls.append(("job", job, error))
 
 
@@ -166,7 +166,7 @@ def test_input_without_work_skips_turn_but_arms_timer() -> None:
     async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
         answers: list[bytes] = []
         client = driver.clients.loopback(answers.append)
-        host.has_work = False
+        host.busy = False
         host.turns = [Turn(replies=[(client.number, b"+1\r\n")])]
         host.deadline_ns = elapsed_ns() + 2_000_000
         client.send(b"a")
@@ -335,7 +335,7 @@ def test_assertion_error_in_turn_stops_node() -> None:
     assert asyncio.run(main()) == "AssertionError: two leaders of one term"
 
 
-@pytest.mark.parametrize("handler", ["connected", "data", "disconnected", "writable", "job_done"])
+@pytest.mark.parametrize("handler", ["on_connect", "on_data", "on_disconnect", "on_writable", "on_job_done"])
 def test_assertion_error_in_any_input_handler_stops_node(handler: str) -> None:
     def breaks(*given: object) -> None:
         raise AssertionError("counted twice")
@@ -351,7 +351,7 @@ def test_assertion_error_in_any_input_handler_stops_node(handler: str) -> None:
         writer.write(b"a")
         await until(lambda: driver.fatal or driver.clients.clients)
         for client in driver.clients.clients.values():
-            if handler == "writable":
+            if handler == "on_writable":
                 cast("Client", client).pause_writing()
         writer.close()
         async with asyncio.timeout(10):

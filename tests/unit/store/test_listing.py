@@ -84,9 +84,9 @@ def list_cells(args, cells):
     def describe(place, key, cell):
         return ListedKey(place, key, (0, 0), b"string" if is_live(cell) else b"", 0)
 
-    route = SimpleNamespace(name=args[0].decode().lower())
+    info = SimpleNamespace(name=args[0].decode().lower())
     try:
-        walk = KeyWalk(SimpleNamespace(route=route, commands=[args], arrived_ns=0), 1)
+        walk = KeyWalk(SimpleNamespace(info=info, commands=[args], arrived_ns=0), 1)
     except CommandError as error:
         return replies.error(error.text)
     while True:
