@@ -69,8 +69,8 @@ class GroupSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ShardRange(msgspec.Struct, frozen=True, array_like=True):
-    """Adjacent shards that a split or merge replaces. `starts` has the new shard boundaries within
-    the range.
+    """Adjacent shards that a split or merge replaces. `starts` has the first key of each new shard after the
+    first.
     """
 
     groups: tuple[int, ...]

@@ -27,7 +27,9 @@ def _explicit_settings(catalogue: Catalogue, node: int) -> dict[str, str]:
 
 
 def differing_settings(catalogue: Catalogue, node: int, values: Mapping[str, str | None]) -> list[str]:
-    """Return the names in `values` whose current value differs, for one node or for `ALL_NODES`."""
+    """Return the names of the settings for which `values` differs from the explicitly set value, on one node
+    or on `ALL_NODES`. None stands for an unset value.
+    """
     given = _explicit_settings(catalogue, node)
     return [name for name, value in values.items() if given.get(name) != value]
 

@@ -21,7 +21,7 @@ from comity.placement import HASH, PARTITIONS, RANGE, WHOLE
 
 Edit = Callable[[Catalogue], Catalogue]
 Workers = dict[int, tuple[int, int]]
-"""Source group -> (node, incarnation) of its migration worker."""
+"""Maps each source group of a migration to the (node, incarnation) of the worker that copies it."""
 
 MAX_SHARDS = 1024
 
@@ -100,8 +100,9 @@ def creation_edit(
 ) -> Edit:
     """Return the catalogue edit that starts to create a keyspace.
 
-    `nodes` supplies the candidate nodes. `leader` names the metadata group's leader as migration worker, if
-    that is this node. Both this function and the edit can raise `KeyspaceError`.
+    `nodes` supplies the candidate nodes. `leader` assigns the copying of keys out of the metadata group to
+    this node if it leads that group, and is otherwise empty. Both this function and the edit can raise
+    `KeyspaceError`.
     """
     wanted = desired_state_of(protocols, len(voters), spec)
 

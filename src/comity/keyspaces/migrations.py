@@ -126,7 +126,9 @@ def current_spec(catalogue: Catalogue, name: str, members: int) -> DesiredState:
 
 
 def may_begin(catalogue: Catalogue, name: str) -> bool:
-    """Return True if the keyspace has a pending change that no running migration blocks."""
+    """Return True if the keyspace has a pending change, no running migration conflicts with it, and fewer
+    than `MAX_CONCURRENT` are running.
+    """
     moves = catalogue.migrations
     if name not in catalogue.desired or name in moves or len(moves) >= MAX_CONCURRENT:
         return False
@@ -298,7 +300,7 @@ def cut_over(catalogue: Catalogue, name: str, floors: Mapping[int, tuple[bytes, 
 
 
 def finish(catalogue: Catalogue, name: str) -> Catalogue:
-    """Remove a completed migration and the source groups that no longer store any keys."""
+    """Remove a completed migration, and its source groups except those that are retained for other data."""
     move = catalogue.migrations[name]
     catalogue = without_groups(catalogue, set(move.sources) - set(move.retained_sources))
     return replace(catalogue, migrations=_without(catalogue.migrations, name))

@@ -72,8 +72,8 @@ def one_replica_suffices(protocol: AnyProtocol) -> bool:
 
 
 def majority_settles(protocol: AnyProtocol) -> bool:
-    """Return True if a replica change completes once a majority of the old nodes, not all, have
-    handed over.
+    """Return True if a change of replica set completes once a majority of the old replicas, not all, have
+    handed over their data.
     """
     return isinstance(protocol, KeyedProtocol) and protocol.majority_settles
 

@@ -130,7 +130,7 @@ class Components:
 
     @property
     def _common(self) -> tuple[NodeContext, ClientManager, KeyRouter, Admission]:
-        """The first constructor arguments of every executor and command handler."""
+        """The first four constructor arguments of most executors and command handlers."""
         return self.context, self.clients, self.router, self.admission
 
     def _build_storage_and_peers(self, engine: Engine, upcalls: _Upcalls) -> None:
@@ -316,7 +316,7 @@ class Components:
         self.peer_input = PeerInput(self.context, self.router, self.peers, self._peer_handlers(proxy_server))
 
     def _peer_handlers(self, proxy_server: ProxyServer) -> dict[int, PeerHandler]:
-        """Return the type and the handler of each kind of message that is addressed to the node.
+        """Return the handler of each kind of peer message that is addressed to the node as a whole.
 
         All other kinds are addressed to one group, see `PeerInput.frame`.
         """

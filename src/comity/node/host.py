@@ -27,7 +27,9 @@ COPY_FORWARD_DIVISOR = 32
 """A group's remaining log is copied into a new WAL segment if it is at most 1/N of the segment size."""
 PASSES_PER_TURN = 4
 APPLY_BYTES_PER_TURN = 64 << 10
-"""The apply budget of one pass, divided among the groups that had a backlog in the previous turn."""
+"""The bytes of log entries to apply in one pass of a turn, divided among the groups that had a backlog in the
+previous turn.
+"""
 MANAGED_BY_METADATA_GROUP = "the metadata group manages the replicas of this keyspace; use KEYSPACE ALTER"
 STOP_GRACE_NS = 3_000_000_000
 
@@ -86,7 +88,7 @@ class Host(Components):
     def on_timer(self) -> bool:
         """Fire the timers that are due, and return whether a turn is needed.
 
-        Deadlines may be conservative, so a call that comes early returns False and saves a turn.
+        `deadline_ns` may be earlier than necessary, so a call may find nothing to do.
         """
         self.scheduler.on_timer()
         self.jobs.tick()
@@ -154,7 +156,9 @@ class Host(Components):
         self.context.log_event("host stopping")
 
     def _continue_stop(self) -> None:
-        """Finish the shutdown once the groups are idle and led elsewhere, or the grace period is over."""
+        """Sync the state and set `stopped` once clients are drained and the groups are idle and led by other
+        nodes, or once the grace period is over.
+        """
         self.drain.tick()
         group = self.router.active_groups()
         waiting = any(log.is_leader and log.can_transfer_leadership for log in self.router.logs())
@@ -303,7 +307,7 @@ class Host(Components):
         return min(deadline, heap[0][0]) if heap else deadline
 
     def _apply_effects(self, group: LocalReplica, now: int) -> None:
-        """Drain a core's effects into the WAL, the outgoing frames and the apply queue.
+        """Move the output of a group's protocol core into the WAL, the outgoing frames and the apply queue.
 
         Messages in `send` leave with this turn. Those in `send_durable` wait until all WAL records queued
         before them are durable.

@@ -95,8 +95,8 @@ class AccessControl:
             self._refresh(connection)
 
     def _refresh(self, connection: Connection) -> None:
-        """Update a connection's permissions. Close it if its user is gone, or lost a subscription
-        or MONITOR.
+        """Update a connection's permissions. Close it if its user was deleted, or may no longer use one of
+        its subscriptions or its MONITOR stream.
         """
         if connection.rights is None:
             return
@@ -117,7 +117,9 @@ class AccessControl:
             self.clients.close(connection)
 
     def on_connect(self, connection: Connection, certified: bytes) -> None:
-        """Authenticate a new connection by its certificate's name, or as a passwordless default user."""
+        """Authenticate a new connection as the user in its certificate, or else as the default user if that
+        needs no password. Otherwise limit its requests until it logs in.
+        """
         connection.certificate_user = certified
         rights = self.users.get(certified)
         if rights is None or not rights.user.enabled:
@@ -157,8 +159,8 @@ class AccessControl:
         return denied
 
     def _allowed_without_lease(self, info: CommandInfo, args: list[bytes]) -> bool:
-        """Return whether a command is allowed without an ACL lease, by its flags or by its
-        keyspace's mode.
+        """Return whether a command is allowed without an ACL lease: it is a local command flagged as such, or
+        its keyspace promises availability during a partition.
         """
         if info.kind == LOCAL:
             return "no_auth" in info.command.flags or "no_acl_lease" in info.command.flags

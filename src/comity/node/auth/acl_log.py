@@ -19,8 +19,8 @@ NAME_BYTES = 256
 AUTH = "auth"
 KINDS = (AUTH, "command", "key", "channel")
 SLOT, READY_REPLY = "slot", "told"
-"""Pseudo-denials of the cluster port, which are not logged: another node owns the slot, or the reply is
-already known and stored in `Denial.name`.
+"""Values of `Denial.missing` on the cluster port that are not permission failures and are not logged: another
+node owns the slot, or the reply is already known and stored in `Denial.name`.
 """
 
 

@@ -60,7 +60,9 @@ class AuditTrail:
     _denials: Counter[str] = field(default_factory=Counter)
     """The number of denials for each client host in the current second."""
     _has_own_lines: bool = False
-    """Whether lines other than peers' heads were added. Otherwise nodes would exchange heads forever."""
+    """Whether this node has logged anything but its peers' chain heads since it last sent its own head. Only
+    then does it send a new one, or nodes would exchange heads forever.
+    """
     _announced: int = 0
     _backup_connection: Connection | None = None
     """The backup's connection. It sends many requests per second, and only its first is logged."""
@@ -173,7 +175,9 @@ class AuditTrail:
         return lines
 
     def on_written(self, count: int, head: tuple[int, str], error: str) -> None:
-        """Handle the write of `count` lines. `head` is the new end of the chain, unless `error` is set."""
+        """Handle the I/O driver's attempt to write `count` lines. Unless `error` is set, `head` is the number
+        and digest of the last line of the hash chain.
+        """
         self._pending -= count
         if error != self.write_error:
             self.context.log_event(
@@ -190,7 +194,9 @@ class AuditTrail:
             self.timer.set(self.context.now_ns + HEAD_NS)
 
     def on_timer(self) -> None:
-        """Send the head of the hash chain to the peers, if it has advanced."""
+        """Log the counts of suppressed denials, and send the head of the hash chain to the peers if it has
+        advanced.
+        """
         self._summarize_denials()
         self.timer.set(NEVER)
         self._has_own_lines = False

@@ -11,7 +11,7 @@ LOG = 1
 READ = 2
 """The kinds of command: handled by this node, replicated through the log, or read-only."""
 ADDS = 3
-"""The admission class of a write that may increase the size of the data."""
+"""The index in `GroupHandle.cached_rejections` for a write that may increase the size of the data."""
 REMOVES = 4
 """The index in `GroupHandle.cached_rejections` for a write that only removes data, see `removals`."""
 

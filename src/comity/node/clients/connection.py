@@ -1,7 +1,7 @@
 """The state of a client connection, and the groups of commands that are dispatched from it.
 
 Replies are sent in request order. To make that cheap, all outstanding commands of a connection belong to one
-replication group, and are either all writes in its log or all reads. Any other command waits in the queue
+replication group, and either all go through its log or all are reads. Any other command waits in the queue
 until they are answered.
 """
 
@@ -103,7 +103,7 @@ class Connection(msgspec.Struct, eq=False):
     certificate_user: bytes = b""
     """The user named in the client's TLS certificate."""
     restricted: bool = False
-    """Whether each command must pass `AccessControl.denial`. False is the fast path."""
+    """Whether each command must pass `AccessControl.denial`. If false, that check is skipped."""
     clustered: bool = False
     """Whether the client uses the Redis Cluster port, where commands for other nodes' slots are
     redirected.
@@ -192,14 +192,12 @@ class Connection(msgspec.Struct, eq=False):
         self.outstanding += count
 
     def end(self) -> None:
-        """Close an internal connection. Clearing `on_output` breaks the reference cycle through the
-        callback.
-        """
+        """Close an internal connection, and break its reference cycle through the `on_output` callback."""
         self.closed, self.on_output = True, None
 
     def mark_maybe_executed(self, commands: list[list[bytes]]) -> None:
-        """Mark requeued commands as possibly executed: the last node rejected them, but an earlier may not
-        have.
+        """Mark requeued commands as possibly executed: the last node rejected them, but an earlier node may
+        have executed them.
 
         Marks of commands that have left the queue are dropped.
         """
@@ -231,8 +229,8 @@ class Connection(msgspec.Struct, eq=False):
         self.watches.clear()
 
     def settle_retired_replica(self) -> None:
-        """Advance the session token past the state of the retired replica that sent the last reply,
-        if any.
+        """If the last reply came from a replica that no longer serves its group, advance the session token to
+        that replica's applied state.
         """
         if self.retired_replica is not None:
             self.retired_replica.advance_session(self)

@@ -42,7 +42,7 @@ class HotKeys:
         """The counts by key and the total number of samples in the previous window."""
 
     def sample(self, request: CommandGroup) -> None:
-        """Sample the first key of a request."""
+        """Count an access to the first key of a request, and record the key's size if it is large."""
         if not request.info.first_key or not request.commands:
             return
         keys = keys_of(request.info.command, request.commands[0])

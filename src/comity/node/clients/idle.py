@@ -41,7 +41,9 @@ class IdleReaper:
         self._schedule()
 
     def _schedule(self) -> None:
-        """Set the timer for the next check, which is at least a second away."""
+        """Set the timer for the next check, at least a second from now, or cancel it if no timeout
+        applies.
+        """
         now_ns = self.context.now_ns
         self.timer.set(now_ns + max(self._idle_ns // 4, SECOND_NS) if self._idle_ns else NEVER)
         if self.unauthenticated:
@@ -55,7 +57,7 @@ class IdleReaper:
             self._schedule()
 
     def end(self, number: int) -> None:
-        """Forget a closed connection."""
+        """Cancel the authentication timeout of a connection."""
         self.unauthenticated.pop(number, None)
 
     def evict_unauthenticated(self, newest: Connection) -> bool:

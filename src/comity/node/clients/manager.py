@@ -53,7 +53,7 @@ class ClientManager:
         self.resumable: dict[int, Connection] = {}
         """The connections that may be able to dispatch more commands, or to resume reading."""
         self._deferred: dict[int, Connection] = {}
-        """The connections that become resumable in the next turn."""
+        """The connections whose dispatch is suspended until the next turn."""
         self.read_bytes = 0
         """The size of the replies produced synchronously in this turn."""
         self._large_buffers: dict[int, Connection] = {}
@@ -92,8 +92,8 @@ class ClientManager:
             self._touch(connection)
 
     def exceeds_input_limit(self, connection: Connection) -> bool:
-        """Return whether all clients' undispatched input exceeds the limit, now that `connection`
-        sent more.
+        """Note that `connection` has buffered more input, and return whether the undispatched input of all
+        large buffers now exceeds the limit.
         """
         self._large_buffers[connection.number] = connection
         self._large_buffers = {
@@ -332,7 +332,8 @@ class ClientManager:
             self.parked.park(connection)
 
     def on_replica_retired(self, group_id: int, replica: Session) -> None:
-        """Advance all sessions to the state of a replica that stops serving its group.
+        """Advance every connection's session token to the applied state of a local replica that stops serving
+        its group.
 
         The replicas that take over may have applied less than clients have already seen here.
         """
@@ -343,8 +344,8 @@ class ClientManager:
                 connection.retired_replica = replica
 
     def reset_covered_reads(self) -> None:
-        """Make all queued reads use ReadIndex again, after a group's state was replaced or
-        keyspaces changed.
+        """Cancel the exemption from ReadIndex that queued reads got from an earlier write or read. Called
+        after a group's state was replaced, or keys changed owner.
         """
         for connection in self.connections.values():
             connection.covered_reads = 0

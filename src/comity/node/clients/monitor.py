@@ -99,7 +99,9 @@ class Monitor:
 
 
 def _as_sent(request: CommandGroup, words: list[bytes]) -> list[bytes]:
-    """Return the client's command, where a node has wrapped it or replaced it with an internal form."""
+    """Return a command as MONITOR and SLOWLOG show it: without a CLIENT ONCE wrapper that a node added, and
+    as just the client's command name if it is in an internal form.
+    """
     if len(words) > 4 and words[:2] == [b"CLIENT", b"ONCE"] and words[2].startswith(_NODE_CLIENT_ID):
         words = words[4:]
     if words[0] in INTERNAL:

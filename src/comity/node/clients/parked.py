@@ -20,7 +20,9 @@ MAX_GAP_NS = 10 * RETRY_NS
 
 @dataclass(eq=False)
 class ParkedClients:
-    """The parked connections. They retry periodically and on release, until the request deadline passes."""
+    """The connections whose next command waits for migrating or locked keys. They retry periodically and when
+    `release` is called, until the request deadline passes.
+    """
 
     context: NodeContext
     resume: Callable[[Connection], None]

@@ -27,7 +27,7 @@ MAX_BUCKETS = 10_000
 
 
 class TokenBucket(msgspec.Struct, eq=False):
-    """A user's remaining requests and bytes as of `at_ns`. A negative balance is a debt to wait out."""
+    """A user's remaining requests and bytes as of `at_ns`. While either is negative, the user must wait."""
 
     requests: float
     size: float
@@ -35,7 +35,9 @@ class TokenBucket(msgspec.Struct, eq=False):
 
 
 class RateLimiter:
-    """The connection and rate limits of one node. It calls `resume` with a connection's ID after a delay."""
+    """The connection and rate limits of one node. It calls `resume` with the ID of a throttled connection
+    once its delay has passed.
+    """
 
     def __init__(self, context: NodeContext, resume: Callable[[int], None]) -> None:
         self.context = context

@@ -18,7 +18,7 @@ KEY_SAMPLE_INTERVAL = 251
 
 
 class TraceSampler:
-    """The owner of the root spans of one node's client requests."""
+    """Starts and ends the root spans of one node's client requests."""
 
     def __init__(
         self,
@@ -93,7 +93,9 @@ class TraceSampler:
             self._begin(connection, info.name, request.arrived_ns)
 
     def on_error(self, connection: Connection, name: str, began_ns: int, reply: bytes) -> None:
-        """Mark the connection's span as failed, starting one if the rate limit allows."""
+        """Mark the connection's span as failed. If it has none, start one if the client supplied a parent
+        span or the rate limit allows it.
+        """
         if connection.trace is None:
             parent, connection.trace_parent = connection.trace_parent, None
             if connection.number < 0 or connection.closed or not (parent or self._may_trace("failed")):

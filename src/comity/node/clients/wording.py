@@ -92,8 +92,9 @@ REWORDED: dict[bytes, bytes] = {
         b"ERR value is out of range, the count can be at most %d"
     ),
 }
-"""The start of a frozen error, and its replacement. `%b` and `%d` carry values over in order. `%k` carries
-over the name of a replication group as the name of its keyspace."""
+"""Maps the start of each error whose bytes cannot change to the text that clients get. `%b` and `%d` copy
+values from the original, in order. `%k` copies a replication group's name, shortened to its keyspace's name.
+"""
 
 _PLACEHOLDER = re.compile(rb"%[bdk]")
 _ABORTED = b"-EXECABORT Transaction discarded because of: "

@@ -94,7 +94,7 @@ class Admission:
 
 
 def is_once(args: list[bytes]) -> bool:
-    """Return whether a command is CLIENT ONCE, well-formed or not."""
+    """Return whether a CLIENT command has the subcommand ONCE. Its other arguments are not checked."""
     return len(args) > 1 and args[1].upper() == b"ONCE"
 
 
@@ -129,7 +129,9 @@ def no_such_level(group: GroupHandle, level: str) -> bytes:
 
 
 def account_bytes(request: CommandGroup, total: int) -> None:
-    """Set `request.size` and deduct it from the queue's size. The queue had `total` commands before."""
+    """Set `request.size`, and deduct it from the size of its connection's queue. `total` is the number of
+    commands that were queued before the request was dequeued.
+    """
     connection = request.connection
     if not connection.queue:
         request.size = connection.queue_bytes

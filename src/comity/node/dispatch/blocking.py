@@ -59,7 +59,9 @@ class Waiter(msgspec.Struct, eq=False):
     blocked: bool = False
     """Whether the first attempt found nothing, so that the client is now blocked."""
     wait_class: bytes = b""
-    """The data type and consumer group that the client waits for. Equal ones on a key are served in order."""
+    """The data type and consumer group that the client waits for. Clients that wait on the same key with the
+    same wait class are served in order.
+    """
     in_flight: bool = False
     deadline_ns: int = NEVER
     poll_ns: int = POLL_MIN_NS
@@ -160,8 +162,8 @@ class BlockedClients:
         return [reply]
 
     def _source_is_list(self, waiter: Waiter) -> bool:
-        """Return whether the source of a move is a list, so that a WRONGTYPE error is about the
-        destination.
+        """Return whether this is a command like BLMOVE whose source is a list on the local replica. A
+        WRONGTYPE error is then about the destination.
         """
         group, command = waiter.request.executor, waiter.request.info.command
         if command.last_key != 2 or not isinstance(group, LogReplicaBase):
@@ -303,7 +305,9 @@ class BlockedClients:
                     self._retry(waiter)
 
     def _wake(self, wait_key: WaitKey, wait_class: bytes, count: int) -> None:
-        """Retry a key's waiters of one wait class in order: all readers, and at most `count` consumers."""
+        """Retry a key's waiters of one wait class in order: all that only read, or at most `count` that
+        consume data.
+        """
         for waiter in list(self._by_key.get(wait_key, {}).values()):
             if waiter.wait_class == wait_class and not waiter.in_flight:
                 if waiter.request.info.kind != READ:
@@ -340,13 +344,17 @@ class BlockedClients:
 
 
 def _wait_class(info: CommandInfo, args: list[bytes]) -> bytes:
-    """Return a command's wait class, so that no client queues behind others that cannot use the new data."""
+    """Return a command's data type and consumer group. Waiters queue separately for each, so that none waits
+    behind clients that cannot use the new data.
+    """
     group = args[2] if info.name == "xreadgroup" else b""
     return info.command.group.encode() + b" " + group
 
 
 def _last_ids_command(args: list[bytes]) -> list[bytes]:
-    """Return the command that fetches the last IDs of the streams that XREAD reads from `$`, or []."""
+    """Return the command that fetches the last ID of each stream for which XREAD gives the ID `$`, or [] if
+    there is no such stream.
+    """
     at = _first_id(args)
     names = args[2 * at - len(args) : at]
     keys = [key for key, text in zip(names, args[at:], strict=False) if text == b"$"]

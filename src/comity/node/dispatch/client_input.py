@@ -158,7 +158,9 @@ class ClientInput:
         self.clients.close(connection)
 
     def on_writable(self, number: int, ok: bool) -> None:
-        """Apply backpressure: stop reading from a client while its output buffer is full (`ok` is false)."""
+        """Record whether a client's output buffer has room (`ok`). While it has none, the connection is
+        paused.
+        """
         connection = self.clients.connections.get(number)
         if connection is None:
             return
@@ -176,7 +178,9 @@ class ClientInput:
             self.clients.defer(connection)
 
     def resume(self) -> None:
-        """Continue with the connections whose earlier commands have been answered."""
+        """Dispatch the queued commands of all resumable connections, and resume reading from those whose
+        backlog has shrunk.
+        """
         if self.clients.must_reply_first:
             return
         while self.clients.resumable:

@@ -168,8 +168,8 @@ class Dispatcher:
         return None
 
     def _reject_rest(self, connection: Connection) -> None:
-        """Reject the commands behind a misrouted proxied command too, so that its sender retries them in
-        order.
+        """After a proxied command was rejected as misrouted, reject all commands queued behind it too, so
+        that the proxying node retries them in order.
         """
         rest = len(connection.queue)
         connection.queue.clear()
@@ -238,7 +238,9 @@ class Dispatcher:
         return info if self.router.sole_owner or self.owner(connection, info, args) is group else None
 
     def _covered_reads(self, connection: Connection) -> CommandGroup | None:
-        """Dequeue the reads that follow a write that has now been applied on this node."""
+        """Dequeue the reads that need no ReadIndex round, usually because the write before them has just been
+        applied on this node. If the group cannot serve them now, dispatch them normally.
+        """
         count, connection.covered_reads = connection.covered_reads, 0
         group = self.router.serving(connection.group_id)
         uncertain = group.has_locks or connection.proxied_group not in (NO_GROUP, group.key)
@@ -257,7 +259,9 @@ class Dispatcher:
     # -- routing and validation
 
     def owner(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> GroupHandle:
-        """Return the group that owns a command's keys, or a pseudo-group if they span several."""
+        """Return the group that owns a command's keys. If they span several groups, return the scatter-gather
+        executor, or the `several` placeholder for a command that cannot be split.
+        """
         if info.kind == LOCAL:  # CLIENT ONCE is routed by the command that it wraps.
             inner = self.command_index.find(args[4])
             assert inner is not None

@@ -1,8 +1,8 @@
-"""Enforces `maxmemory` on cross-shard writes whose coordinator has no replica of the full shard.
+"""Enforces `maxmemory` on cross-shard writes whose coordinator has no replica of the shard that is full.
 
 Such a coordinator cannot see the shard's size, so the replica that receives the proxied prepare request
-checks it. The replica may not simply return an error, because an earlier copy of the request can still be
-in flight. It logs a vote query instead, which aborts a transaction that has not voted yet.
+checks it. The replica may not simply return an error, because an earlier copy of the request can still be in
+flight. It logs a vote query instead, which aborts the transaction if this shard has not voted on it yet.
 """
 
 from __future__ import annotations

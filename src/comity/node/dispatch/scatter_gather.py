@@ -100,15 +100,17 @@ class ScatterGather(GroupHandle):
         """The total size of the replies that are buffered until other groups respond."""
 
     def check_command(self, request: CommandGroup, info: CommandInfo, args: list[bytes]) -> bytes | None:
-        """Accept only the first command, so that the dispatcher never batches multi-group commands."""
+        """Accept only a request's first command, so that the dispatcher never batches multi-group
+        commands.
+        """
         if request.validated:
             return OVERLOADED
         request.validated.append((info, args, []))
         return None
 
     def submit(self, request: CommandGroup) -> None:
-        """Split a request and start its parts. A single command is not started if any group rejects
-        its part.
+        """Split a request and start its parts. If the request is one command and any group would reject its
+        part, no part is started.
         """
         if request.count > 1:
             parts = self._split_pipeline(request)
@@ -371,7 +373,7 @@ def _merge_first(fan_out: FanOut, router: KeyRouter) -> bytes:
 
 
 def _merge_any(fan_out: FanOut, router: KeyRouter) -> bytes:
-    """Return one of the non-null replies, or null if there is none."""
+    """Return one of the non-null replies, chosen pseudorandomly, or null if there is none."""
     found = [part.replies[0] for part in fan_out.parts if part.replies[0] not in NULL_REPLIES]
     number = -fan_out.parts[0].connection.number
     return found[number % len(found)] if found else fan_out.parts[0].replies[0]

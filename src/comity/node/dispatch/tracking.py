@@ -38,9 +38,9 @@ class TrackingTable:
     tracked: dict[int, Connection] = field(default_factory=dict)
     """The connections with tracking on, by ID."""
     _own: dict[int, int] = field(default_factory=dict)
-    """The number of writes that each connection has in the log entry `_entry`, for NOLOOP."""
+    """For NOLOOP, the number of writes that each connection has in the log entry being applied."""
     _entry: int = -1
-    """The log entry that `_own` refers to."""
+    """The log entry for which the connections' writes were last counted."""
 
     def __post_init__(self) -> None:
         self.context.settings.watch(self._enforce_limit)
@@ -70,8 +70,8 @@ class TrackingTable:
     # -- recording reads
 
     def on_reply(self, connection: Connection, commands: Sequence[list[bytes]], writes: int = 0) -> None:
-        """Record the keys read by a tracking client's answered commands, of which `writes` may have
-        written.
+        """Record the keys that a tracking client's answered commands have read. `writes` is how many of the
+        commands went through the log.
         """
         changes, tracking = self.context.changes, connection.tracking
         if changes.commands:  # An entry is being applied.

@@ -23,7 +23,9 @@ MIN_INTERVAL_NS = 100 * MILLISECOND_NS
 
 @dataclass(eq=False)
 class WriteBarrier:
-    """The local part of the backup barrier."""
+    """The local part of the backup's write barrier, which pauses proposals in the logs that this
+    node leads.
+    """
 
     context: NodeContext
     directory: KeyRouter
@@ -51,7 +53,9 @@ class WriteBarrier:
         return True
 
     def release(self, owner: object) -> dict[int, LogPosition]:
-        """End the barrier if `owner` began it, and return the position of each log."""
+        """End the barrier if `owner` began it. In either case, return the position of each log by
+        group ID.
+        """
         before, held = {}, False
         if owner == self._owner:
             before, held, self._owner = self._before, self.timer.deadline_ns < NEVER, None
@@ -74,6 +78,8 @@ class WriteBarrier:
 
 
 def _end_of(log: LogReplicaBase) -> tuple[int, int] | None:
-    """Return `Core.end`. A core that predates it may use the name for something else, which is ignored."""
+    """Return the (term, index) of the log's last entry, or None if the core does not report it. A core
+    written before `Core.end` existed may use that name for something else.
+    """
     end = log.core.end
     return end if isinstance(end, tuple) else None

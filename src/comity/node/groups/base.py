@@ -189,7 +189,9 @@ class ActiveGroup(GroupHandle):
     def __init__(self, context: NodeContext, number: int, name: str, protocol: AnyProtocol) -> None:
         super().__init__(context, number, name, protocol)
         self.scheduled_ns = NEVER
-        """The time of this group's entry in the timer queue. It is never later than `deadline_ns()`."""
+        """The time of this group's entry in the `GroupScheduler` heap. It is never later than
+        `deadline_ns()`.
+        """
         self.min_read_tokens: tuple[bytes, ...] = ()
         """Session tokens for the data that migrations copied into the group. Every read must cover them."""
 
@@ -210,7 +212,9 @@ class ActiveGroup(GroupHandle):
 
     @abc.abstractmethod
     def apply_view(self, view: View) -> None:
-        """Apply a view that the metadata group has issued."""
+        """Apply a view, which is a numbered replica set that the metadata group has assigned to
+        this group.
+        """
 
     # -- requests in flight
 

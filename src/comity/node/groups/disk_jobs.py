@@ -61,7 +61,7 @@ class StorageJobs:
     engine: Engine
     replicas: Mapping[int, Replica]
     on_flush_begin: Callable[[], None]
-    """Called when a flush has taken its copy of the changes."""
+    """Called when a flush has copied the dirty keys and is queued."""
     disk_full: bool = False
     """Whether the engine cannot write because the disk is full."""
     _number: int = 0
@@ -197,7 +197,9 @@ class StorageJobs:
         self._due_ns = self.context.now_ns
 
     def logged(self) -> None:
-        """Check after a WAL write whether a sync is due. The write may finish long after the last apply."""
+        """After a WAL write, start a sync if enough of the WAL is unsynced. The write may finish long after
+        the last apply, which would otherwise trigger this check.
+        """
         if not self._flushing and self.unsynced_bytes >= self.context.bounds.log_bytes // 4:
             self._applied = True
             self.tick()
@@ -230,7 +232,9 @@ class StorageJobs:
         return self._dirty_bytes()
 
     def tick(self) -> None:
-        """Start a flush or a sync when one is due."""
+        """Start a flush, a sync or a low-priority snapshot read that is due, and report a stalled engine to
+        `DiskHealth`.
+        """
         bounds = self.context.bounds
         late = self.context.now_ns >= self._due_ns
         if self._low_priority and self.context.now_ns >= self._low_priority_ns:
@@ -327,9 +331,9 @@ class StorageJobs:
             group.compact(self.context.now_ns)
 
     def finish(self) -> bool:
-        """Sync the applied state for a graceful shutdown.
+        """Start a sync of the applied state for a graceful shutdown. Call this repeatedly.
 
-        Return True once that is done, or if the engine cannot write. The WAL has the data in either case.
+        Return True once the sync is done, or if the engine cannot write. The WAL has the data in either case.
         """
         if self._finished or self._write_error:
             return True
@@ -352,7 +356,9 @@ class StorageJobs:
             self._stage_chunk(group, request)
 
     def _read_chunk(self, group: LogReplicaBase, request: SnapshotRead) -> None:
-        """Read a snapshot chunk for a replica that is too far behind to catch up from the log."""
+        """Queue a job that reads a snapshot chunk for a replica that is too far behind to catch up from the
+        log.
+        """
         found: list[SnapshotChunk | None] = [None]
         machine = group.machine
 
@@ -392,7 +398,9 @@ class StorageJobs:
         self.add(work.kind, work.run, then)
 
     def _stage_chunk(self, group: LogReplicaBase, request: SnapshotWrite) -> None:
-        """Stage a received snapshot chunk. The last chunk installs the snapshot."""
+        """Queue a job that stages a received snapshot chunk and, after the last chunk, installs the
+        snapshot.
+        """
         chunk = request.chunk
         machine = group.machine
         last = not chunk.next_cursor

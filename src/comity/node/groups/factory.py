@@ -68,7 +68,9 @@ class ReplicaFactory:
     # -- static keyspaces
 
     def create_static(self, keyspace: KeyspaceConfig) -> LogReplica:
-        """Create the replica of a log that the settings define, with the configured members."""
+        """Create the replica of a log-replicated keyspace that the node's settings define, with the
+        configured members.
+        """
         name = keyspace.name
         number = group_number(name)
         taken = self.directory.replicas.get(number)
@@ -87,8 +89,8 @@ class ReplicaFactory:
         return log
 
     def create_chartered(self, data: bytes) -> ByzantineReplica:
-        """Create the replica of a Byzantine keyspace. Its group number is below those that the catalogue
-        assigns.
+        """Create the replica of a Byzantine keyspace from the contents of its charter file. Its group number
+        is below those that the catalogue assigns.
         """
         context, first = self.context, read_charters(data)[0]
         number = 1 + crc32(b"charter " + first.name.encode()) % (FIRST_GROUP_ID - 1)
@@ -180,13 +182,15 @@ class ReplicaFactory:
         self.serve_by_proxy(keyspace)
 
     def _pin_wal(self) -> None:
-        """Keep old WAL segments while they hold records of an unsupported group, which cannot checkpoint its
-        votes.
+        """Keep all WAL segments while they hold records of a group whose protocol is not installed. Such a
+        group cannot copy its votes into a new segment.
         """
         self.journal.pinned = not self.directory.unsupported.keys().isdisjoint(self.journal.unclaimed())
 
     def drop(self, number: int) -> None:
-        """Remove a group's replica and proxies, fail their pending commands, and erase its stored data."""
+        """Remove a group's replica and proxies, fail their pending commands, and queue the erasure of its
+        stored data.
+        """
         directory = self.directory
         replica = directory.replicas.pop(number, None)
         for group in (
@@ -220,7 +224,7 @@ class ReplicaFactory:
         return number in self.journal.unclaimed() or self.engine.get(layout.meta_key(number)) is not None
 
     def clear_leftovers(self, numbers: range) -> None:
-        """Erase the stored data of the groups in `numbers` that no longer exist.
+        """Queue the erasure of the stored data of those groups in `numbers` that no longer exist.
 
         Such a group was dropped while this node was down, or just before it crashed. Call this only once the
         catalogue is up to date.

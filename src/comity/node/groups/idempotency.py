@@ -74,7 +74,9 @@ class ProxyRequestIds:
         self._made = 0
 
     def build_request(self, run: CommandGroup, target: int, logged: bool) -> InflightRequest:
-        """Build the request for a batch. Its writes are wrapped in CLIENT ONCE if the group has a log."""
+        """Build the request for a batch, and decide whether it can be retried. If the group has a log, a
+        small batch of ordinary client commands has its writes wrapped in CLIENT ONCE.
+        """
         kinds = [
             route.kind for route, _, _ in run.validated if UNWRAPPABLE_FLAGS.isdisjoint(route.command.flags)
         ]

@@ -72,7 +72,9 @@ class LocalReplica(ActiveGroup):
         return ()
 
     def on_wal_write(self, records: Sequence[Record]) -> None:
-        """Record in the spans of `traced_entries` that these records were handed to the WAL."""
+        """Start WAL write spans for the traced entries among these records, which were just queued for the
+        WAL.
+        """
 
     def commit(self, entries: Sequence[Committed]) -> None:
         """Queue committed entries to be applied in order."""
@@ -105,7 +107,9 @@ class LocalReplica(ActiveGroup):
         return ()
 
     def retained_records(self, max_bytes: int) -> Sequence[Record]:
-        """Return all retained log entries for copying into a new segment, or none if they are too large."""
+        """Return all retained log entries for copying into a new WAL segment, or none if they exceed
+        `max_bytes`.
+        """
         return ()
 
     # -- membership and migration
@@ -205,7 +209,9 @@ class LogReplicaBase(LocalReplica):
 
     @abc.abstractmethod
     def set_notifications(self, serves: bool) -> None:
-        """Turn notifications about changed keys on or off. They are off while a migration fills the group."""
+        """Turn notifications about changed keys on (`serves` is true) or off. They are off while a migration
+        fills the group.
+        """
 
     @abc.abstractmethod
     def on_snapshot_installed(self, index: int, now_ns: int, replaces: bool = False) -> None:

@@ -26,7 +26,7 @@ def decoding(
 
 
 def ignore(peer: NodeId, number: int, body: bytes | memoryview) -> None:
-    """Accept a heartbeat. The arrival of its frame has already been recorded."""
+    """Ignore a message, such as a heartbeat. The arrival of its frame has already been recorded."""
 
 
 @dataclass(eq=False)

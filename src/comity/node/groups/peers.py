@@ -39,7 +39,9 @@ class PeerListener(Protocol):
         """Handle a possible change of the metadata group's members."""
 
     def on_first_release_data(self) -> None:
-        """Handle a peer's report that the cluster has data of the first release, see `UNNUMBERED`."""
+        """Handle a peer's report that the cluster still writes the first release's data format, see
+        `UNNUMBERED`.
+        """
 
     def on_directory_recorded(self) -> None:
         """Handle a newly recorded name of a member's data directory."""
@@ -69,7 +71,7 @@ class Peers:
         self.newest = 0
         """The highest group number that this node knows."""
         self.early_messages: list[tuple[NodeId, int, bytes]] = []
-        """The buffered protocol messages for groups above `newest`."""
+        """The buffered protocol messages for groups that are newer than any that this node knows."""
         self.since_ns: dict[int, int] = {}
         """The time at which the connection to each peer came up."""
         self.up: set[int] = set()
@@ -97,7 +99,9 @@ class Peers:
         """A peer's report that this node has lost its state. The node then ignores all peers until it is
         restarted, so that it cannot form a quorum with members that have no record of it."""
         self._counted: set[int] = set()
-        """The current and former members. Their votes and acknowledgements have been counted."""
+        """The current and former members, whose votes and acknowledgements may have counted towards
+        a quorum.
+        """
         self.lost_data: dict[int, str] = {}
         """The rejection message for each peer that has come back without its data."""
         self._refusals: dict[int, tuple[int, str]] = {}
@@ -177,17 +181,18 @@ class Peers:
         return any(group.core.members.member(peer) for group in self.directory.chartered.values())
 
     def _record_directory(self, peer: NodeId, directory: str) -> None:
-        """Durably record a member's data directory at first contact."""
+        """Queue a WAL record with the name of a member's data directory, unless one is already known."""
         journal = self.jobs.journal
         if directory and peer in self._counted and peer not in journal.directories:
             journal.record_directories({peer: directory})
             self.listener.on_directory_recorded()
 
     def adopt_directories(self, names: Mapping[int, str]) -> None:
-        """Record the directory names of a new catalogue, and check each accepted hello again.
+        """Record the members' data directory names from a new catalogue, and check each accepted handshake
+        again.
 
         The catalogue overrides this node's own records: its first contact with a member may have come after
-        that member lost its disk. A node may also have connected before its invitation was issued.
+        that member lost its disk. A node may also have connected before its join token was issued.
         """
         journal = self.jobs.journal
         changed = {
@@ -226,7 +231,7 @@ class Peers:
         return formats.unsupported_reason(self.context.format, "the cluster", f"node {peer}")
 
     def format_changed(self) -> None:
-        """Disconnect the non-members that do not support the new cluster version.
+        """Drop the links to non-members that do not support the new cluster version.
 
         They learn the reason at their next handshake. All members support it, because the upgrade waited for
         them.
@@ -397,8 +402,8 @@ class Peers:
 
     @property
     def removed(self) -> bool:
-        """Whether this node has been removed from the cluster, by its own log or by a member with a newer
-        one.
+        """Whether this node has been removed from the cluster, according to its own log or to a member whose
+        log is newer.
 
         A member's report counts only while no leader is known, because a leader may have added this node
         again.
@@ -409,7 +414,9 @@ class Peers:
         return not default.core.leader and self._removed_by > default.machine.applied
 
     def refusal(self) -> str:
-        """Return a recent rejection of this node by a peer, or "" if there is none."""
+        """Return a message about a peer's recent rejection of this node's handshake, or about the loss of
+        this node's state, or "" if there is neither.
+        """
         for peer, (at_ns, reason) in sorted(self._refusals.items()):
             if self.context.now_ns - at_ns < REFUSAL_FRESH_NS:
                 return f"node {peer} rejected this node: {reason}"

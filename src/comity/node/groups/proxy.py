@@ -64,8 +64,8 @@ class GroupProxy(RemoteGroup):
         self.replica_nodes = view.nodes
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
-        """Merge two session tokens. Log positions are compared; other tokens need the protocol's
-        `join_tokens`.
+        """Merge two session tokens: the greater log position, or the result of a leaderless protocol's
+        `join_tokens`. If the protocol has no such function, the second token wins.
         """
         join = self.protocol.join_tokens if isinstance(self.protocol, KeyedProtocol) else max
         return join(first, second) if join and first and second else second or first
@@ -73,8 +73,8 @@ class GroupProxy(RemoteGroup):
     # -- commands
 
     def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
-        """Add a command to a batch while the batch fits in one frame. The replica does all other
-        validation.
+        """Account for a command in a batch, or return `OVERLOADED` if the batch would exceed one frame or the
+        command limit. The replica does all other validation.
         """
         size = sum(map(len, args))
         if run.output_bytes and (
@@ -135,8 +135,8 @@ class GroupProxy(RemoteGroup):
         context.dirty[self.key] = None
 
     def on_peer_lost(self, peer: int, gone: bool) -> None:
-        """Retry the requests to a lost peer if that is safe. Otherwise fail them if its process has
-        exited.
+        """Retry the requests to a lost peer on another replica where that is safe. Fail the other requests if
+        the peer's process has exited (`gone`), or else leave them to time out.
         """
         for request in [request for request, asked in self.requests.items() if asked.target == peer]:
             inflight = self.requests[request]
@@ -175,8 +175,8 @@ class GroupProxy(RemoteGroup):
         return [node for node in linked if node not in late] or linked[:1]
 
     def _target(self, able: Sequence[int], run: CommandGroup, level: str) -> int:
-        """Choose the leader for writes and linearizable reads of a log, and otherwise one of the nearest
-        replicas.
+        """Choose the replica for a batch: the preferred leader, if it is a candidate, for a log's writes and
+        linearizable reads, and otherwise one of the nearest candidates.
 
         Any replica can serve a session, because it waits until it has caught up with the session's token.
         """
@@ -186,8 +186,8 @@ class GroupProxy(RemoteGroup):
         return near[run.connection.number % len(near)]
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
-        """Handle a replica's replies. Replies to an earlier incarnation, which used the same IDs, are
-        ignored.
+        """Handle a replica's replies to proxied commands. Replies to requests from before this node restarted
+        are ignored, because request IDs repeat.
         """
         if kind != messages.KIND_RELAYED:
             return False

@@ -88,10 +88,10 @@ class KeyRouter:
     def set_owners(
         self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
     ) -> bool:
-        """Update the owners of keys, and return whether they have changed.
+        """Update the owners of keys, and return whether they or `ready` have changed.
 
-        `ready` is true once the catalogue is up to date. `missing` names the configured keyspaces that have
-        not been created yet.
+        `places` has the owner of each named keyspace, and `rest` owns `default`. `ready` is true once the
+        catalogue is up to date. `missing` names the configured keyspaces that have not been created yet.
         """
         same = (places, rest, ready) == (self.owners, self.default_owner, self.ready)
         self.owners, self.default_owner = places, rest
@@ -219,9 +219,10 @@ class KeyRouter:
         return found if found is not None and found in self.groups() else self.unknown
 
     def common_group(self, found: Iterable[GroupHandle]) -> GroupHandle:
-        """Return the common group of `found`, or the `migrating` or `several` placeholder.
+        """Return the one group that all handles in `found` belong to. Return the `migrating` placeholder if
+        it is among them, or else the `several` placeholder if they differ.
 
-        If `found` is empty, return the first shard of `default`.
+        If `found` is empty, return the shard of `default` that owns the empty key.
         """
         different = {group.number: group for group in found}
         if self.migrating.number in different:

@@ -36,8 +36,8 @@ COPY_BYTES = 2 << 20
 ROTATION_INTERVALS = 8
 """The WAL is left alone if the current write rate replaces it within this many intervals."""
 PASSES = 3
-"""The number of timer runs needed to shorten the WAL: a sync, the truncation of the replicated logs, and a
-rotation, in that order.
+"""The number of timer runs needed to shorten the WAL: one each for a sync, the truncation of the replicated
+logs, and the start of a new segment, in that order.
 """
 
 MIN_GARBAGE_BYTES = 256 << 10
@@ -64,7 +64,7 @@ class SpaceReclaimer:
     tables: Tables | None = None
     """The storage engine's table files, or None for an engine that has no files."""
     copy_bytes: int = 0
-    """The size up to which the next segment includes a copy of each replicated log."""
+    """Replicated logs up to this size are copied into the next WAL segment."""
     _passes: int = 0
     _written: int = 0
     """The WAL's `bytes_written` when the timer last fired."""
@@ -76,7 +76,9 @@ class SpaceReclaimer:
     _compacting: bool = False
     _retry_ns: int = 0
     _swept: bool = False
-    """Whether a compaction of all groups has been queued, to remove garbage from before the node started."""
+    """Whether a compaction of all groups has been queued, to remove garbage left from before the node
+    started.
+    """
 
     def __post_init__(self) -> None:
         self.timer = self.jobs.context.timers.register(TimerId.RECLAIMER, self.on_timer)

@@ -16,8 +16,8 @@ from comity.protocols.raft import PROTOCOL
 
 
 class UnsupportedProtocolGroup(GroupProxy):
-    """Rejects all commands. It cannot proxy them, because only the protocol knows which levels and retries
-    are safe.
+    """A placeholder that rejects all commands for a group whose protocol is not installed on this node. It
+    cannot proxy them, because only the protocol knows which consistency levels and retries are safe.
     """
 
     def __init__(

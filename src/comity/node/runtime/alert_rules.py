@@ -79,7 +79,7 @@ def not_ready(cluster: AlertInput) -> Findings:
 
 
 def unavailable_groups(cluster: AlertInput) -> Findings:
-    """Find groups that are unavailable on every replica."""
+    """Find groups that no reachable replica can serve."""
     groups: dict[int, list[GroupStatus]] = {number: [] for number in cluster.names}
     for status in cluster.statuses.values():
         for group in status.groups:
@@ -94,7 +94,7 @@ def unavailable_groups(cluster: AlertInput) -> Findings:
 
 
 def slow_disk(cluster: AlertInput) -> Findings:
-    """Find nodes on which more than 1% of recent WAL fsyncs were slow."""
+    """Find nodes on which at least three, and more than 1%, of the recent WAL fsyncs took over 100 ms."""
     found = {}
     for node, status in cluster.statuses.items():
         last = cluster.previous.get(node)
@@ -153,7 +153,9 @@ def setting_ineffective(cluster: AlertInput) -> Findings:
 
 
 def log_time_ahead(cluster: AlertInput) -> Findings:
-    """Find the logs whose time is ahead of the clocks, so that their keys do not expire."""
+    """Find groups whose replicated log clock is ahead of the node clocks, so that their keys do not
+    expire.
+    """
     return {
         f"keyspace {cluster.names.get(group.number, group.number)}": (
             f"its log clock is {group.ahead_ms // 1000:,} s ahead of the node clocks, so its keys do "
@@ -229,7 +231,7 @@ def hot_shard(cluster: AlertInput) -> Findings:
 
 
 def backup_old(cluster: AlertInput) -> Findings:
-    """Report if the newest recovery point that any node knows of is too old."""
+    """Report the cluster if even the newest backup recovery point that any node knows of is too old."""
     backups = [
         (status.backup.age_ms, status.backup.trouble) for status in cluster.statuses.values() if status.backup
     ]

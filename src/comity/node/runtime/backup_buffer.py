@@ -44,9 +44,10 @@ class Tail:
 
 
 class BackupBuffer:
-    """The unfetched entries of all logs, under one memory limit.
+    """The applied entries of all logs that the backup has not fetched, under one memory limit.
 
-    On overflow the largest tail is dropped, and the backup has to take a new snapshot of that group.
+    On overflow, the group with the most buffered bytes loses its entries, and the backup has to take a new
+    snapshot of that group.
     """
 
     def __init__(self, max_bytes: int) -> None:

@@ -33,7 +33,7 @@ class Progress(msgspec.Struct, frozen=True):
     refuted: Text = msgspec.field(name="refuted", default="")
     """Why the last verification failed; empty if it succeeded."""
     warning: Text = msgspec.field(name="warning", default="")
-    """Why the newest recovery point may miss acknowledged writes, although it is whole."""
+    """Why the newest recovery point, although complete, may lack acknowledged writes."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
@@ -68,7 +68,9 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
     holders: int = 0
     fixed: bool = False
     write_quorum: int = 0
-    """The replicas that have a write when it is acknowledged; 0 for a log, or from an older node."""
+    """The number of replicas that have a write when it is acknowledged. It is 0 for a log-replicated group,
+    and in the response of an older release.
+    """
 
 
 class Greeting(msgspec.Struct, frozen=True, array_like=True):
@@ -81,7 +83,7 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
     addresses: dict[int, str]
     groups: dict[int, Group] | None
     heard: tuple[int, ...] | None = None
-    """The peers that this node has heard from recently; None if the node did not say."""
+    """The peers that this node has heard from recently; None if the response omits them."""
 
 
 class PauseWrites(Request, frozen=True, tag="Hold"):
@@ -95,8 +97,8 @@ class ResumeWrites(Request, frozen=True, tag="Release"):
 class LogPosition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The state of a log replica at the end of a write barrier.
 
-    `still` is true if all commands up to `end` were proposed before the barrier. A majority of each set in
-    `voters` has every committed entry.
+    `still` is true if all commands up to the log's `end` were proposed before the barrier. `voters` has one
+    set of nodes, or two during a membership change. Every committed entry is on a majority of each set.
     """
 
     end: Position

@@ -61,7 +61,7 @@ class NodeContext:
         changes which commands are rejected.
         """
         self.bootstrapping = False
-        """Whether the driver holds client commands back until this new node has met the other members."""
+        """Whether client commands get -LOADING because this new node has not met the other members yet."""
         self.serving = False
         """Whether the first WAL write is durable. Until then, commands get -LOADING."""
         self.fatal: str | None = None
@@ -104,7 +104,7 @@ class NodeContext:
         return self.wall_ms - self.clock_correction_ms
 
     def fail(self, reason: str) -> None:
-        """Stop this node, because continuing could lose or corrupt data."""
+        """Tell the I/O driver to stop this node, because continuing could lose or corrupt data."""
         self.fatal = reason
 
     def report_internal_error(self, error: Exception, **fields: object) -> None:

@@ -43,7 +43,7 @@ class Setting(NamedTuple):
     recorded: bool = True
     """Whether changes appear in the history and can be undone. False for state that tools store here."""
     since: int = WITH_ELEMENTS
-    """The cluster format version that introduced the setting. It cannot be set before."""
+    """The cluster format version that introduced the setting. Older clusters cannot set it."""
 
 
 def number(minimum: int = 0, maximum: int = 1 << 62) -> Callable[[str], str]:
@@ -74,7 +74,7 @@ def memory(text: str) -> str:
 
 
 def one_of(*words: str) -> Callable[[str], str]:
-    """Return a parser that accepts one of `words`, ignoring case."""
+    """Return a parser that accepts one of the given words, ignoring case."""
 
     def read(text: str) -> str:
         if text.lower() not in words:
@@ -321,7 +321,9 @@ def setting_of(name: str) -> Setting:
 
 
 def parse_setting(name: str, text: str | None) -> tuple[str, str | None]:
-    """Return a setting's name and value in canonical form, or raise `SettingError`. None stays None."""
+    """Return a setting's name and value in canonical form, or raise `SettingError`. A value of None is
+    returned as None.
+    """
     keyspace, colon, plain = name.rpartition(":")
     plain = plain.lower().replace("ziplist", "listpack")
     setting = SETTINGS.get(plain)

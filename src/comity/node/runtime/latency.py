@@ -15,7 +15,9 @@ DISK = "aof-fsync-always"
 
 
 class LatencyMonitor:
-    """The worst latency of each event in each second in which it reached the threshold."""
+    """The data of the LATENCY command: for each event, its worst latency in each second that reached the
+    threshold.
+    """
 
     def __init__(self, settings: DynamicConfig) -> None:
         self.settings = settings

@@ -65,8 +65,8 @@ KIND_NOT_A_MEMBER = 6
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
-    """The state of one replica in a `NodeReport`. `epoch` identifies the view that the replica has adopted,
-    and the other fields come from its replication core.
+    """The state of one replica in a `NodeReport`. `epoch` identifies the view (the assigned replica set) that
+    the replica has adopted. The other fields copy the properties of the same name of its protocol core.
     """
 
     epoch: int
@@ -76,7 +76,9 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MigrationProgress(msgspec.Struct, frozen=True, array_like=True):
-    """A node's report on one source group of a migration. For a log-replicated source, its leader reports."""
+    """A node's report on one source group of a migration. If the source is log-replicated, its leader sends
+    the report.
+    """
 
     # Identifies the stage of the migration that this report is about.
     since: int
@@ -130,7 +132,8 @@ class DirtyKeysResponse(msgspec.Struct, frozen=True, array_like=True):
 class PageRequest(msgspec.Struct, frozen=True, array_like=True):
     """A request for the keys that match `pattern` among `count` records, starting at hash `position`.
 
-    Only a replica in the view `epoch` responds. `incarnation` and `number` identify the request.
+    A replica responds only if its current view has this `epoch`. `incarnation` and `number` identify the
+    request.
     """
 
     incarnation: Natural
@@ -262,8 +265,8 @@ class EventTime(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SystemClockRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A request for the receiver's system clock. `steps` counts how often the sender's system clock has been
-    stepped, and `sent_ns` is its monotonic time.
+    """A request for the receiver's system clock. `steps` counts how often the sender's system clock has
+    jumped, and `sent_ns` is the sender's monotonic time.
     """
 
     incarnation: int

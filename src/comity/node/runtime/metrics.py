@@ -6,13 +6,13 @@ from bisect import bisect_left
 from dataclasses import dataclass, field, fields
 
 BUCKETS_NS = (*(50_000 << power for power in range(12)), 500_000_000, 1_000_000_000, 5_000_000_000)
-"""Upper edges of the latency buckets, nanoseconds; one more bucket holds what is slower."""
+"""The upper bounds of the latency buckets, in nanoseconds. One more bucket counts all slower values."""
 
 MAX_GROUPS = 10_000
 
 
 class Histogram:
-    """Counts per bucket, and the sum in nanoseconds."""
+    """A latency histogram: a count for each bucket, and the sum of all values in nanoseconds."""
 
     __slots__ = ("buckets", "count", "failed", "sum_ns")
     edges_ns = BUCKETS_NS
@@ -31,7 +31,9 @@ class Histogram:
         self.sum_ns += value_ns * times
 
     def percentile(self, share: float) -> int:
-        """Return the upper edge of the bucket that contains the quantile `share`, between 0 and 1."""
+        """Return the upper bound of the bucket that contains the quantile `share`, which is between 0 and 1.
+        A quantile beyond the last bound is reported as that bound.
+        """
         left = share * self.count
         for edge_ns, count in zip(BUCKETS_NS, self.buckets, strict=False):
             left -= count
@@ -114,7 +116,7 @@ class Metrics:
         self.sync.observe(duration_ns)
 
     def error(self, reply: bytes, times: int = 1) -> None:
-        """Count an error reply under its first word."""
+        """Count an error reply under its error code. Once 64 codes are known, new ones are ignored."""
         word = reply[1:33].split(b" ", 1)[0].split(b"\r", 1)[0].decode("latin-1")
         # Scripts can return arbitrary error codes, so the number of labels is capped.
         if word in self.errors or len(self.errors) < 64:

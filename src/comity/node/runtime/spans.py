@@ -16,8 +16,8 @@ from comity.node.runtime.messages import Span
 MAX_FINISHED = 4096
 """The capacity of the buffer of finished spans, and of the export queue."""
 MAX_OPEN, MAX_OPEN_NS = 1000, 600_000_000_000
-"""The limits on the number and age of open spans. Beyond them the oldest is ended as lost, which happens, for
-example, when its group was dropped.
+"""The limits on the number and age of open spans. Beyond them the oldest span is ended with an error. A span
+can stay open that long if, for example, its group was dropped.
 """
 MAX_LINKS = 32
 CONVERT_BATCH = 128
@@ -157,8 +157,8 @@ class Tracer:
             self._convert_ended()
 
     def _convert_ended(self) -> None:
-        """Convert the ended spans to `Span` messages. Doing this in batches keeps the code warm in
-        the cache.
+        """Convert the ended spans to `Span` messages. This is done in batches, which use the CPU cache
+        better.
         """
         ended, self._ended = self._ended, []
         for active in ended:
@@ -215,7 +215,9 @@ class Tracer:
         return spans
 
     def newest(self, limit: int) -> Iterable[Span]:
-        """Return the spans of the latest client requests, newest first."""
+        """Return the spans of the latest `limit` client requests that are still in the buffer,
+        newest first.
+        """
         self._convert_ended()
         oldest = self._count - len(self._finished)
         return [span for number, span in islice(reversed(self._requests), limit) if number > oldest]

@@ -21,7 +21,9 @@ class CatchUpThrottle:
         self._acquired_ns = 0
 
     def try_acquire(self, now_ns: int) -> bool:
-        """Return whether the caller may work in this turn."""
+        """Return whether the calling replica may do background work in this turn. If so, no other replica
+        may.
+        """
         if self._acquired_ns == now_ns:
             return False
         # Time is constant within a turn, so the previous turn's duration is known only now.

@@ -59,7 +59,8 @@ class DiskHealth:
     def rejection(self, write: bool, keyed: bool) -> bytes | None:
         """Return the error for a command that the disk's condition rules out, or None.
 
-        Reads of a leaderless (`keyed`) group may write to the WAL too, but the reserve is enough for that.
+        Reads of a leaderless (`keyed`) group may write to the WAL too. They are rejected while the WAL is
+        blocked, but not while the disk is merely full and running on its reserve.
         """
         reason = self.reason if write else self.wal_blocked_reason if keyed else ""
         if not reason:

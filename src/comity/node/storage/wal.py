@@ -27,7 +27,7 @@ HOST_GROUP = 0xFFFF_FFFF
 
 
 class Boot(msgspec.Struct, frozen=True, array_like=True, tag="boot"):
-    """The node's own record, which starts every segment."""
+    """A WAL record about the node itself, not about a group. Every segment starts with one."""
 
     incarnation: int
     """The number of times this node has started, including this start."""
@@ -55,7 +55,7 @@ class _Segment(msgspec.Struct, eq=False):
     size: int = 0
     highest: dict[int, int] = {}
     unnumbered: bool = False
-    """Whether its `Boot` names no format, see `WriteAheadLog.unnumbered`."""
+    """Whether the segment's `Boot` record has no format version, see `WriteAheadLog.unnumbered`."""
 
     def record_index(self, group: int, index: int) -> None:
         if index > self.highest.get(group, 0):
@@ -93,8 +93,10 @@ class WriteAheadLog:
         first start.
         """
         self.unnumbered = False
-        """Whether the log has format 1 and belongs to a cluster that the first release began. That release
-        wrote `Boot` without a format, and so does this node until the upgrade is finalized."""
+        """Whether the log has format 1 and belongs to a cluster that was created by the first release. That
+        release wrote `Boot` records without a format version, and so does this node until the upgrade is
+        finalized.
+        """
         self.directories: dict[int, str] = {}
         """The name of the data directory of each other node that is or was a member."""
         self.pinned = False
@@ -182,7 +184,7 @@ class WriteAheadLog:
             segment.highest.pop(group, None)
 
     def begin(self, default_format: int = 0) -> None:
-        """Start a new incarnation, whose record goes into the next segment.
+        """Increment the incarnation, and make the next write start a new segment that records it.
 
         A log that has recorded no format yet takes `default_format`.
         """
@@ -198,12 +200,16 @@ class WriteAheadLog:
         self._opening = True
 
     def record_directories(self, names: Mapping[int, str]) -> None:
-        """Log the names of members' data directories, ahead of any record that their messages cause."""
+        """Queue a record with the names of members' data directories, ahead of any record that their messages
+        cause.
+        """
         self.directories.update(names)
         self.add(HOST_GROUP, [Record(0, data) for data in self._boot_records()])
 
     def _boot_records(self) -> list[bytes]:
-        """Return the encoded boot records. In an unnumbered log, the last has the first release's form."""
+        """Return the encoded boot records. If `unnumbered` is set, the last omits the format version, as the
+        first release did.
+        """
         records = []
         if self.directories:
             boot = BootWithDirectories(self.incarnation, self.format, self.directories)
@@ -213,12 +219,13 @@ class WriteAheadLog:
         return records or [_boot_encoder.encode(Boot(self.incarnation, self.format))]
 
     def rotate(self) -> None:
-        """Begin a new segment now. The segments that no group needs are removed with that write."""
+        """Make the next write, which is now due, start a new segment and delete those that no group needs."""
         self._current = None
         self._opening = True
 
     def format_1_until(self, group: int) -> int:
-        """Return the last index of a group that is logged in unnumbered format 1.
+        """Return the last index of a group in the segments that have the first release's format, see
+        `unnumbered`.
 
         The result is 0 if there is none, and greater than any index while that format is still written.
         """
@@ -323,8 +330,8 @@ class WriteAheadLog:
         return Written(batch.counts, batch.gated)
 
     def _removable(self, compacted: Callable[[int], int]) -> tuple[str, ...]:
-        """Forget and return the segments that no group needs. Only a prefix goes, because replay allows no
-        gaps.
+        """Forget the oldest segments up to the first that a group still needs, and return their names. Later
+        segments stay, because replay allows no gaps.
         """
         names = tuple(segment.name for segment in self._unneeded(compacted))
         del self._segments[: len(names)]

@@ -16,7 +16,7 @@ WATCH_NS = 10 * MILLISECOND_NS
 
 
 class ExpirySweeper:
-    """Scans the backend in a loop and deletes expired keys.
+    """Scans the backend in a loop and deletes expired keys, unless the backend expires keys itself.
 
     It speeds up while at least a tenth of a page has expired. Each node starts at a random position.
     """

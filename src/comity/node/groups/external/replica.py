@@ -107,8 +107,8 @@ class ExternalGroup(KeyedReplica):
         return LEFT if outcome is FENCED else rejection_reply(outcome)
 
     def _reply(self, owner: KeyedRequest, answers: list[bytes]) -> None:
-        """Deliver the replies. Trailing commands that were fenced are rerouted to the new owner of their
-        keys.
+        """Deliver the replies. Commands at the end of the batch that the backend rejected because their keys
+        have migrated are rerouted to the new owner.
         """
         run, done = owner.run, len(answers)
         while done and answers[done - 1] is LEFT and run.finish is None:

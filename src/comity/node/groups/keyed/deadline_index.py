@@ -38,12 +38,14 @@ class DeadlineIndex:
 
     @property
     def first_ms(self) -> int:
-        """Return the earliest deadline, including those of omitted keys, or NEVER if there is none."""
+        """The earliest deadline, including those of keys that did not fit in the index, or NEVER if there is
+        none.
+        """
         return min(self._heap[0][0], self._omitted_ms) if self._heap else self._omitted_ms
 
     @property
     def first_key(self) -> bytes:
-        """Return the key of the earliest entry. The index must not be empty."""
+        """The key with the earliest deadline. The index must not be empty."""
         return self._heap[0][1]
 
     @property

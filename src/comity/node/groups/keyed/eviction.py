@@ -1,8 +1,8 @@
-"""Eviction in leaderless keyspaces: one replica deletes keys with ordinary DELs.
+"""Eviction in leaderless keyspaces, by ordinary DELs.
 
-Each replica scans its cells in small steps. One pass yields the size of the shard, and during the next pass
-the first reachable replica evicts the excess. The limit is therefore approximate: writes can exceed it for
-about two passes.
+Each replica scans its stored records in small steps. One pass yields the size of the shard, and during the
+next pass the first reachable replica evicts the excess. If no replica has all keys, each evicts a share. The
+limit is approximate: writes can exceed it for about two passes.
 
 Only the `allkeys-*` policies are supported. A DEL is unconditional, so under a `volatile-*` policy it could
 delete a key whose TTL was just removed on another replica.
@@ -49,8 +49,8 @@ class LeaderlessEviction:
         self._began_ns = 0
         self._resume_ns = 0
         self._measured = -1
-        """The store's applied record number when the last pass began. While it is unchanged, so is
-        the size.
+        """The store's last applied record number when the last pass began. Until that number changes, the
+        shard need not be measured again.
         """
 
     def configure(self, budget: MemoryBudget | None) -> None:

@@ -38,8 +38,9 @@ STAGGER_MS = 1000
 all the others.
 """
 MARKER_MS = 60_000
-"""The time after which a gossip marker that is still not stable is replaced, because the replica may have
-been reset and lost it.
+"""A gossip marker is an empty write that shows, once all replicas have it, that this replica has their
+earlier writes. One that has not reached them all after this time is replaced, because a replica may have been
+reset and lost it.
 """
 IDLE_NS = 1000 * MILLISECOND_NS
 BUSY_NS = 20 * MILLISECOND_NS
@@ -106,8 +107,8 @@ class ExpiryReclaimer:
         self.deadline_ns = min(self.deadline_ns, self.context.now_ns + IDLE_NS)
 
     def _watch(self, *, announce: bool = True) -> None:
-        """Start indexing writes, and scan for earlier ones. With `announce`, make the other replicas do the
-        same.
+        """Start indexing writes, and schedule a scan for earlier ones. With `announce`, make the other
+        replicas do the same.
         """
         if not self.watching:
             self.watching = True
@@ -116,8 +117,8 @@ class ExpiryReclaimer:
                 self._request_clocks()
 
     def rescan(self) -> None:
-        """Scan all stored records for deadlines again, because the replica that indexed them may have left
-        the view.
+        """Schedule a new scan of all stored records for deadlines, for example because the replica that
+        indexed them may have left the group.
         """
         self.index.rescan()
         self.deadline_ns = self.context.now_ns
@@ -157,7 +158,9 @@ class ExpiryReclaimer:
             self.context.send(peer, self.group.number, messages.KIND_CLOCK_REQUEST, b"")
 
     def _agreed_ms(self) -> int:
-        """Return a time that has passed on this node and on a majority of the replicas, minus `MARGIN_MS`."""
+        """Return a time that has passed by this node's clock and by those of a majority of the replicas,
+        minus `MARGIN_MS`.
+        """
         nodes, own_ms = self.group.core.current.nodes, self.context.wall_ms
         times = sorted([own_ms if node == self.context.node else self._clocks.get(node, 0) for node in nodes])
         return min(own_ms, times[(len(times) - 1) // 2]) - MARGIN_MS if times else 0
@@ -250,9 +253,10 @@ class ExpiryReclaimer:
             self._arm()
 
     def _write_marker(self) -> None:
-        """Write a gossip marker if expired keys are waiting for one.
+        """Write a gossip marker (see `MARKER_MS`) if expired keys are waiting for one.
 
-        Once the marker is stable, this replica has every write that the others accepted before receiving it.
+        Once every replica has the marker, this replica has every write that they accepted before receiving
+        it.
         """
         before_ms = self._agreed_ms()
         waits = self._marker is not None and before_ms < self._marker[1] + MARKER_MS

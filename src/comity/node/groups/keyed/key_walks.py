@@ -35,7 +35,9 @@ class KeyWalk:
         """The time at which the command arrived or last completed a page."""
         self.deadline_ns = run.arrived_ns
         self.request = 0
-        """The ID of the catch-up read that a listing in a gossip keyspace is waiting for, or 0."""
+        """In a gossip keyspace, the ID of the read that waits for this replica to catch up with the client's
+        session, or 0.
+        """
         self._found: list[bytes] = []
         self._total = self._bytes = 0
         self._wraps = False

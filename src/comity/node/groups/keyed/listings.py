@@ -41,14 +41,14 @@ class Listings:
 
     @property
     def merges(self) -> bool:
-        """Return True if listings query other replicas. Nodes of earlier releases do not support page
-        requests.
+        """Whether listings merge pages from other replicas. Gossip keyspaces never do, nor do clusters whose
+        format version predates page requests.
         """
         return self._versioned is not None and self.context.format >= WITH_ENTRY_FORMATS
 
     @property
     def deadline_ns(self) -> int:
-        """Return the earliest deadline of any listing in progress."""
+        """The earliest deadline of any listing in progress."""
         return min([walk.deadline_ns for walk in self.walks], default=NEVER)
 
     def begin(self, run: CommandGroup) -> None:
@@ -104,7 +104,9 @@ class Listings:
     # -- pages
 
     def _collect(self, walk: KeyWalk) -> None:
-        """Read the current page locally, and request it from the replicas that have not sent it."""
+        """Read the current page locally and, if that is not enough, request it from the replicas that have
+        not sent it.
+        """
         context, view = self.context, self.group.core.current
         retry = bool(walk.number) and walk.epoch == view.epoch
         if not retry:

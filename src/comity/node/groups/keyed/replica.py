@@ -1,4 +1,5 @@
-"""The local replica of a leaderless group: its core, its stored cells and its clients' requests.
+"""The local replica of a leaderless group: its protocol core, its stored per-key records (cells) and its
+clients' requests.
 
 Each single-key command is one operation of the core. A connection's replies are delivered in the order of its
 commands. A multi-key command is split into one operation per key, and is accepted only at consistency levels
@@ -67,7 +68,7 @@ CAPACITY_POLL_NS = 5_000_000
 """The polling interval for batches that wait for memory or WAL capacity, which other groups may free."""
 
 MAX_TRACE_MARKS, MAX_MARK_AGE_NS = 100, 1_000_000_000
-"""The maximum number and age of the trace marks that wait for the next WAL record."""
+"""The maximum number and age of the span contexts that wait for the next WAL record."""
 
 IN_ORDER = frozenset({SEQUENTIAL, CAUSAL, SESSION})
 """The consistency levels at which a session's operations must take effect in order, even on
@@ -117,7 +118,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.run_bytes = self.bounds.register_bytes // BATCH_BUDGET_DIVISOR
         """The limit on the estimated size of the values and replies of one batch."""
         self.large_bytes = self.run_bytes
-        """The size above which a reply is counted in `kept_bytes`."""
+        """The size above which a reply counts towards the limit on buffered replies."""
         self.small_bytes = self.bounds.register_bytes // SMALL_BATCH_DIVISOR
         self.runs: dict[int, KeyedRequest] = {}
         """The unanswered requests, oldest first."""
@@ -126,15 +127,15 @@ class KeyedReplica(KeyedReplicaBase):
         self.queued_operations = 0
         """The number of operations that wait for an earlier operation of the same request."""
         self.held: dict[int, KeyedRequest] = {}
-        """The requests that have not started because of the memory budget, WAL backlog or an
-        unchecked clock.
+        """The requests that wait to start, because the memory budget is used up, the WAL is behind, or the
+        node's clock has not been checked yet.
         """
         self.poll_ns = NEVER
         """The next time to check whether the held requests can start."""
         self.waiting_bytes = 0
         """The total size of the unanswered commands."""
         self.marks: deque[tuple[int, SpanContext]] = deque(maxlen=MAX_TRACE_MARKS)
-        """The spans that the next WAL record belongs to, each with the time at which it was noted."""
+        """The (time added, span context) of each traced write that the next WAL record belongs to."""
         self.kept_bytes = 0
         """The total size of the large replies that wait for the rest of their request."""
         self.key_listings = Listings(self)
@@ -200,7 +201,8 @@ class KeyedReplica(KeyedReplicaBase):
         return cell is not None and self._exists(cell)
 
     def _may_import(self, error: bytes, args: list[bytes]) -> bool:
-        """Return whether a migration or restore may import data that exceeds today's limits.
+        """Return whether a migration or restore may import data that the current size limits reject with
+        `error`.
 
         Cluster version 1 stored keys of any length, and gossip strings up to the size of a request.
         """
@@ -222,7 +224,7 @@ class KeyedReplica(KeyedReplicaBase):
         return size if len(keys) == 1 or route.name == "mget" else min(size, self.bounds.register_bytes)
 
     def key_size(self, key: bytes) -> int:
-        """Return the size of the key's cell on this replica."""
+        """Return the size of the key's stored record on this replica, or 0 if there is none."""
         return len(self.machine.get(CLIENT + key) or b"")
 
     def submit(self, run: CommandGroup) -> None:
@@ -328,7 +330,9 @@ class KeyedReplica(KeyedReplicaBase):
                 self.context.send(node, self.number, messages.KIND_TRACED, encoded)
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
-        """Handle a trace mark for the next WAL record, or a message about a key listing or a clock."""
+        """Handle the trace context for the next WAL record, or a message about a key listing or a replica's
+        clock.
+        """
         if kind == messages.KIND_TRACED:
             found = parse_traceparent(messages.decode(messages.Traced, body).mark)
             if found is not None:
@@ -377,8 +381,8 @@ class KeyedReplica(KeyedReplicaBase):
         return request
 
     def catch_up(self, run: CommandGroup, then: Callable[[Outcome], None]) -> int:
-        """Call `then` once this replica could serve a read of the command's session. Return the
-        request ID.
+        """Call `then` once this replica has caught up with the session of the client that sent `run`, or has
+        failed to. Return the request ID.
         """
         tokens = run.connection.tokens
         operation = KeyOperation(
@@ -403,8 +407,8 @@ class KeyedReplica(KeyedReplicaBase):
     def export_key(
         self, key: bytes, then: Callable[[Outcome], None], token: bytes = b"", quorum: int = 0
     ) -> None:
-        """Read a key at the strongest level, in the form of the commands that recreate it in
-        another group.
+        """Read a key at the strongest consistency level, and pass `then` the outcome: the commands that
+        recreate the key in another group.
         """
         operation = KeyOperation(
             key=key,
@@ -553,8 +557,8 @@ class KeyedReplica(KeyedReplicaBase):
             self._time_out(next(iter(self.runs.values())), now_ns)
 
     def _time_out(self, owner: KeyedRequest, now_ns: int) -> None:
-        """Time out a request. Operations that never started are rejected; the core decides about
-        the others.
+        """Time out a request. Operations that never started are rejected. Those in flight are rejected if the
+        core confirms that they had no effect, and are otherwise indeterminate.
         """
         if self.held.pop(owner.number, None) is not None:
             self._deliver(owner, [OVERLOADED] * owner.missing)
@@ -573,7 +577,7 @@ class KeyedReplica(KeyedReplicaBase):
             self._answer(part, NO_QUORUM)
 
     def requeue_unsent(self) -> None:
-        """Requeue the held requests, because their keys may have a new owner."""
+        """Requeue the requests that have not started, because their keys may have a new owner."""
         held, self.held = self.held, {}
         for owner in held.values():
             del self.runs[owner.number]

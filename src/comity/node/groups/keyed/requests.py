@@ -24,7 +24,7 @@ class KeyedRequest(msgspec.Struct, eq=False):
     kept: int = 0
     """The size of the large replies that wait for the rest of the batch."""
     in_order: bool = False
-    """Whether each operation waits for the previous one, even on a different key."""
+    """Whether each operation waits for the previous one, even if their keys differ."""
     busy: dict[bytes, deque[KeyedSubRequest]] = {}
     """For each key with an operation in flight, the operations queued behind it. With `in_order` there is one
     queue, under b"".

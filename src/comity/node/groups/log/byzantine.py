@@ -72,7 +72,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         )
 
     def write_rejection(self) -> bytes | None:
-        """Reject unsigned writes, unless the charter marks this replica as open."""
+        """Reject unsigned writes, unless the keyspace's charter allows them on this replica (`open`)."""
         if self.core.votes and self.core.charter.replicas[self.context.node].open:
             return None
         return resp.error(
@@ -160,14 +160,14 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         self.signed_requests.expire(now_ns - self.bounds.request_deadline_ns)
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
-        """Reject the message: only the core communicates with the other replicas."""
+        """Reject the message: only the protocol core communicates with the other replicas."""
         return False
 
     # -- checkpoints
 
     def snapshot(self, request: SnapshotRead | SnapshotWrite) -> None:
-        """Read or stage a chunk. A new checkpoint waits for a flush, and the core holds back blocks until
-        then.
+        """Read or stage a snapshot chunk. The first read of a new checkpoint waits for a flush, and the core
+        holds back decided blocks until then.
         """
         if isinstance(request, SnapshotWrite):
             super().snapshot(request)

@@ -34,13 +34,13 @@ class Eviction:
         self.context = log.context
         self.machine = log.machine
         self.budget: MemoryBudget | None = None
-        """None where the keyspace has no limit."""
+        """The keyspace's memory budget, or None if it has no limit."""
         self.policy = "noeviction"
         self._draws = 0
         self._in_flight = False
 
     def configure(self, budget: MemoryBudget | None) -> None:
-        """Apply this budget from now on, or none."""
+        """Set the memory budget and its eviction policy. None disables eviction."""
         self.budget = budget
         self.policy = "noeviction" if budget is None else budget.policy
         self.machine.access_tracker = (
@@ -60,7 +60,9 @@ class Eviction:
         return EMPTY_BYTES + self.weight
 
     def excess(self) -> int:
-        """The bytes that this log has to evict; zero or less if it has none to evict."""
+        """Return the number of bytes that this shard must evict; zero or less if it need not or may not
+        evict.
+        """
         return 0 if self.budget is None or self.policy == "noeviction" else self.budget.excess(self)
 
     def rejection(self) -> bytes | None:

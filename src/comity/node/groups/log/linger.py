@@ -29,13 +29,13 @@ class BatchLinger:
         self._answered_ns = 0
         self._pause = 0
         self._pauses = 0
-        """The number of replies after which not to linger. It backs off exponentially while lingering times
-        out.
+        """How many more answered batches will not be followed by lingering. The count backs off exponentially
+        while lingering keeps timing out.
         """
 
     def answered(self, now_ns: int, arrived_ns: int, count: int, waiting: int) -> None:
-        """Start lingering after `count` commands were answered, the first of which arrived at
-        `arrived_ns`.
+        """Start lingering after `count` commands were answered, the first of which arrived at `arrived_ns`,
+        unless there is only one command in all or lingering is backing off.
         """
         if now_ns != self._answered_ns:
             self._answered_ns, self._answered = now_ns, 0

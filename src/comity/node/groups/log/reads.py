@@ -35,7 +35,7 @@ class ReadIndexRound(msgspec.Struct):
 
 
 class ReadPipeline:
-    """Tracks the unanswered reads of one log."""
+    """The read path of one log replica, with its unanswered reads."""
 
     def __init__(self, log: LogReplicaBase, clients: ClientManager, disk: DiskHealth) -> None:
         self.log = log
@@ -89,7 +89,9 @@ class ReadPipeline:
             self.clients.answer_reads(connection, run.commands, replies)
 
     def _floor(self) -> int:
-        """Return the index that a migration requires to be applied before any read, or 0 once it is."""
+        """Return the log index that covers the keys migrated into this group, which reads must wait for, or 0
+        once it is applied.
+        """
         floor = int.from_bytes(max(self.log.min_read_tokens), "big")
         if floor > self.log.machine.applied:
             return floor
@@ -98,7 +100,9 @@ class ReadPipeline:
 
     @property
     def held(self) -> bool:
-        """Whether new reads must wait, because a round is in flight or the linger time is running."""
+        """Whether new reads must wait, because a ReadIndex round is in flight or the next is waiting for more
+        reads to join.
+        """
         return self.round is not None or self.linger.is_lingering(len(self.waiting))
 
     def start_round(self, now_ns: int) -> None:
@@ -224,8 +228,8 @@ class ReadPipeline:
         self.clients.requeue(runs)
 
     def history_replaced(self) -> None:
-        """Start over with the reads that wait for an index, because a snapshot has replaced the log's
-        history.
+        """Move the reads that wait for an index back to the next ReadIndex round, because a snapshot has
+        replaced the log's history.
         """
         at, self.awaiting_apply = self.awaiting_apply, []
         self.waiting = [run for _, _, runs in at for run in runs] + self.waiting

@@ -164,8 +164,8 @@ class LogReplica(LogReplicaBase):
     # -- the event loop
 
     def send_pending(self, now_ns: int) -> None:
-        """Handle a change of leader, evict if necessary, and send the pending batches and ReadIndex
-        request.
+        """Handle a change of leader, evict keys if the shard is over its memory budget, and send the pending
+        batches and ReadIndex request.
         """
         leader = self.core.leader
         if leader != self.leader:
@@ -338,7 +338,7 @@ class LogReplica(LogReplicaBase):
     # -- peers
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
-        """Handle forwarded batches, a declined forward, or the trace mark of an entry."""
+        """Handle forwarded batches, a declined forward, or the trace context of an entry."""
         if kind == messages.KIND_FORWARD:
             self.writes.on_forward(peer, body)
         elif kind == messages.KIND_NOT_LEADER:
@@ -352,7 +352,7 @@ class LogReplica(LogReplicaBase):
         return True
 
     def on_link_up(self, peer: int) -> None:
-        """Resend the batches in flight if the connection to the leader was re-established."""
+        """Mark the batches in flight for resending if the connection to the leader was re-established."""
         if peer == self.leader:
             self.writes.resend_all()
             self.context.dirty[self.key] = None

@@ -38,7 +38,9 @@ def batch_of(request: Request) -> Batch | None:
 
 
 class SignedRequests:
-    """Tracks the signed requests to one Byzantine keyspace. `key` is the replica's scheduling key."""
+    """The signed client requests to one Byzantine keyspace, and a cache of their replies. `key` is the
+    replica's scheduling key.
+    """
 
     def __init__(self, context: NodeContext, clients: ClientManager, core: ByzantineCore, key: int) -> None:
         self.context, self.clients, self.core, self.key = context, clients, core, key
@@ -49,8 +51,8 @@ class SignedRequests:
         self.kept: OrderedDict[bytes, SignedReply] = OrderedDict()
         self.kept_bytes = 0
         self._replies: dict[bytes, bytes] = {}
-        """The signed form of each cached reply that was requested. A malicious client cannot force repeated
-        signing.
+        """The signed form of each cached reply that a client has requested, kept so that a malicious client
+        cannot force repeated signing.
         """
 
     def submit(self, run: CommandGroup, request: Request) -> None:
@@ -87,7 +89,9 @@ class SignedRequests:
         self.context.offload(work, then)
 
     def _begin(self, run: CommandGroup, request: Request, digest: bytes) -> bytes | None:
-        """Submit a verified request to the core. Return the reply instead if it is already known."""
+        """Submit a verified request to the core and return None. Return a reply instead for a handshake, a
+        request that was already executed, or one that is rejected.
+        """
         batch = batch_of(request)
         if batch is None:
             return b"-ERR malformed order\r\n"

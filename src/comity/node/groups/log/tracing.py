@@ -17,7 +17,9 @@ MAX_TRACED_ENTRIES = 100
 
 
 class Entry(msgspec.Struct, eq=False):
-    """A traced log entry. `own` is its span on the node that proposed it, and None on other nodes."""
+    """A traced log entry. `mark` is the parent of the spans recorded for it. On the proposing node, `own` is
+    that parent, open until the entry commits.
+    """
 
     mark: SpanContext
     own: ActiveSpan | None = None
@@ -60,14 +62,16 @@ class EntryTracer:
                 self.spans.end(oldest.own)
 
     def written(self, records: Sequence[Record]) -> None:
-        """Start a WAL write span for each traced entry among the records that another node proposed."""
+        """Start a WAL write span for each record that holds a traced entry proposed by another node."""
         for record in records:
             entry = self.traced.get(record.index)
             if entry is not None and entry.own is None:
                 self.spans.trace_wal_write(entry.mark, self.log.name)
 
     def committed(self, index: int) -> None:
-        """Record the commit time of the entries up to `index`."""
+        """Record the commit time of the traced entries up to `index`, and end the spans of those proposed
+        here.
+        """
         for number, entry in self.traced.items():
             if number <= index and not entry.committed_ns:
                 entry.committed_ns = self.log.context.now_ns

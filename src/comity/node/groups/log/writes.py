@@ -112,7 +112,9 @@ class WritePipeline:
         self.answered = 0
         """The highest sequence number that has been applied."""
         self.refusals = 0
-        """See `Batch.refusals`."""
+        """The value of `Batch.refusals` for new batches: how many of this node's batches the log has rejected
+        because keys were locked.
+        """
         self.resend_ns = NEVER
         self.resend_wait_ns = self.bounds.resend_ns
         self.draining = False
@@ -177,7 +179,7 @@ class WritePipeline:
         return gathered + sum([builder.size for builder in self.closed]) if self.closed else gathered
 
     def expiry_due(self) -> bool:
-        """Return whether this node leads, and a key has expired by the wall clock but not by the
+        """Return whether this node is the leader, and a key has expired by the wall clock but not by the
         log's clock.
         """
         if self.log.leader != self.context.node:
@@ -202,7 +204,9 @@ class WritePipeline:
             self._forward(leader, now_ns)
 
     def leader_changed(self) -> None:
-        """Reset the retry state and resend all batches, because the leader has changed or was lost."""
+        """Reset the retry state and mark all batches in flight for resending, because the leader has changed
+        or was lost.
+        """
         self.tick_index = 0  # That entry may have been lost with the leader.
         self.resend_wait_ns = self.bounds.resend_ns
         self.resend_ns = NEVER
@@ -217,7 +221,8 @@ class WritePipeline:
     def held(self) -> bool:
         """Whether the open batch should wait for more commands.
 
-        It waits only while it is small, and either another batch is in flight or the linger time is running.
+        It waits only while it is small, and either another batch is in flight or `BatchLinger` expects more
+        commands.
         """
         if self.closed or self.waiting >= self.bounds.batch_ahead_commands:
             return False
@@ -348,7 +353,9 @@ class WritePipeline:
     # -- peer messages
 
     def on_forward(self, peer: int, body: bytes | memoryview) -> None:
-        """Queue another node's batches for the next proposal, or decline them if this node does not lead."""
+        """Queue another node's batches for the next proposal, or decline them if this node is not the leader.
+        They are dropped if they name another origin or the queue is full.
+        """
         forward = messages.decode(messages.Forward, body)
         if self.log.core.leader != self.context.node:
             decline = messages.encode(messages.NotLeader(self.log.core.leader))
@@ -366,7 +373,9 @@ class WritePipeline:
         self.log.core.awaited(self.context.now_ns, peer)
 
     def on_decline(self, peer: int, body: bytes | memoryview) -> None:
-        """Retry soon after a peer has declined a forward. By then the core may know the new leader."""
+        """Schedule an early resend after the presumed leader has declined forwarded batches. By then the core
+        may know the new leader.
+        """
         messages.decode(messages.NotLeader, body)
         if peer == self.log.leader and self.pending:
             self.resend_ns = min(self.resend_ns, self.context.now_ns + 20 * MILLISECOND_NS)
@@ -405,7 +414,9 @@ class WritePipeline:
                 pending.sent = False
 
     def answer(self, sequence: int, replies: list[bytes] | None) -> None:
-        """Deliver the replies of an applied batch. `replies` is None if they are no longer available."""
+        """Deliver the replies of an applied batch, or requeue its commands if their keys were frozen or
+        locked. `replies` is None if they are no longer available.
+        """
         pending = self.pending.pop(sequence, None)
         if pending is None:
             return
@@ -444,8 +455,8 @@ class WritePipeline:
         self.clients.requeue(runs)
 
     def installed(self, last: int, replaces: bool) -> None:
-        """Fail the batches up to sequence number `last`: a snapshot contains their effects but not their
-        replies.
+        """After a snapshot was installed, report the batches up to sequence number `last` as indeterminate:
+        it contains their effects but not their replies. `replaces` means that it discarded the log's history.
         """
         for sequence in [sequence for sequence in self.pending if sequence <= last]:
             self.answer(sequence, None)
